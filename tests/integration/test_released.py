@@ -20,7 +20,7 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
-from tallymark_store.ledger import shedding
+from tallymark_store.ledger.recount import shedding
 
 pytestmark = pytest.mark.ci
 

@@ -204,7 +204,7 @@ def test_labels_with_the_same_digest_get_different_numbers(monkeypatch, is_custo
     numbers = [own.add_label(one, is_customers=is_customers, is_exact=True) for one in labels]
     assert [own.label(7, number).value for number in numbers] == ["ann", "bob", "ann"]
     first = own.encode(1)
-    own.take_back(1)
+    own.roll_back(1)
     assert own.encode(3) == first
     assert (b"ann" in first, b"bob" in first) == (True, False)
     own.erase(7, 3)

@@ -29,7 +29,7 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
-from tallymark_store.ledger.recounts import replay
+from tallymark_store.ledger.recount.recounter import replay
 from tallymark_store.queries import raw_reads
 from tallymark_store.queries.scan.value_pages import ValuesScan
 

@@ -10,9 +10,9 @@ from tallymark import Allowance, Draw, Event, Feature, Plan
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.ledger import draws
-from tallymark_store.ledger.account_grants import AccountGrants
-from tallymark_store.ledger.usage_rows import FREE, UsageRow, usage_rows
+from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.storage.usage_rows import FREE, UsageRow, usage_rows
+from tallymark_store.ledger.updates import draws
 
 from .test_node_caps import at, site
 from .test_node_long_histories import counted

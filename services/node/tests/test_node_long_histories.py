@@ -14,8 +14,8 @@ from tallymark_store.calls.bills.layouts import Layouts
 from tallymark_store.corrections import ledger_recounts
 from tallymark_store.corrections.event_reader import Reader
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.ledger import usage_rows
-from tallymark_store.ledger.windows import GrantWindows
+from tallymark_store.ledger.grants.windows import GrantWindows
+from tallymark_store.ledger.storage import usage_rows
 
 from .test_node_caps import at, site
 

@@ -13,14 +13,15 @@ from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import fold
 from tallymark_store.fold.billing.bills import Bills
-from tallymark_store.ledger import offers, subscription_changes
-from tallymark_store.ledger.account_grants import AccountGrants
-from tallymark_store.ledger.plan_usage import PlanUsage
+from tallymark_store.ledger.decisions import subscription_changes
+from tallymark_store.ledger.decisions.subscription_changes import Schedule
+from tallymark_store.ledger.reads.plan_usage import PlanUsage
+from tallymark_store.ledger.recount import grant_order as offers
+from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.rules.draw_order import Tranche
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.rules.terms import Periods
 from tallymark_store.ledger.rules.timelines import Derivation
-from tallymark_store.ledger.subscription_changes import Schedule
 
 from ..mutation import Mutation, Patch
 from .simulation import Options

@@ -21,9 +21,11 @@ from tallymark_ingest.ingestion import gateway
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.ledger import Ledger, draws, state, usage_rows
-from tallymark_store.ledger.postings import Postings
-from tallymark_store.ledger.tables import Tables
+from tallymark_store.ledger import Ledger, state
+from tallymark_store.ledger.storage import usage_rows
+from tallymark_store.ledger.storage.pending_events import Postings
+from tallymark_store.ledger.storage.tables import Tables
+from tallymark_store.ledger.updates import draws
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.partition import Partition
 
@@ -117,15 +119,15 @@ def _post_again_after_takeover() -> list[Patch]:
 
 
 def _keep_lost_months() -> list[Patch]:
-    original = Tables.take_back
+    original = Tables.roll_back
 
-    def take_back(self: Tables, applied: int) -> None:
+    def roll_back(self: Tables, applied: int) -> None:
         kept = self.months.copy()
         original(self, applied)
         for field in ("included", "over"):
             self.months[field] = kept[field][: len(self.months)]
 
-    return [(Tables, "take_back", take_back)]
+    return [(Tables, "roll_back", roll_back)]
 
 
 def _arm_by_voids() -> list[Patch]:
@@ -142,11 +144,11 @@ def _wait_for_an_event() -> list[Patch]:
 
 
 def _bill_voided_overage() -> list[Patch]:
-    def take_recount(ledger: Ledger, place: int, recount: Any, offset: int, append_ns: int) -> None:
+    def apply_recount(ledger: Ledger, place: int, recount: Any, offset: int, append_ns: int) -> None:
         postings = [(time_ns, value) for time_ns, value in recount.postings if value > 0]
-        usage_rows.take_recount(ledger, place, replace(recount, postings=postings), offset, append_ns)
+        usage_rows.apply_recount(ledger, place, replace(recount, postings=postings), offset, append_ns)
 
-    return [(state, "take_recount", take_recount)]
+    return [(state, "apply_recount", apply_recount)]
 
 
 _PLANS = Options(scripts=("events",), count=1, plans=True, backup=False, copies=False)

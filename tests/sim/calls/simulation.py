@@ -14,7 +14,7 @@ from typing import Any
 from unittest import mock
 
 from tallymark_protocol.values.identifiers import partition_of
-from tallymark_store.ledger import shedding
+from tallymark_store.ledger.recount import shedding
 
 from ..profile import BaseOptions, Profile, reported
 from ..world.faults import Faults

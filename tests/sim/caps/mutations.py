@@ -49,8 +49,8 @@ def _lose_counts_at_a_checkpoint() -> list[Patch]:
 
 
 def _keep_counts_of_a_lost_leadership() -> list[Patch]:
-    original = Counts.take_back
-    return [(Counts, "take_back", lambda self, _offset: original(self, TENTATIVE))]
+    original = Counts.roll_back
+    return [(Counts, "roll_back", lambda self, _offset: original(self, TENTATIVE))]
 
 
 _CALM = Options(faults=False, stores=1, rounds=2)

@@ -86,11 +86,11 @@ def _adjust_nothing_after_a_seal() -> list[Patch]:
 
 
 def _use_nothing_up_again() -> list[Patch]:
-    original = Ledger.take_correction
+    original = Ledger.apply_correction
     return [
         (
             Ledger,
-            "take_correction",
+            "apply_correction",
             lambda self, step, *more: original(
                 self, replace(step, charged=b"") if step.is_revert else step, *more
             ),

@@ -24,9 +24,10 @@ from tallymark_store.engine.control_records import ControlRecords
 from tallymark_store.fold import Fold
 from tallymark_store.fold.files.cell_files import SpilledFiles
 from tallymark_store.fold.rules import FIRST, LogRules
-from tallymark_store.ledger import Ledger, draws
-from tallymark_store.ledger.reservations import Reservations
-from tallymark_store.ledger.tables import Tables
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.storage.reservations import Reservations
+from tallymark_store.ledger.storage.tables import Tables
+from tallymark_store.ledger.updates import draws
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import IdFile, WindowTimes
 from tallymark_store.partition.outcomes import Outcomes
@@ -544,7 +545,7 @@ def share_a_home() -> list[Patch]:
     chunks=120,
 )
 def keep_lost_draws() -> list[Patch]:
-    return [(Ledger, "take_back", lambda _self, _applied: None)]
+    return [(Ledger, "roll_back", lambda _self, _applied: None)]
 
 
 @_mutation(
@@ -569,7 +570,7 @@ def lead_without_the_last_draws() -> list[Patch]:
     whole = Partition.judge_logged
 
     def judge_logged(self: Partition, *record: Any) -> None:
-        with mock.patch.object(Ledger, "take"):
+        with mock.patch.object(Ledger, "apply"):
             whole(self, *record)
 
     return [(Partition, "judge_logged", judge_logged)]

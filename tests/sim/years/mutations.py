@@ -16,7 +16,7 @@ from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.fold import retention
 from tallymark_store.fold.files.cell_months import Ages
 from tallymark_store.fold.month_records import Flush, MonthRecords
-from tallymark_store.ledger import account_grants
+from tallymark_store.ledger.recount import account_grants
 from tallymark_store.partition.restrictions import Restrictions
 from tallymark_store.split.month_records import MonthsSplit
 

@@ -42,7 +42,7 @@ from tallymark_store import memory_budget
 from tallymark_store.checkpoints import checkpoint, checkpointer, file_verifier, spiller
 from tallymark_store.corrections import ledger_recounts
 from tallymark_store.fold.month_records import MonthRecords
-from tallymark_store.ledger import recounts
+from tallymark_store.ledger.recount import recounter as recounts
 from tallymark_store.wal import WalConfig
 
 from ..bills.calendars import DAY, HOUR

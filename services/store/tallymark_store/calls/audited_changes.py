@@ -17,7 +17,7 @@ from tallymark_protocol.rules import audit
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
-from tallymark_store.ledger.frozen_plans import plans_to_freeze
+from tallymark_store.ledger.decisions.frozen_plans import plans_to_freeze
 from tallymark_store.ledger.records import (
     LedgerChange,
     SetBilling,

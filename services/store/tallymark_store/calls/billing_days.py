@@ -17,7 +17,7 @@ from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.calls.earlier_usage import fixed_usage_until, may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V13_TERMS
-from tallymark_store.ledger.billing_changes import (
+from tallymark_store.ledger.decisions.billing_changes import (
     billing_change,
     check_features,
     next_microsecond,

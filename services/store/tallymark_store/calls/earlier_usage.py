@@ -13,7 +13,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V13_TERMS
-from tallymark_store.ledger.usage_rows import usage_rows
+from tallymark_store.ledger.storage.usage_rows import usage_rows
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.takes import raw_events_ns
 from tallymark_store.queries.raw_reads import Window

@@ -65,18 +65,18 @@ from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V9_MONTHLY_USAGE, V12_PLANS_AND_BILLS
-from tallymark_store.ledger.cap_changes import cap_change
-from tallymark_store.ledger.cap_states import cap_states
-from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.months import (
+from tallymark_store.ledger.decisions.cap_changes import cap_change
+from tallymark_store.ledger.decisions.subscription_billings import with_waiting_changes
+from tallymark_store.ledger.reads.cap_states import cap_states
+from tallymark_store.ledger.reads.monthly_usage import (
     billed_months,
     months_of_account,
     months_with_usage,
     page_accounts,
     starts_of,
 )
-from tallymark_store.ledger.shares import uncovered_shares
-from tallymark_store.ledger.subscription_billings import with_waiting_changes
+from tallymark_store.ledger.reads.share_coverage import uncovered_shares
+from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.entitlements import entitlement_result

@@ -49,11 +49,11 @@ from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
-from tallymark_store.ledger.billing_changes import next_microsecond
+from tallymark_store.ledger.decisions.billing_changes import next_microsecond
+from tallymark_store.ledger.decisions.subscription_billings import subscribed
+from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_with
 from tallymark_store.ledger.records import SetBilling, SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.phases import phases_from
-from tallymark_store.ledger.subscription_billings import subscribed
-from tallymark_store.ledger.subscription_changes import Schedule, plans_with
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.subscription_states import (
     default_subscription,

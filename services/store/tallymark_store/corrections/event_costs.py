@@ -20,7 +20,7 @@ from tallymark_store.corrections.plans import Standing
 from tallymark_store.fold.billing.correction_steps import Ints, SealedValue
 from tallymark_store.fold.billing.corrections import are_among
 from tallymark_store.fold.tables.cells import signed
-from tallymark_store.ledger.versions import BEFORE_BOOKS, Usage, UsageSlot, Versions
+from tallymark_store.ledger.features.versions import BEFORE_BOOKS, Usage, UsageSlot, Versions
 from tallymark_store.queries.scan.value_pages import Values
 
 

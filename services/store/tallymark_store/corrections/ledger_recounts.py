@@ -19,10 +19,10 @@ from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
 from tallymark_store.fold.files.month_files import MonthFileDamagedError
 from tallymark_store.fold.rules import V13_TERMS
-from tallymark_store.ledger.account_grants import AccountGrants
-from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
-from tallymark_store.ledger.usage_rows import UsageRow
+from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.recount.ended_months import EndedMonths
+from tallymark_store.ledger.recount.shedding import NO_MONTH, chains_to_shed, last_month_to_shed
+from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import are_raw_events_lost, refusing_damage
 from tallymark_store.wal import DamagedError

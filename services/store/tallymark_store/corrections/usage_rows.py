@@ -38,10 +38,10 @@ from tallymark_store.corrections.plans import Standing, standing_of
 from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, posted_amount, whole_days
 from tallymark_store.corrections.work import Tools
 from tallymark_store.fold.files.wanted_groups import units_between
-from tallymark_store.ledger.account_grants import AccountGrants
-from tallymark_store.ledger.tables import Rows, Tables
-from tallymark_store.ledger.usage_rows import UsageRow, read_usage_row
-from tallymark_store.ledger.versions import OWN, UNMEASURED, UsageSlot
+from tallymark_store.ledger.features.versions import OWN, UNMEASURED, UsageSlot
+from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.storage.tables import Rows, Tables
+from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.event_pages import EventsScan

@@ -18,7 +18,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.reads.account_totals import DayRow, day_rows
-from tallymark_store.ledger.versions import Usage, UsageSlot, Versions
+from tallymark_store.ledger.features.versions import Usage, UsageSlot, Versions
 
 _AHEAD_NS: Final = limits.TIME_FUTURE_NS_MAX
 REACH_NS: Final = 62 * DAY_NS  # the days of a longer range are left to their events, but for the last ones

@@ -21,13 +21,13 @@ from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric
 from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.postings import event_rows, metric_keys
+from tallymark_store.ledger.decisions.alert_checks import due_review
 from tallymark_store.ledger.records import DropPostings, PaceAlerts, Recount
-from tallymark_store.ledger.recounts import UnreadMonthsError, expected_work, replay
-from tallymark_store.ledger.reviews import due_review
-from tallymark_store.ledger.shedding import NO_MONTH
-from tallymark_store.ledger.usage_rows import UsageRow
+from tallymark_store.ledger.recount.ended_months import EndedMonths
+from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected_work, replay
+from tallymark_store.ledger.recount.shedding import NO_MONTH
+from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
+from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.posting_records import posting_record
@@ -359,7 +359,8 @@ class LedgerKeeper:
 
     def write_due(self) -> bool:
         """Write what is due in each partition; return whether accounts were reviewed, so that more may be due."""
-        return any([self._write_due_in(partition) for partition in self.led()])  # noqa: C419 - all have their turn
+        # All have their turn.
+        return any([self._write_due_in(partition) for partition in self.led()])  # noqa: C419
 
     def _write_due_in(self, partition: Partition) -> bool:
         """Write what is due in a partition; return whether accounts were reviewed."""

@@ -19,8 +19,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.engine.estimates import Estimates
 from tallymark_store.fold.rules import V13_PACE_ALERTS
-from tallymark_store.ledger.pace_alerts import is_due
 from tallymark_store.ledger.records import PaceAlert, PaceAlerts
+from tallymark_store.ledger.updates.pace_alerts import is_due
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import accounts_from
 

@@ -45,7 +45,7 @@ thresholds (ADR 27). Any backdated change makes the leader recount the account (
 """
 
 from tallymark_store.ledger.checkpoint_parts import ledger_digest, ledger_parts, restored_ledger
-from tallymark_store.ledger.grant_events import key_of
+from tallymark_store.ledger.grants.grant_events import key_of
 from tallymark_store.ledger.state import Ledger
 
 __all__ = ["Ledger", "key_of", "ledger_digest", "ledger_parts", "restored_ledger"]

@@ -16,13 +16,14 @@ from tallymark_core.library import core
 from tallymark_protocol.definitions.features import decode_feature, encode_feature
 from tallymark_store.ledger.caps.counts import loaded, stored
 from tallymark_store.ledger.caps.sources import AccountCaps
+from tallymark_store.ledger.features.versions import Beginning
 from tallymark_store.ledger.notes import Notes
-from tallymark_store.ledger.openings import Openings
-from tallymark_store.ledger.postings import Postings
-from tallymark_store.ledger.starting_points import ShedSummaries
 from tallymark_store.ledger.state import Ledger
-from tallymark_store.ledger.subscriptions import Subscriptions
-from tallymark_store.ledger.tables import (
+from tallymark_store.ledger.storage.legacy_opening_balances import Openings
+from tallymark_store.ledger.storage.pending_events import Postings
+from tallymark_store.ledger.storage.starting_points import ShedSummaries
+from tallymark_store.ledger.storage.subscriptions import Subscriptions
+from tallymark_store.ledger.storage.tables import (
     EARLIER_ANNEX,
     KEPT_ANNEX,
     MONTH,
@@ -31,7 +32,6 @@ from tallymark_store.ledger.tables import (
     Rows,
     with_fields,
 )
-from tallymark_store.ledger.versions import Beginning
 
 
 def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows | bytes]:

@@ -191,7 +191,7 @@ class Notes:
             ]
         return found
 
-    def settle(self, end_offset: int) -> None:
+    def commit(self, end_offset: int) -> None:
         """Forget, now or later, the notes that the committed records below an offset have dropped."""
         if not self._drops:
             return
@@ -200,7 +200,7 @@ class Notes:
         if not self._drops and 4 * len(self._dropped) > len(self._all):
             self._all, self._dropped = self.all, {}
 
-    def take_back(self, applied: int) -> None:
+    def roll_back(self, applied: int) -> None:
         """Take back what the records from an offset on have added and dropped."""
         while self._drops and self._drops[-1][0] >= applied:
             _, chain, self._by_chain[chain], dropped = self._drops.pop()

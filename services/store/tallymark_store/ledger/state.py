@@ -18,22 +18,23 @@ from tallymark_store.fold.billing.correction_steps import Charges, Step
 from tallymark_store.fold.metrics.billing_days import Billings
 from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.fold.rules import NEVER, V12_PLANS_AND_BILLS, V13_EXACT_CAPS, VERSION, LogRules
-from tallymark_store.ledger import batches, billing_records, draws, subscription_records, voids
-from tallymark_store.ledger.arrays import Bytes, Ints
-from tallymark_store.ledger.balances import PRESENT, Balance, Standing, balances_of, renewal_of, standing_of
-from tallymark_store.ledger.cap_corrections import take_out_loads
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.caps.sources import AccountCaps
-from tallymark_store.ledger.draw_tables import Drawing, draw_tables
-from tallymark_store.ledger.feature_rows import FeatureRows
-from tallymark_store.ledger.grant_events import GrantEvents, read_grants
-from tallymark_store.ledger.metric_uses import MetricUses, Sources, Uses, loads_of
+from tallymark_store.ledger.features.draw_tables import Drawing, draw_tables
+from tallymark_store.ledger.features.feature_rows import FeatureRows
+from tallymark_store.ledger.features.metric_uses import MetricUses, Sources, Uses, loads_of
+from tallymark_store.ledger.features.versions import OWN, Beginning, UsageSlot, Versions
+from tallymark_store.ledger.grants.balances import (
+    PRESENT,
+    Balance,
+    Standing,
+    balances_of,
+    renewal_of,
+    standing_of,
+)
+from tallymark_store.ledger.grants.grant_events import GrantEvents, read_grants
+from tallymark_store.ledger.grants.windows import AccountPlans, GrantWindows, Inherited
 from tallymark_store.ledger.notes import Notes, Settled
-from tallymark_store.ledger.openings import Openings
-from tallymark_store.ledger.outlasting import OutlastingReservations
-from tallymark_store.ledger.outlines import Outlines
-from tallymark_store.ledger.pace_alerts import take_alerts
-from tallymark_store.ledger.postings import Postings
 from tallymark_store.ledger.records import (
     LedgerChange,
     PaceAlerts,
@@ -43,15 +44,21 @@ from tallymark_store.ledger.records import (
     SetCaps,
     SubscriptionChanges,
 )
-from tallymark_store.ledger.replay import inherited_by
-from tallymark_store.ledger.reservations import Reservations
+from tallymark_store.ledger.recount.boundary_rules import Outlines
+from tallymark_store.ledger.recount.replay import inherited_by
+from tallymark_store.ledger.recount.spanning_reservations import OutlastingReservations
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, grants_of
-from tallymark_store.ledger.starting_points import ShedSummaries
-from tallymark_store.ledger.subscriptions import Subscriptions
-from tallymark_store.ledger.tables import HARD, Rows, Tables, number_of
-from tallymark_store.ledger.usage_rows import take_recount, usage_rows
-from tallymark_store.ledger.versions import OWN, Beginning, UsageSlot, Versions
-from tallymark_store.ledger.windows import AccountPlans, GrantWindows, Inherited
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.legacy_opening_balances import Openings
+from tallymark_store.ledger.storage.pending_events import Postings
+from tallymark_store.ledger.storage.reservations import Reservations
+from tallymark_store.ledger.storage.starting_points import ShedSummaries
+from tallymark_store.ledger.storage.subscriptions import Subscriptions
+from tallymark_store.ledger.storage.tables import HARD, Rows, Tables, number_of
+from tallymark_store.ledger.storage.usage_rows import apply_recount, usage_rows
+from tallymark_store.ledger.updates import batches, billing_records, draws, subscription_records, voids
+from tallymark_store.ledger.updates.cap_corrections import take_out_loads
+from tallymark_store.ledger.updates.pace_alerts import apply_alerts
 
 
 class Ledger:
@@ -132,7 +139,7 @@ class Ledger:
             if is_new and record.books is not None:
                 self.beginnings[record.uid] = Beginning(offset, append_ns, has_opening=False)
         self.restore_features([(offset, record)])
-        self.take_rules(offset, append_ns, version)
+        self.apply_rules(offset, append_ns, version)
 
     def restore_features(self, records: list[tuple[int, FeatureRecord]]) -> None:
         """Add FEATURE records with their offsets, whose other effects the ledger has."""
@@ -153,7 +160,7 @@ class Ledger:
             self._has_exact_caps = rules.version >= V13_EXACT_CAPS
             self._use_caps()
 
-    def take_rules(self, offset: int, append_ns: int, version: int) -> None:
+    def apply_rules(self, offset: int, append_ns: int, version: int) -> None:
         """Begin to recount the features with books, if the log's rules from an offset on say so.
 
         What they have is their opening balance.
@@ -241,7 +248,7 @@ class Ledger:
             )
         return bool(running)
 
-    def take_schema(self, schemas: SchemaTable, before: Sources, offset: int, last_ns: int) -> None:
+    def apply_schema(self, schemas: SchemaTable, before: Sources, offset: int, last_ns: int) -> None:
         """Make recounts due for the loads that the SCHEMA record at an offset has applied or reverted; `before` is `sources` without it.
 
         `last_ns` is the append time of the record before.
@@ -531,7 +538,7 @@ class Ledger:
 
     # ------------------------------------------------------------ taking records in
 
-    def take(
+    def apply(
         self,
         data: Bytes,
         columns: Ints,
@@ -546,15 +553,15 @@ class Ledger:
 
         `version` is that of the log's rules there: see `fold.rules`.
         """
-        batches.take_batch(self, data, columns, schemas, verdicts, base_offset, append_ns, version=version)
+        batches.apply_batch(self, data, columns, schemas, verdicts, base_offset, append_ns, version=version)
 
-    def take_change(self, change: LedgerChange, offset: int, append_ns: int) -> None:
+    def apply_change(self, change: LedgerChange, offset: int, append_ns: int) -> None:
         """Take the LEDGER record at an offset."""
         self.feature_rows.move_to(append_ns)
         if isinstance(change, SetBilling):
             billing_records.set_billing(self, change, offset, append_ns)
         elif isinstance(change, SubscriptionChanges):
-            subscription_records.take_subscriptions(self, change, offset, append_ns)
+            subscription_records.apply_subscriptions(self, change, offset, append_ns)
         elif isinstance(change, SetCaps):
             former = self.account_caps.of(change.account, change.feature)
             if self._has_exact_caps:
@@ -565,17 +572,17 @@ class Ledger:
                 self.caps.release(change, former, place, offset, append_ns)
         elif isinstance(change, Recount):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
-                self._take_recounts(change, place, offset, append_ns)
+                self._apply_recounts(change, place, offset, append_ns)
         elif isinstance(change, PaceAlerts):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
-                take_alerts(self.tables, self.notes, place, change.alerts, offset, append_ns)
+                apply_alerts(self.tables, self.notes, place, change.alerts, offset, append_ns)
         elif not isinstance(change, Review):
             if self.features:
                 self.postings.note_posted(offset, change.end)
         elif (place := self.place_of(change.feature)) >= 0:
             draws.review(self, change.accounts, place, offset, append_ns)
 
-    def _take_recounts(self, change: Recount, place: int, offset: int, append_ns: int) -> None:
+    def _apply_recounts(self, change: Recount, place: int, offset: int, append_ns: int) -> None:
         # A recount that wasn't due sheds months. It changes grants only if it has found a difference.
         undue = {
             one.account for one in change.accounts if one.shedding and not self.is_stale(one.account, place)
@@ -586,15 +593,15 @@ class Ledger:
                 self, [one.account for one in changed if one.account in undue], place, offset, append_ns
             )
         for recount in change.accounts:
-            take_recount(self, place, recount, offset, append_ns)
+            apply_recount(self, place, recount, offset, append_ns)
             self.outlasting.forget(recount.account, place)
         draws.review(
             self, [one.account for one in changed if one.is_final], place, offset, append_ns, arms=False
         )
 
-    def take_correction(self, step: Step, offset: int, append_ns: int) -> Charges:
+    def apply_correction(self, step: Step, offset: int, append_ns: int) -> Charges:
         """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
-        return voids.take_correction(self, step, offset, append_ns)
+        return voids.apply_correction(self, step, offset, append_ns)
 
     def measured_ns(self, account: int, place: int) -> int:
         """Return from which event time on an account's usage rows have the events that were stored before a feature; 0: they have none."""
@@ -617,7 +624,7 @@ class Ledger:
             for change in self.subscriptions.endings(account, append_ns + 1, has_facts=self.terms_ns != NEVER)
         ]
         if changes:
-            self.take_change(SubscriptionChanges(changes), offset, append_ns)
+            self.apply_change(SubscriptionChanges(changes), offset, append_ns)
 
     def make_stale(self, first: int, offset: int) -> None:
         """Make the recount of the chain that a grant begins due, and urgent."""
@@ -635,38 +642,38 @@ class Ledger:
             return 0
         return self.tables.change_bytes + (0 if self.caps is None else self.caps.counts.change_bytes)
 
-    def settle(self, end_offset: int, append_ns: int) -> None:
+    def commit(self, end_offset: int, append_ns: int) -> None:
         """Forget the rows as they were before the committed records below an offset; the last one was appended at `append_ns`."""
-        self.subscriptions.settle(end_offset)
-        self.shed.settle(end_offset)
-        self.notes.settle(end_offset)
+        self.subscriptions.commit(end_offset)
+        self.shed.commit(end_offset)
+        self.notes.commit(end_offset)
         if self.caps is not None:
-            self.account_caps.settle(end_offset)
-            self.caps.counts.settle(end_offset, append_ns)
+            self.account_caps.commit(end_offset)
+            self.caps.counts.commit(end_offset, append_ns)
         if self.feature_log:
-            self.reservations.settle(end_offset, append_ns)
-            self.tables.settle(end_offset)
-            self.postings.settle(end_offset)
+            self.reservations.commit(end_offset, append_ns)
+            self.tables.commit(end_offset)
+            self.postings.commit(end_offset)
 
-    def take_back(self, applied: int) -> None:
+    def roll_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
         self.billings.take_back(applied)
-        self.subscriptions.take_back(applied)
-        self.account_caps.take_back(applied)
+        self.subscriptions.roll_back(applied)
+        self.account_caps.roll_back(applied)
         if self.caps is not None:
-            self.caps.counts.take_back(applied)
+            self.caps.counts.roll_back(applied)
         if not self.feature_log:
             return
-        self.reservations.take_back(applied)
-        self.postings.take_back(applied)
-        self.tables.take_back(applied)
+        self.reservations.roll_back(applied)
+        self.postings.roll_back(applied)
+        self.tables.roll_back(applied)
         self.feature_log = [(offset, record) for offset, record in self.feature_log if offset < applied]
         self.feature_times = {
             offset: time_ns for offset, time_ns in self.feature_times.items() if offset < applied
         }
         self.beginnings = {uid: one for uid, one in self.beginnings.items() if one.offset < applied}
-        self.notes.take_back(applied)
-        self.shed.take_back(applied)
+        self.notes.roll_back(applied)
+        self.shed.roll_back(applied)
         self.urgent = {}
         self._use_features()
         self.openings = self.openings.only([self.place_of(uid) for uid in self.beginnings])

@@ -121,7 +121,7 @@ class JudgedState:
         elif isinstance(item.control, FeatureRecord):
             self.ledger.put_feature(item.control, item.base_offset, item.append_ns, self.rules.version)
         elif isinstance(item.control, LedgerChange):
-            self.ledger.take_change(item.control, item.base_offset, item.append_ns)
+            self.ledger.apply_change(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, CorrectionChange):
             self._take_correction(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, rules.Change):
@@ -147,7 +147,7 @@ class JudgedState:
                 decode_feature(body.tobytes()), meta.base_offset, meta.append_ns, self.rules.version
             )
         elif meta.kind == RecordKind.LEDGER:
-            self.ledger.take_change(decode_ledger_change(body.tobytes()), meta.base_offset, meta.append_ns)
+            self.ledger.apply_change(decode_ledger_change(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.CORRECTION:
             self._take_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
         self.last_append_ns = max(self.last_append_ns, meta.append_ns)
@@ -159,17 +159,17 @@ class JudgedState:
         before = ledger.sources
         self.schemas.put(record, offset)
         if switches:
-            ledger.take_schema(self.schemas, before, offset, self.last_append_ns)
+            ledger.apply_schema(self.schemas, before, offset, self.last_append_ns)
 
     def _take_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
         self.rules = self.rules.after(change, offset, append_ns)
         self.ledger.use_rules(self.rules)
-        self.ledger.take_rules(offset, append_ns, self.rules.version)
+        self.ledger.apply_rules(offset, append_ns, self.rules.version)
 
     def _take_correction(self, change: CorrectionChange, offset: int, append_ns: int) -> None:
         if isinstance(change, Step):
             self.taken_out[offset] = unpacked(change.taken_out)
-            self.refunds = self.ledger.take_correction(change, offset, append_ns)
+            self.refunds = self.ledger.apply_correction(change, offset, append_ns)
 
     def _take_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
         self.names.take(change, offset)
@@ -223,7 +223,7 @@ class JudgedState:
         Call it where there are features.
         """
         version = self.rules.version
-        self.ledger.take(data, columns, self.schemas, verdicts, base_offset, append_ns, version=version)
+        self.ledger.apply(data, columns, self.schemas, verdicts, base_offset, append_ns, version=version)
 
     def _take_ids(
         self,
@@ -295,7 +295,7 @@ class JudgedState:
         self.refusals.settle(end_offset, append_ns)
         if self.taken_out:
             self.taken_out = {step: out for step, out in self.taken_out.items() if step >= end_offset}
-        self.ledger.settle(end_offset, append_ns)
+        self.ledger.commit(end_offset, append_ns)
 
     def take_back(self, fold: Fold, index: PartitionIndex) -> None:
         """Go back to the offset of the fold."""
@@ -307,7 +307,7 @@ class JudgedState:
             self.names.take_back()
             self.refusals.take_back()
             self.taken_out = {}
-            self.ledger.take_back(applied)
+            self.ledger.roll_back(applied)
             # Metrics that only uncommitted records have brought are gone with these.
             self.schemas = fold.schemas.copy()
             self.rules = fold.rules

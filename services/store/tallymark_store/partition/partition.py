@@ -23,8 +23,8 @@ from tallymark_store.fold import Fold, erased_values, rules
 from tallymark_store.fold.alerts.reached_totals import ReachedTotals, decode_reached
 from tallymark_store.fold.billing.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.ledger.bill_marks import mark_ledger_change
 from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
+from tallymark_store.ledger.updates.review_flags import mark_ledger_change
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
 from tallymark_store.partition.freeze import TotalsHold

@@ -9,8 +9,8 @@ import numpy as np
 
 from tallymark_protocol.chunks.payload import COLUMNS, OK, explain, validate_payload
 from tallymark_protocol.messages import Appended
-from tallymark_store.ledger.postings import payload_of
-from tallymark_store.ledger.tables import Rows
+from tallymark_store.ledger.storage.pending_events import payload_of
+from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.partition.dedup import chunk_entries
 from tallymark_store.partition.judge import chunk_words
 from tallymark_store.partition.partition import Partition

@@ -34,11 +34,11 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.ledger import Ledger, key_of
-from tallymark_store.ledger.balances import PAST, PRESENT, Standing
 from tallymark_store.ledger.caps.counter import Caps
-from tallymark_store.ledger.draw_tables import Drawing, event_cost
-from tallymark_store.ledger.grant_changes import has_moved
-from tallymark_store.ledger.windows import NOTHING
+from tallymark_store.ledger.features.draw_tables import Drawing, event_cost
+from tallymark_store.ledger.grants.balances import PAST, PRESENT, Standing
+from tallymark_store.ledger.grants.windows import NOTHING
+from tallymark_store.ledger.updates.grant_changes import has_moved
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusal
 

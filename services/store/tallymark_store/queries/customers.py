@@ -20,8 +20,8 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.customers import OUTGROWN_DAYS, is_reversed
 from tallymark_protocol.rules.entitlements import sums_of
 from tallymark_protocol.values.name_search import name_test
-from tallymark_store.ledger.arrays import Ints
 from tallymark_store.ledger.rules.phases import phase_at
+from tallymark_store.ledger.storage.arrays import Ints
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.refusals import RefusalCount
 from tallymark_store.queries.account_slices import Accounts

@@ -20,7 +20,7 @@ from tallymark_store.fold import Fold, SchemaTable
 from tallymark_store.fold.files.wanted_groups import WantedUnits, units_between
 from tallymark_store.fold.reads.account_totals import Ints, merged_days
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.versions import OWN, Rate, UsageSlot
+from tallymark_store.ledger.features.versions import OWN, Rate, UsageSlot
 
 _UNDECLARED: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
 _WORD: Final = 2**64 - 1

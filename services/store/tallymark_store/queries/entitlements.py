@@ -6,8 +6,8 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN
 from tallymark_protocol.messages import EntitlementResult, GrantBalance
 from tallymark_protocol.model import Allowance
-from tallymark_store.ledger.balances import Balance, balances_in_force
-from tallymark_store.ledger.cap_states import full_caps
+from tallymark_store.ledger.grants.balances import Balance, balances_in_force
+from tallymark_store.ledger.reads.cap_states import full_caps
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.estimates import Estimator
 

@@ -23,9 +23,9 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.files.wanted_groups import WantedUnits, units_between
-from tallymark_store.ledger.arrays import Ints
-from tallymark_store.ledger.balances import Balance
+from tallymark_store.ledger.grants.balances import Balance
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, included_by
+from tallymark_store.ledger.storage.arrays import Ints
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import Accounts
 

@@ -17,9 +17,9 @@ from tallymark_store.fold.billing.corrections import Correction, Corrections
 from tallymark_store.ledger.caps.counts import kept, loaded, stored
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.notes import Notes
-from tallymark_store.ledger.starting_points import ShedSummaries
-from tallymark_store.ledger.subscriptions import Subscriptions
-from tallymark_store.ledger.tables import Rows
+from tallymark_store.ledger.storage.starting_points import ShedSummaries
+from tallymark_store.ledger.storage.subscriptions import Subscriptions
+from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.partition.account_names import AccountNames, Table
 from tallymark_store.partition.prepared import Ints
 from tallymark_store.partition.refusals import Refusals

@@ -41,13 +41,13 @@ from tallymark_store.fold.metrics.billing_days import BILLING
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
-from tallymark_store.ledger.billing_changes import billing_change
-from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.months import months_of_account, months_with_usage
-from tallymark_store.ledger.postings import event_rows, metric_keys
+from tallymark_store.ledger.decisions.alert_checks import due_review
+from tallymark_store.ledger.decisions.billing_changes import billing_change
+from tallymark_store.ledger.reads.monthly_usage import months_of_account, months_with_usage
 from tallymark_store.ledger.records import encode_ledger_change
-from tallymark_store.ledger.reviews import due_review
-from tallymark_store.ledger.tables import number_of
+from tallymark_store.ledger.recount.ended_months import EndedMonths
+from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
+from tallymark_store.ledger.storage.tables import number_of
 from tallymark_store.partition import judge
 from tallymark_store.partition.posting_records import posting_record
 from tallymark_store.wal import RecordKind
@@ -326,16 +326,16 @@ def test_a_record_saves_each_row_once_for_a_rollback(version):
     run.store(*[Event(account, "tokens", 1) for account in ACCOUNTS] * 1_000)
     assert 0 < tables.change_bytes - saved < 500 * len(ACCOUNTS)
     assert run.month(0, "current") == (RATE * 1_001, 0)
-    tables.take_back(offset)
+    tables.roll_back(offset)
     assert [rows.tobytes() for rows in (tables.grants, tables.months, tables.usages)] == before
 
 
 def test_a_long_list_of_saved_rows_gives_its_memory_back(monkeypatch):
-    monkeypatch.setattr("tallymark_store.ledger.tables._LISTED_KEPT", 2_048)
+    monkeypatch.setattr("tallymark_store.ledger.storage.tables._LISTED_KEPT", 2_048)
     run = Run(1, Allowance(10**9))
     for _ in range(2):
         run.store(*(Event(account, "tokens", 1) for account in range(5_000)))
-        run.ledger.tables.settle(run.partition.log_end)
+        run.ledger.tables.commit(run.partition.log_end)
         assert max(map(len, run.ledger.tables._lists.values())) <= 2_048
     assert run.month(4_999, "current") == (RATE * 2, 0)
 

@@ -7,7 +7,7 @@ from tallymark_core.layouts import Tranche as Fields
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_store.ledger.rules.draw_order import Offer, Rank, Tranche, shares_of
 from tallymark_store.ledger.rules.rollover import after_month
-from tallymark_store.ledger.tranches import Tranches
+from tallymark_store.ledger.storage.tranches import Tranches
 
 
 def test_usage_draws_on_the_remaining_tranches_by_expiry_and_then_by_rank():

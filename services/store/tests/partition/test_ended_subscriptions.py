@@ -3,7 +3,7 @@
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.phases import Phase
-from tallymark_store.ledger.subscriptions import Subscriptions
+from tallymark_store.ledger.storage.subscriptions import Subscriptions
 
 
 def with_plan(subscriptions):
@@ -24,5 +24,5 @@ def test_a_cancellation_that_is_taken_back_ends_nothing():
     subscriptions.change(TimelineChange(7, "base", 30, [Phase(0, 30, "pro")]), 1)
     subscriptions.change(TimelineChange(7, "base", 40, [Phase(1, 40)]), 2)
     assert with_plan(subscriptions) == [30]
-    subscriptions.take_back(2)
+    subscriptions.roll_back(2)
     assert with_plan(subscriptions) == [30, 40, 50]

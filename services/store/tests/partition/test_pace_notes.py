@@ -16,11 +16,11 @@ def test_a_later_alert_replaces_the_note():
     notes = with_both()
     assert notes.of(1, 0, PaceAlerted) == [SECOND]
     assert (Notes(notes.encode(9)).all, Notes(notes.encode(10)).all) == ([FIRST], [SECOND])
-    notes.settle(10)
+    notes.commit(10)
     assert len(notes) == 1
 
 
 def test_an_uncommitted_alert_is_taken_back():
     notes = with_both()
-    notes.take_back(9)
+    notes.roll_back(9)
     assert notes.of(1, 0, PaceAlerted) == notes.all == [FIRST]

@@ -18,11 +18,11 @@ from tallymark_protocol.periods.boundaries import from_ns, month_of
 from tallymark_protocol.periods.zones import UTC
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
-from tallymark_store.ledger.billing_changes import billing_change
+from tallymark_store.ledger.decisions.billing_changes import billing_change
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.records import Recount, SetBilling
-from tallymark_store.ledger.recounts import replay
-from tallymark_store.ledger.usage_rows import UsageRow, usage_rows
+from tallymark_store.ledger.recount.recounter import replay
+from tallymark_store.ledger.storage.usage_rows import UsageRow, usage_rows
 
 from .. import plans_model as model
 from ..store_driver import BASE, DAY

@@ -35,13 +35,13 @@ from tallymark_protocol.periods.names import to_spec
 from tallymark_protocol.periods.zones import UTC
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, VERSION
 from tallymark_store.ledger import ledger_parts
-from tallymark_store.ledger.billing_changes import next_microsecond
-from tallymark_store.ledger.months import months_with_usage
+from tallymark_store.ledger.decisions.billing_changes import next_microsecond
+from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_with
+from tallymark_store.ledger.reads.monthly_usage import months_with_usage
 from tallymark_store.ledger.records import Recount, SetBilling, SubscriptionChanges
-from tallymark_store.ledger.recounts import UnreadMonthsError, replay
-from tallymark_store.ledger.replay import uses_of
-from tallymark_store.ledger.shedding import NO_MONTH, chains_to_shed
-from tallymark_store.ledger.subscription_changes import Schedule, plans_with
+from tallymark_store.ledger.recount.recounter import UnreadMonthsError, replay
+from tallymark_store.ledger.recount.replay import uses_of
+from tallymark_store.ledger.recount.shedding import NO_MONTH, chains_to_shed
 
 from ..store_driver import BASE, DAY
 from .test_books import AUCKLAND, DEFAULTS, HOUR, Run

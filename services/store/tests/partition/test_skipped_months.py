@@ -11,9 +11,9 @@ from tallymark_protocol.model import Draw, Feature, Rollover
 from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, transitions
+from tallymark_store.ledger.grants.windows import GrantWindows
 from tallymark_store.ledger.rules.phases import Phase
 from tallymark_store.ledger.rules.plan_grants import Included, PlanGrant
-from tallymark_store.ledger.windows import GrantWindows
 
 RECORD = FeatureRecord(3, 1, Feature("api", [Draw("calls")]), [1], UTC, books=(4, 5))
 ZONES = (UTC, transitions("Pacific/Apia"), transitions("America/New_York"))

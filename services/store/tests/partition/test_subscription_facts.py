@@ -23,10 +23,10 @@ from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.instants import from_ns, to_ns
 from tallymark_protocol.periods.zones import UTC, transitions
 from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.decisions.subscription_changes import Schedule
 from tallymark_store.ledger.rules.phases import EARLIER_FIELDS, phase_at
 from tallymark_store.ledger.rules.plan_grants import grants_of_group
-from tallymark_store.ledger.subscription_changes import Schedule
-from tallymark_store.ledger.subscriptions import Subscriptions
+from tallymark_store.ledger.storage.subscriptions import Subscriptions
 
 RECORDS = {
     (code, version): PlanRecord(
@@ -189,7 +189,7 @@ def test_facts_are_taken_back_and_checkpointed_with_their_timeline():
     assert subscriptions.encode(2) == before != subscriptions.encode(3)
     restored = Subscriptions(subscriptions.encode(3))
     assert (restored.of(1), restored.facts_of(1, "")) == (subscriptions.of(1), subscriptions.facts_of(1, ""))
-    subscriptions.take_back(2)
+    subscriptions.roll_back(2)
     assert (subscriptions.encode(3), subscriptions.facts_of(1, "")) == (before, facts)
 
 

@@ -22,8 +22,8 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import RecordKind
-from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.months import users_of
+from tallymark_store.ledger.reads.monthly_usage import users_of
+from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
 
 _JOINED_MAX: Final = 100  # of a page: the query node reads each of them by itself

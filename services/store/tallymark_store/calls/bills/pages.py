@@ -51,9 +51,9 @@ from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.billing.frozen_plan_lines import frozen_lines
 from tallymark_store.fold.metrics.parts import counting
 from tallymark_store.fold.rules import V13_TERMS
-from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.plan_lines import plan_lines
-from tallymark_store.ledger.plan_usage import PlanUsage
+from tallymark_store.ledger.reads.plan_lines import plan_lines
+from tallymark_store.ledger.reads.plan_usage import PlanUsage
+from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
 
 _ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time

@@ -48,7 +48,7 @@ from tallymark_store.corrections.selection import backfilled_offset, copies_in_s
 from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
-from tallymark_store.ledger.cap_corrections import capped_properties
+from tallymark_store.ledger.updates.cap_corrections import capped_properties
 from tallymark_store.partition.withdrawn import undeclared_in
 
 _ATTEMPTS_MAX: Final = 8  # at an event that released SDKs or corrections change at the same time

@@ -18,9 +18,9 @@ from tallymark_store.calls.what_if.drafts import Draft
 from tallymark_store.calls.what_if.outcomes import Drawn, Outcome, outcome_of
 from tallymark_store.calls.what_if.single_allowances import has_grants, outcomes_of_single_allowance
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.ended_months import EndedMonths
+from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.rules.phases import Phase, started_ns
-from tallymark_store.ledger.usage_rows import UsageRow
+from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
 

@@ -18,8 +18,8 @@ from tallymark_store.calls.what_if.accounts import AccountComparison
 from tallymark_store.calls.what_if.drafts import Draft
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.ledger.account_grants import AccountGrants
-from tallymark_store.ledger.ended_months import MONTH_NS_MAX, EndedMonths
+from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts

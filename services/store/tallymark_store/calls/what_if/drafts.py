@@ -17,12 +17,12 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.definitions.plans import PlanRecord, default_plan_of
 from tallymark_protocol.messages import WhatIfStep
 from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.decisions.subscription_changes import Schedule
 from tallymark_store.ledger.rules.facts import Fact, Migration, Start
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timelines, phase_at
 from tallymark_store.ledger.rules.plan_grants import Included, included_by
 from tallymark_store.ledger.rules.terms import YEAR
-from tallymark_store.ledger.subscription_changes import Schedule
-from tallymark_store.ledger.subscriptions import version_of
+from tallymark_store.ledger.storage.subscriptions import version_of
 
 _VERSION: Final = 2**62  # of a draft: no migration moves an account away from it
 

@@ -10,13 +10,13 @@ from tallymark_protocol.definitions.features import UNLIMITED, replaces_default
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.account_grants import DEFAULT, Source
-from tallymark_store.ledger.ended_months import EndedMonths
-from tallymark_store.ledger.replay import MonthSums, Replayer
-from tallymark_store.ledger.shedding import reaches
-from tallymark_store.ledger.starting_points import ORIGIN
-from tallymark_store.ledger.usage_rows import UsageRow
-from tallymark_store.ledger.versions import UNMEASURED
+from tallymark_store.ledger.features.versions import UNMEASURED
+from tallymark_store.ledger.recount.account_grants import DEFAULT, Source
+from tallymark_store.ledger.recount.ended_months import EndedMonths
+from tallymark_store.ledger.recount.replay import MonthSums, Replayer
+from tallymark_store.ledger.recount.shedding import reaches
+from tallymark_store.ledger.storage.starting_points import ORIGIN
+from tallymark_store.ledger.storage.usage_rows import UsageRow
 
 
 class Drawn(NamedTuple):

@@ -17,13 +17,13 @@ from tallymark_protocol.periods.zones import UTC
 from tallymark_store.calls.what_if.drafts import Draft
 from tallymark_store.calls.what_if.outcomes import Drawn, Outcome
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.ended_months import MONTH_NS_MAX, EndedMonths, record_month
+from tallymark_store.ledger.grants.windows import DefaultAllowance
 from tallymark_store.ledger.notes import Settled
+from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths, record_month
 from tallymark_store.ledger.rules.phases import Timeline
 from tallymark_store.ledger.rules.plan_grants import Included, included_by
 from tallymark_store.ledger.rules.rollover import Carried, after_month, total
-from tallymark_store.ledger.starting_points import ShedSummary
-from tallymark_store.ledger.windows import DefaultAllowance
+from tallymark_store.ledger.storage.starting_points import ShedSummary
 
 
 def has_grants(ledger: Ledger, account: int, place: int) -> bool:

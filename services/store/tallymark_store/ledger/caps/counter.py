@@ -16,14 +16,14 @@ from tallymark_protocol.chunks.payload import C_EVENTS
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason
 from tallymark_store.fold.metrics.billing_days import Billings
-from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
 from tallymark_store.ledger.caps.sources import AccountCaps, HeldCap, Label, caps_of
 from tallymark_store.ledger.caps.tables import RULE_BYTES, CapRules, digest_shape
-from tallymark_store.ledger.postings import CAP
 from tallymark_store.ledger.records import OwnCap, SetCaps
-from tallymark_store.ledger.subscriptions import Subscriptions
-from tallymark_store.ledger.tables import Tables
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.pending_events import CAP
+from tallymark_store.ledger.storage.subscriptions import Subscriptions
+from tallymark_store.ledger.storage.tables import Tables
 
 _NEED_RULES, _NEED_ROOM, _REFUSED = 1, 2, 3  # as in the core, like the reasons and the request
 _REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing", "late", "values")
@@ -209,7 +209,7 @@ class Caps:
 
     def end_judging(self) -> None:
         """Take back what `judge` has counted."""
-        self.counts.take_back(TENTATIVE)
+        self.counts.roll_back(TENTATIVE)
 
     def read(self, account: int, place: int, held: HeldCap, now_ns: int) -> tuple[int, int, int]:
         """Return an account's own count of a cap, when its window ends (0: none is open), and since when counts of values are running."""

@@ -14,9 +14,9 @@ from tallymark_protocol import limits
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.fold.tables.growing_arrays import Arena
 from tallymark_store.fold.tables.hash_index import Index
-from tallymark_store.ledger.arrays import Bytes, Ints
 from tallymark_store.ledger.caps.tables import Shape
-from tallymark_store.ledger.tables import with_fields
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.tables import with_fields
 
 Rows = npt.NDArray[Any]
 
@@ -192,11 +192,11 @@ class Counts:
         """The memory of the tallies that are saved for a rollback."""
         return self.state[CapState.CHANGES] * _CHANGE.itemsize
 
-    def take_back(self, offset: int) -> None:
+    def roll_back(self, offset: int) -> None:
         """Take back what the records from an offset on have counted."""
         core.take_back_counts(self.native, offset)
 
-    def settle(self, end_offset: int, append_ns: int) -> None:
+    def commit(self, end_offset: int, append_ns: int) -> None:
         """Forget the changes below an offset, which are committed; and now and then the counts whose windows were over by then."""
         state = self.state
         if (count := state[CapState.CHANGES]) > _SPARE:

@@ -20,7 +20,7 @@ from tallymark_store.ledger.rules.cap_months import PlanMonth, plan_month
 from tallymark_store.ledger.rules.phases import Phase, Timeline, Timelines, phases_before, phases_from
 from tallymark_store.ledger.rules.plan_grants import Plans
 from tallymark_store.ledger.rules.terms import Calendar
-from tallymark_store.ledger.subscriptions import Subscriptions
+from tallymark_store.ledger.storage.subscriptions import Subscriptions
 
 OwnCaps = Mapping[int, list[OwnCap]]  # of one account, by the uid of a feature; replaced, and never changed
 _NONE: Final[OwnCaps] = {}
@@ -249,7 +249,7 @@ class AccountCaps:
             if account in self._customer_labels:
                 self._customer_labels[account] = _without_values(self._customer_labels[account])
 
-    def settle(self, end_offset: int) -> None:
+    def commit(self, end_offset: int) -> None:
         """Forget what the committed records below an offset have replaced."""
         if self._undo and self._undo[0].offset < end_offset:
             self._undo = [one for one in self._undo if one.offset >= end_offset]
@@ -271,7 +271,7 @@ class AccountCaps:
             {account: histories[account] for account in sorted(histories) if histories[account]},
         )
 
-    def take_back(self, applied: int) -> None:
+    def roll_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
         self.by_account, self._labels, self._customer_labels, self._histories = self._earlier(applied)
         self._undo = [one for one in self._undo if one.offset < applied]

@@ -1,0 +1,1 @@
+"""Decides which LEDGER record the leader writes for a call or a periodic check."""

@@ -1,0 +1,148 @@
+"""Decides what a call of `subscribe` does to the account's billing day (ADR 47). Pure.
+
+- The first subscription sets the billing day. If the billing can't begin as early as the subscription, the
+  subscription gets an anchor.
+- A restart, or the first payment after the trial that set it, begins a new billing month, unless it has an
+  anchor and the account has another product.
+- An account whose months begin at 00:00 takes the time of day of an anchor on its billing day.
+
+The account's other subscriptions keep their months.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from tallymark_protocol.definitions.plans import PlanRecord, group_of
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import Subscribe
+from tallymark_protocol.model import Allowance
+from tallymark_protocol.periods.account_months import AccountMonths, Billing
+from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.decisions.billing_changes import next_microsecond
+from tallymark_store.ledger.decisions.subscription_changes import Schedule
+from tallymark_store.ledger.records import LedgerChange, SetBilling, SubscriptionChanges, TimelineChange
+from tallymark_store.ledger.rules.facts import Start
+from tallymark_store.ledger.rules.phases import phases_before
+
+
+class NewBilling(Protocol):
+    """Returns the record that gives an account a billing day, as early as is possible from an instant on."""
+
+    def __call__(  # noqa: D102
+        self, *, day: int, clock_ns: int, zone: ZoneTable, from_ns: int, restarts: bool
+    ) -> SetBilling | None: ...
+
+
+class Subscribed(NamedTuple):
+    """What a call of `subscribe` changes."""
+
+    changes: list[TimelineChange]
+    billing: SetBilling | None = None
+
+
+def subscribed(
+    schedule: Schedule,
+    call: Subscribe,
+    record: PlanRecord,
+    overrides: dict[int, Allowance] | None,
+    new_billing: NewBilling,
+) -> Subscribed:
+    """Return what a call changes. Raises InvalidRequestError."""
+    group, billings = group_of(record.plan), schedule.calendar.months.billings
+    zone = billings[-1].zone if billings else schedule.calendar.zone
+    if call.zone not in {None, zone.name, UTC.name if call.anchor_ns else None}:
+        raise InvalidRequestError(
+            f"the account's billing months are in {zone.name}: set its billing day to change the time zone"
+        )
+    facts = schedule.subscribe(call, record, overrides)
+    start = next(one for one in facts if isinstance(one, Start))
+    changes, start_ns = schedule.changes({group: facts}), schedule.instant_of(group, start.due)
+    has_changed = bool(changes) and changes[0].from_ns < TIME_END_NS
+    is_new_term = has_changed and call.first_month == "new" and changes[0].from_ns <= start_ns
+    is_new_term |= has_changed and _is_first_payment(schedule, group, start, start_ns)
+    restarts = bool(billings) and is_new_term and start_ns <= schedule.now_ns
+    anchor_ns = call.anchor_ns or (start_ns if restarts and schedule.is_anchored(group) else 0)
+    wanted = Anchor.at(anchor_ns or start_ns, zone)
+    if call.billing_day not in {None, wanted.day} or not anchor_ns:
+        wanted = wanted._replace(day=call.billing_day or wanted.day, clock_ns=0)
+
+    if not billings:
+        follows = has_changed
+        if follows and isinstance(call.when, int) and start_ns > schedule.now_ns:
+            raise InvalidRequestError(
+                "the account has no billing day, which a subscription in the future can't set: set the "
+                "billing day first"
+            )
+    elif restarts:
+        follows = not anchor_ns or (record.plan.kind == "base" and not schedule.has_other_product(group))
+    else:
+        is_at_midnight = (billings[-1].day, billings[-1].clock_ns) == (wanted.day, 0)
+        follows = has_changed and record.plan.kind == "base" and is_at_midnight and wanted.clock_ns > 0
+    if (
+        not follows
+        and call.billing_day is not None
+        and (not billings or call.billing_day != billings[-1].day)
+    ):
+        raise InvalidRequestError(
+            "billing_day goes with an account's first subscription, or with a change that starts a new "
+            "month: "
+            "set the account's billing day instead"
+        )
+
+    from_ns, billing = min(start_ns, schedule.now_ns), None
+    if follows:
+        billing = new_billing(
+            day=wanted.day, clock_ns=wanted.clock_ns, zone=zone, from_ns=from_ns, restarts=restarts
+        )
+    if billing is not None and not billings and not anchor_ns and billing.from_ns > start_ns:
+        schedule.check_has_terms()
+        anchor_ns = _instant_of(wanted)
+    if billing is None and anchor_ns == start.anchor_ns:
+        return Subscribed(changes)
+    new = {group: [replace(one, anchor_ns=anchor_ns) if one is start else one for one in facts]}
+    if billing is None:
+        return Subscribed(schedule.changes(new))
+    if billings and schedule.has_terms:
+        kept_ns = (
+            min(billing.from_ns, schedule.now_ns) - 1_000
+        )  # while the month is still the former billing's
+        former = schedule.calendar.months.billing_at(kept_ns) or billings[0]
+        kept = Anchor(wanted.month, former.day, former.clock_ns, former.zone)
+        new = schedule.scheduled_groups() | new | schedule.anchorings(_instant_of(kept), kept_ns, but=group)
+    return Subscribed(schedule.changes(new, _months_with(schedule.calendar.months, billing, zone)), billing)
+
+
+def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: int) -> bool:
+    """Return whether a fact with an anchor begins the first paid term of an account whose billing day only a trial has set."""
+    months, earlier = schedule.calendar.months, phases_before(schedule.timeline(group), start_ns)
+    if not start.anchor_ns or start.trial_ends_ns or len(months.billings) != 1 or not earlier:
+        return False
+    (billing,) = months.billings
+    is_set_by_trial = billing.from_ns == earlier[0].start_ns and not earlier[0].anchor_ns
+    is_its_day = (billing.day, billing.clock_ns) == (Anchor.at(billing.from_ns, billing.zone).day, 0)
+    moves = Anchor.at(start.anchor_ns, billing.zone).day != billing.day
+    return is_set_by_trial and is_its_day and moves and not any(one.paid for one in earlier)
+
+
+def with_waiting_changes(ledger: Ledger, billing: SetBilling, zone: ZoneTable, now_ns: int) -> LedgerChange:
+    """Return the record for a new billing day. What waits for the end of a term moves with that end."""
+    schedule = Schedule(ledger, billing.account, ledger.subscriptions.plans, next_microsecond(now_ns))
+    changes = schedule.moved_by(_months_with(schedule.calendar.months, billing, zone))
+    return SubscriptionChanges(changes, None, billing) if changes else billing
+
+
+def _months_with(months: AccountMonths, change: SetBilling, zone: ZoneTable) -> AccountMonths:
+    """Return an account's months as they are after a record."""
+    earlier = [one for one in months.billings if one.from_ns < change.from_ns]
+    return AccountMonths([*earlier, Billing(change.from_ns, change.day, zone, clock_ns=change.clock_ns)])
+
+
+def _instant_of(anchor: Anchor) -> int:
+    """Return an instant with an anchor's day and time: in its month, or in the month before if its own is too short."""
+    found = anchor.start_in(anchor.month)
+    return found if Anchor.at(found, anchor.zone).day == anchor.day else anchor.start_in(anchor.month - 1)

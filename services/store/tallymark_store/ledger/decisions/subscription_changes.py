@@ -1,0 +1,494 @@
+"""Resolves a call about a subscription into facts, and derives what they change of its timeline (ADR 47).
+
+Pure.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final, get_args
+
+from msgspec.structs import astuple, replace
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.plans import PlanRecord, group_of
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import (
+    ChangeKind,
+    MigrationStep,
+    Subscribe,
+    SubscriptionCancel,
+    SubscriptionPause,
+    SubscriptionResume,
+    SubscriptionUpdate,
+    SubscriptionWithdraw,
+    When,
+)
+from tallymark_protocol.model import Allowance
+from tallymark_protocol.periods.account_months import AccountMonths
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_store.fold.rules import NEVER
+from tallymark_store.ledger import Ledger
+from tallymark_store.ledger.grants.windows import NOTHING, DefaultAllowance
+from tallymark_store.ledger.records import TimelineChange
+from tallymark_store.ledger.rules.downgrades import is_downgrade
+from tallymark_store.ledger.rules.facts import (
+    Anchoring,
+    Cancellation,
+    ContractEnd,
+    Due,
+    Fact,
+    Kind,
+    Migration,
+    Overrides,
+    Pause,
+    Quantity,
+    Resumption,
+    Start,
+    Withdrawal,
+)
+from tallymark_store.ledger.rules.legacy_timelines import as_earlier, facts_of
+from tallymark_store.ledger.rules.phases import (
+    NO_PLAN,
+    Phase,
+    Timeline,
+    Timelines,
+    phase_at,
+    phases_from,
+    settings_of,
+    started_ns,
+)
+from tallymark_store.ledger.rules.plan_grants import Included, Plans
+from tallymark_store.ledger.rules.proration import prorated_after, replaces_default
+from tallymark_store.ledger.rules.terms import Calendar, term_end
+from tallymark_store.ledger.rules.timelines import Context, Derivation
+from tallymark_store.ledger.storage.subscriptions import version_of
+
+ALL_GROUPS: Final = "*"  # keeps the dated facts about all plans, for the groups that the account gets later
+_CHANGES: Final[tuple[Kind, ...]] = get_args(ChangeKind)
+_WITHDRAWN_BY_DEFAULT: Final = tuple(kind for kind in _CHANGES if kind != "end")
+_FACTS_A_CHANGE: Final = 5  # that one call makes at most
+
+NewFacts = dict[str, list[Fact]]  # by group
+_Head = tuple[int, int, Due, str]  # the fields that all facts have
+
+
+def plans_with(ledger: Ledger, record: PlanRecord | None) -> Plans:
+    """Return the plans of a ledger, and one that it may lack."""
+    known = ledger.subscriptions.plans
+    if record is None or (key := (record.plan.code, record.plan.version)) in known:
+        return known
+    return ChainMap({key: version_of(record)}, known)
+
+
+class Schedule:
+    """The subscriptions of one account. Its methods raise InvalidRequestError.
+
+    Args:
+        ledger: as of the log's end.
+        account: its number.
+        plans: all that the account has or gets.
+        now_ns: the append time of the record that will have the changes. No stored event is as late.
+        zone: whose calendar months an account without a billing day has.
+
+    Attributes:
+        has_terms: whether the log's rules know facts. If not, a change has only a timeline of rules 12.
+        calendar: of the account.
+    """
+
+    def __init__(
+        self, ledger: Ledger, account: int, plans: Plans, now_ns: int, zone: ZoneTable = UTC
+    ) -> None:
+        self.has_terms = ledger.terms_ns != NEVER
+        self._ledger, self._account, self._plans, self.now_ns = ledger, account, plans, now_ns
+        self.calendar = Calendar(ledger.billings.months_of(account), zone)
+        self._timelines = ledger.subscriptions.of(account)
+
+    # ------------------------------------------------------------ from a call to facts
+
+    def subscribe(
+        self, call: Subscribe, record: PlanRecord, overrides: dict[int, Allowance] | None
+    ) -> list[Fact]:
+        """Return the facts that put the account on a plan. `overrides` are those of the call, by uid."""
+        group = group_of(record.plan)
+        current = self._current(group)
+        same = self._subscription_to(call.plan, group) or Phase(0, 0, call.plan, record.plan.version)
+        wanted = replace(
+            same,
+            version=call.version or same.version,
+            quantity=call.quantity or (same if same.start_ns else current).quantity,
+            overrides=same.overrides if overrides is None else overrides,
+        )
+        wanted = replace(wanted, years_ns=current.years_ns * self._keeps_years(call, current, wanted))
+        has_trial = call.trial_days is not None or call.trial_ends_ns is not None
+        may_wait = call.first_month == "whole" and not has_trial and not current.trial_ends_ns
+        due = self._due(call.when, waits=may_wait and self._is_downgrade(current, wanted))
+        head = self._head(group, due, call.plan)
+        start = Start(
+            *head,
+            wanted.version,
+            call.version is None,
+            call.source,
+            call.first_month,
+            call.anchor_ns or 0,
+            call.anchor_ns is not None and call.zone == UTC.name,
+            call.term,
+            continues=call.after_trial == "continue",
+            shares_allowance=not self.has_terms,
+        )
+        if start.anchor_ns or call.term or self._plans[call.plan, wanted.version].record.plan.term != "month":
+            self.check_has_terms()
+        start_ns = self.instant_of(group, due) if has_trial or call.ends_ns is not None else 0
+        if has_trial:
+            start = replace(start, trial_ends_ns=self._trial_end(call, group, start_ns))
+        # What is scheduled for the paid plan goes on beneath a trial that doesn't replace it.
+        named = call.plan if start.trial_ends_ns and not start.continues else ""
+        kinds: tuple[Kind, ...] = _CHANGES if call.version is None else (*_CHANGES, "migration")
+        facts = [Withdrawal(*head[:3], named, kinds), start, *_options(head, call.quantity, overrides)]
+        if call.ends_ns is not None:
+            if call.ends_ns <= start_ns:
+                raise InvalidRequestError(f"the subscription must end after its start, {rfc3339(start_ns)}")
+            facts.append(ContractEnd(*head[:2], call.ends_ns, call.plan))
+        return facts
+
+    def _keeps_years(self, call: Subscribe, current: Phase, wanted: Phase) -> bool:
+        """Return whether a subscription with yearly terms still has them after a call."""
+        if call.term is not None or not current.years_ns:
+            return call.term == "year"
+        had, gets = (self._plans[one.plan, one.version].record.plan.term for one in (current, wanted))
+        return gets == "year" or had == "month"  # then an earlier call has named the term
+
+    def _trial_end(self, call: Subscribe, group: str, start_ns: int) -> int:
+        """Return when the trial of a call ends; 0 if it is over, and the plan continues."""
+        timeline = self.timeline(group)
+        current, continues = phase_at(timeline, start_ns) or NO_PLAN, call.after_trial == "continue"
+        is_same = current.plan == call.plan
+        if is_same and not current.trial_ends_ns and not continues:
+            raise InvalidRequestError(
+                f"the account is already on {call.plan!r}, and would lose it at the end of a trial: cancel "
+                "it first"
+            )
+        began_ns = started_ns(timeline, current) if is_same else start_ns
+        ends_ns = (
+            began_ns + (call.trial_days or 0) * DAY_NS if call.trial_ends_ns is None else call.trial_ends_ns
+        )
+        if ends_ns <= start_ns and continues:
+            return 0
+        if not start_ns < ends_ns < TIME_END_NS:
+            raise InvalidRequestError(f"the trial must end after {rfc3339(start_ns)}")
+        return ends_ns
+
+    def update(
+        self, call: SubscriptionUpdate, group: str, overrides: dict[int, Allowance] | None
+    ) -> list[Fact]:
+        """Return the facts that change the quantity or the overrides of a subscription, and nothing else."""
+        current, when = self._subscription_to(call.plan, group), call.when
+        if current is None and not isinstance(when, int):
+            scheduled = (one for one in self._from_now(group) if one.plan == call.plan)
+            if (current := next(scheduled, None)) is None:
+                raise InvalidRequestError(
+                    f"the account has no subscription to {call.plan!r}: subscribe it first"
+                )
+            when = current.start_ns
+        waits = False
+        if current is not None and call.first_month == "whole" and not current.trial_ends_ns:
+            wanted = replace(
+                current,
+                quantity=call.quantity or current.quantity,
+                overrides=current.overrides if overrides is None else overrides,
+            )
+            waits = self._is_downgrade(current, wanted)
+        head = self._head(group, self._due(when, waits=waits), call.plan)
+        facts = _options(head, call.quantity, overrides, prorates=call.first_month == "prorated")
+        kinds = tuple(fact.kind for fact in facts if fact.kind is not None)
+        return [Withdrawal(*head[:3], "", kinds, only_waiting=True), *facts]
+
+    def cancel(self, call: SubscriptionCancel, record: PlanRecord | None) -> NewFacts:
+        """Return the facts that end the subscription to a plan, or all subscriptions."""
+        found: NewFacts = {}
+        for group in self._groups(call.plan, record, is_dated=isinstance(call.when, int)):
+            if isinstance(call.when, int) or self._subscription_to(call.plan, group):
+                found[group] = [Cancellation(*self._head(group, self._due(call.when, waits=True), call.plan))]
+            else:  # the plan is only scheduled
+                found[group] = [Withdrawal(*self._head(group, self.now_ns, call.plan), _CHANGES)]
+        return found
+
+    def withdraw(self, call: SubscriptionWithdraw) -> NewFacts:
+        """Return the facts that withdraw what is scheduled in a plan's group, or in all groups."""
+        kinds = _WITHDRAWN_BY_DEFAULT if call.kind is None else (call.kind,)
+        return {
+            group: [Withdrawal(*self._head(group, self.now_ns, ""), kinds)]
+            for group in self._groups(call.plan, None, is_dated=False)
+        }
+
+    def pause(self, call: SubscriptionPause | SubscriptionResume, record: PlanRecord | None) -> NewFacts:
+        """Return the facts that pause or resume the subscription to a plan, or all subscriptions."""
+        self.check_has_terms()
+        kind, due = (
+            Pause if isinstance(call, SubscriptionPause) else Resumption,
+            self._due(call.when, waits=False),
+        )
+        groups = self._groups(call.plan, record, is_dated=isinstance(call.when, int))
+        if not groups:
+            raise InvalidRequestError(
+                f"the account has no subscription{f' to {call.plan!r}' if call.plan else ''}: subscribe it "
+                "first"
+            )
+        return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
+
+    def migrate(self, step: MigrationStep, group: str) -> tuple[int, list[TimelineChange]] | None:
+        """Move the account to a version of its plan. Also return the former version."""
+        migration = Migration(0, 0, 0, step.plan, step.version, step.from_version)
+        covered = (one for one in self._from_now(group) if migration.covers(one.plan, one.version))
+        if (first := next(covered, None)) is None:
+            return None
+        if self._plans[step.plan, step.version].record.plan.term != "month":
+            self.check_has_terms()
+        waits = step.when is None and self._is_downgrade(first, replace(first, version=step.version))
+        head = self._head(group, self._due(step.when, waits=waits), step.plan)
+        changes = self.changes({group: [Migration(*head, step.version, step.from_version)]})
+        return (first.version, changes) if changes else None
+
+    def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
+        """Return the facts by which the subscriptions of all groups but one keep their months from an instant on."""
+        return {
+            group: [Anchoring(*self._head(group, time_ns, ""), anchor_ns)]
+            for group, timeline in self._timelines.items()
+            if group != but
+            and any(not one.anchor_ns for one in (phase_at(timeline, time_ns) or NO_PLAN).subscriptions())
+        }
+
+    def timeline(self, group: str) -> Timeline:
+        """Return the account's timeline in a group."""
+        return self._timelines.get(group, ())
+
+    def is_anchored(self, group: str) -> bool:
+        """Return whether the account's subscription in a group has an anchor."""
+        return bool(self._current(group).anchor_ns)
+
+    def has_other_product(self, group: str) -> bool:
+        """Return whether the account has or will have a base plan in another group."""
+        return any(
+            self._plans[one.plan, one.version].record.plan.kind == "base"
+            for other in self._timelines
+            if other != group
+            for one in self._from_now(other)
+        )
+
+    def instant_of(self, group: str, due: Due) -> int:
+        """Return when a fact would take effect that is announced now."""
+        if isinstance(due, int):
+            return due
+        timeline = self.timeline(group)
+        return term_end(timeline, self.calendar, self.now_ns, of_month=due == "month_end")
+
+    def _due(self, when: When, *, waits: bool) -> Due:
+        if when is None:
+            return "term_end" if waits else self.now_ns
+        return self.now_ns if when == "now" else when
+
+    def _head(self, group: str, due: Due, plan: str) -> _Head:
+        facts = self._ledger.subscriptions.facts_of(self._account, group)
+        call = facts[-1].call + 1 if facts else len(self.timeline(group)) + 1
+        return call, min(due, self.now_ns) if isinstance(due, int) else self.now_ns, due, plan
+
+    def _groups(self, plan: str, record: PlanRecord | None, *, is_dated: bool) -> list[str]:
+        """Return the groups that a call concerns.
+
+        A dated call may concern a subscription that has yet to arrive.
+        """
+        if is_dated and self.has_terms and (record is not None or not plan):
+            return list(
+                dict.fromkeys([*self._timelines, ALL_GROUPS]) if record is None else [group_of(record.plan)]
+            )
+        return [
+            group
+            for group, timeline in self._timelines.items()
+            if any(plan in {"", one.plan} for one in (timeline if is_dated else self._from_now(group)))
+        ]
+
+    def _from_now(self, group: str) -> list[Phase]:
+        """Return the subscriptions that a group has or will have, the suspended ones too."""
+        phases = phases_from(self.timeline(group), self.now_ns)
+        return [one for phase in phases for one in phase.subscriptions()]
+
+    def _subscriptions(self, group: str) -> list[Phase]:
+        timeline = self.timeline(group)
+        current = phase_at(timeline, self.now_ns) or NO_PLAN
+        if (
+            current.trial_ends_ns and not current.trial_starts_ns
+        ):  # of rules 12, which don't note what it suspends
+            following = phase_at(timeline, current.trial_ends_ns) or NO_PLAN
+            return [
+                current,
+                *(following.subscriptions() if following.start_ns == current.trial_ends_ns else ()),
+            ]
+        return current.subscriptions()
+
+    def _current(self, group: str) -> Phase:
+        return next(iter(self._subscriptions(group)), NO_PLAN)
+
+    def _subscription_to(self, plan: str, group: str) -> Phase | None:
+        return next((one for one in self._subscriptions(group) if plan in {"", one.plan}), None)
+
+    def _is_downgrade(self, current: Phase, wanted: Phase) -> bool:
+        return is_downgrade(current, wanted, self._plans)
+
+    def check_has_terms(self) -> None:
+        """Raise UnavailableError unless the log's rules know facts."""
+        if not self.has_terms:
+            raise UnavailableError(
+                "a store in the cluster doesn't support anchors, yearly terms and pauses yet: finish the "
+                "upgrade"
+            )
+
+    # ------------------------------------------------------------ from facts to changes
+
+    def changes(self, new: NewFacts, months: AccountMonths | None = None) -> list[TimelineChange]:
+        """Return the changes for the facts of one call.
+
+        `months` are the account's, if the call changes its billing day.
+        """
+        calendar = self.calendar if months is None else self.calendar._replace(months=months)
+        found = self._changes(new, calendar, self._timelines, {})
+        timelines = {
+            **self._timelines,
+            **{one.group: one.applied_to(self.timeline(one.group)) for one in found},
+        }
+        if found and (prorated := prorated_after(timelines, min(one.from_ns for one in found))):
+            found = self._changes(
+                new | {one: new.get(one, []) for one in prorated}, calendar, timelines, prorated
+            )
+        if len({*self._timelines, *(one.group for one in found)} - {ALL_GROUPS}) > limits.SUBSCRIPTIONS_MAX:
+            raise InvalidRequestError(
+                f"an account subscribes in at most {limits.SUBSCRIPTIONS_MAX} groups of plans"
+            )
+        return found
+
+    def moved_by(self, months: AccountMonths) -> list[TimelineChange]:
+        """Return the changes by which the facts that wait for a term's end follow a new billing day."""
+        return self.changes(self.scheduled_groups(), months) if self.has_terms else []
+
+    def scheduled_groups(self) -> NewFacts:
+        """Return no facts for each group in which a change is scheduled, so that its timeline is derived again."""
+        timelines = self._timelines.items()
+        return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
+
+    def _changes(
+        self, new: NewFacts, calendar: Calendar, timelines: Timelines, derived_ns: Mapping[str, int]
+    ) -> list[TimelineChange]:
+        """Return the changes of some groups.
+
+        `derived_ns` has the instants from which some are derived again in any case.
+        """
+        number, found = self._ledger.subscriptions.next_number(self._account), []
+        for group, facts in new.items():
+            others = [one for name, one in timelines.items() if name != group]
+            context = Context(self._plans, calendar, partial(self._default_at, others))
+            change = self._change(group, facts, context, number, derived_ns.get(group, self.now_ns))
+            if change is not None:
+                number += len(change.phases)
+                found.append(change)
+        return found
+
+    def _change(
+        self, group: str, new: list[Fact], context: Context, number: int, derived_ns: int
+    ) -> TimelineChange | None:
+        """Return what some facts change in a group; None if the call that has made them is a repeat."""
+        old, known = self.timeline(group), self._facts(group)
+        from_ns = min([self.now_ns, *(fact.announced_ns for fact in new)])
+        derivation = Derivation([*known, *new], context, old, min(from_ns, derived_ns))
+        derivation.run_until(self.now_ns)
+        before = derivation.scheduled()
+        derivation.run_until(self.now_ns + 1)
+        after = derivation.scheduled()
+        if len(after) > max(len(before), limits.SUBSCRIPTION_SCHEDULED_MAX):
+            raise InvalidRequestError(
+                f"a subscription has at most {limits.SUBSCRIPTION_SCHEDULED_MAX} scheduled changes: withdraw "
+                "some"
+            )
+        derivation.run_until(TIME_END_NS)
+        timeline = derivation.phases if self.has_terms else as_earlier(derivation.phases, [*known, *new])
+        same = _common_length(old, timeline)
+        if same == len(old) == len(timeline):
+            is_scheduled = any(one not in before for one in after) or any(one not in after for one in before)
+            # A dated fact may change nothing until an earlier one arrives.
+            is_news = not _is_repeat(known, new) if from_ns < self.now_ns else is_scheduled
+            if not is_news or not self.has_terms:
+                return None
+        _check_size(
+            old, timeline, len(known), ends=same < len(timeline) and not timeline[same].subscriptions()
+        )
+        stored = self._ledger.subscriptions.facts_of(self._account, group)
+        return TimelineChange(
+            self._account,
+            group,
+            min(
+                (phases[same].start_ns for phases in (old, timeline) if same < len(phases)),
+                default=TIME_END_NS,
+            ),
+            [replace(phase, number=at) for at, phase in enumerate(timeline[same:], number)],
+            [*known[len(stored) :], *new] if self.has_terms else [],
+        )
+
+    def _facts(self, group: str) -> Sequence[Fact]:
+        """Return a group's facts.
+
+        Its first ones come from a timeline of rules 12, or from earlier calls about all plans.
+        """
+        subscriptions = self._ledger.subscriptions
+        if stored := subscriptions.facts_of(self._account, group):
+            return stored
+        if timeline := self._timelines.get(group):
+            return facts_of(timeline, self.now_ns - 1, self.calendar.month_at(self.now_ns).end_ns)
+        return [replace(one, call=0) for one in subscriptions.facts_of(self._account, ALL_GROUPS)]
+
+    def _default_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
+        """Return the default allowance that a plan replaces at an instant, unless a plan of another group has replaced it."""
+        place = self._ledger.place_of(uid)
+        is_replaced = any(
+            replaces_default(phase_at(one, time_ns - 1) or NO_PLAN, self._plans, uid) for one in others
+        )
+        if is_replaced or place not in self._ledger.versions.beginnings:
+            return None
+        amount, every, overage_max = DefaultAllowance.of(self._ledger.versions.allowance_at(place, time_ns))
+        return None if amount == NOTHING else Included(every, amount, overage_max, None, None)
+
+
+def _options(
+    head: _Head, quantity: int | None, overrides: dict[int, Allowance] | None, *, prorates: bool = False
+) -> list[Fact]:
+    """Return the facts of a call's options. An omitted option makes none."""
+    found: list[Fact] = [] if quantity is None else [Quantity(*head, quantity, prorates)]
+    return found if overrides is None else [*found, Overrides(*head, overrides, prorates)]
+
+
+def _common_length(old: Timeline, new: Timeline) -> int:
+    """Return how many of their first phases two timelines have in common."""
+    for count, (one, other) in enumerate(zip(old, new, strict=False)):
+        if one is not other and _key_of(one) != _key_of(other):
+            return count
+    return min(len(old), len(new))
+
+
+def _key_of(phase: Phase) -> tuple[object, ...]:
+    return phase.start_ns, settings_of(phase), phase.prorated, phase.ends_contract
+
+
+def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:
+    """Return whether the last call that was announced at the same instant has made the same facts."""
+    earlier = [one for one in known if one.announced_ns == new[0].announced_ns][-len(new) :]
+    return [(type(one), *astuple(one)[1:]) for one in earlier] == [
+        (type(one), *astuple(one)[1:]) for one in new
+    ]
+
+
+def _check_size(old: Timeline, new: Timeline, fact_count: int, *, ends: bool) -> None:
+    """Refuse a change beyond the limit, unless it ends the subscription."""
+    most = limits.SUBSCRIPTION_CHANGES_MAX
+    if (len(new) > max(len(old), most) or fact_count >= _FACTS_A_CHANGE * most) and not ends:
+        raise InvalidRequestError(f"a subscription has at most {most:,} changes")

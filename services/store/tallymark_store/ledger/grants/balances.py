@@ -1,0 +1,149 @@
+"""Computes the balances of an account's grants at an instant, without changing any row."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED, replaces_default
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Window
+from tallymark_store.ledger.storage.tables import UNUSED, WHOLE_GRANT, Row
+
+
+class Balance(NamedTuple):
+    """What an account has of a grant, or of a default allowance, at an instant."""
+
+    amount: int  # for the window; UNLIMITED
+    used: int
+    beyond: int  # usage in the window for which no grant had anything left
+    starts_ns: int
+    expires_ns: int
+    window: Period
+    every: int  # as in GRANT
+    offset: int  # of the event that made the grant; -1 of a default allowance
+    overage_max: int = 0  # 0: the limit is hard; UNLIMITED
+    past: Window | None = None
+    carried: int = 0  # the part of the amount that earlier months have left
+    granted: int = 0  # the amount by the terms, which is less than `amount` where it was lowered below `used`
+
+
+# What an event can draw on, as bits. Two events compete for room where their reaches have a bit in common.
+PRESENT: Final = 1  # the running windows of the grants that are in force
+PAST: Final = 2  # windows that are over and grants that have expired, which only late events reach
+
+
+class Standing(NamedTuple):
+    """What an account has of a feature for an event."""
+
+    left: int  # of its grants; UNLIMITED; NOTHING where no grant and no default allowance is in force
+    resets_ns: int  # when some amount is there anew
+    over: int  # the overage so far
+    overage_max: int  # up to which events are taken; UNLIMITED
+    held: int = 0  # of these grants, by reservations
+    reach: int = PRESENT  # or PAST, or both
+    reserved: int = 0  # by the reservations that count towards caps: also of amounts that have ended
+
+
+def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
+    """Return the balances of an account's grants at an instant, which is not before the last record."""
+    rows = list(grants)
+    if all(grant["every"] != EVERY_DEFAULT for grant in rows):
+        rows.append(np.zeros(1, WHOLE_GRANT)[0])
+        rows[-1]["every"], rows[-1]["expires_ns"] = EVERY_DEFAULT, TIME_END_NS
+    found = []
+    for grant in rows:
+        is_default = grant["every"] == EVERY_DEFAULT
+        if (is_default and windows.default.amount == NOTHING) or grant["offset"] == UNUSED:
+            continue
+        (period, amount, used, beyond, plan), past = windows.latest(grant, now_ns)
+        overage_max = int(grant["overage_max"]) if plan is None else plan.overage_max
+        granted = amount
+        if amount != UNLIMITED:
+            amount = max(
+                amount, min(used, limits.VALUE_MAX)
+            )  # what was used stays granted, where the amount was lowered
+        found.append(
+            Balance(
+                amount,
+                used,
+                beyond,
+                int(grant["starts_ns"]),
+                int(grant["expires_ns"]),
+                period,
+                int(grant["every"]),
+                -1 if is_default else int(grant["offset"]),
+                windows.default.overage_max if is_default else overage_max,
+                past,
+                0 if plan is None else sum(one for _, one in plan.carried),
+                granted,
+            )
+        )
+    return found
+
+
+def balances_in_force(found: list[Balance], now_ns: int) -> list[Balance]:
+    """Return what an account can use at an instant: its grants in force, and the default allowance unless a grant takes its place."""
+    granted = [
+        one for one in found if one.every != EVERY_DEFAULT and one.starts_ns <= now_ns < one.expires_ns
+    ]
+    if any(replaces_default(one.every) for one in granted):
+        return granted
+    return granted + [one for one in found if one.every == EVERY_DEFAULT]
+
+
+def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: bool) -> Standing:
+    """Return what `tm_left` in the core does, also where a window is over, and for an event of an earlier time."""
+    running = balances_in_force(found, now_ns)
+    ends = [one.window.end_ns for one in running if one.window.end_ns < one.expires_ns]
+    in_force = balances_in_force(found, min(time_ns, now_ns)) if has_books else running
+    lefts, overage_maxima, over, reach = [], [], 0, 0
+    for one in in_force:
+        window = (
+            Window(one.window, one.amount, one.used, one.beyond)
+            if one.window.start_ns <= time_ns
+            else one.past
+        )
+        if window is not None and window.period.start_ns <= time_ns:
+            lefts.append(UNLIMITED if window.amount == UNLIMITED else max(window.amount - window.used, 0))
+            overage_maxima.append(one.overage_max)
+            over += window.beyond
+            if window is one.past and one.carried and UNLIMITED not in {one.amount, window.amount}:
+                lefts[-1] = min(lefts[-1], max(one.amount - one.used, 0))  # what it left may be spent by now
+                reach |= PAST | PRESENT
+            elif window is one.past or one not in running:
+                reach |= PAST
+            elif lefts[-1] or one.overage_max:
+                reach |= PRESENT
+        elif has_books:  # nobody knows what a forgotten window has left, unless it had no end
+            lefts.append(min(one.amount, 0))
+            overage_maxima.append(min(one.overage_max, 0))
+    left = _sum(lefts) if in_force else NOTHING
+    return Standing(
+        left,
+        min(ends, default=TIME_END_NS),
+        min(over, limits.VALUE_MAX),
+        _sum(overage_maxima),
+        reach=(reach or PAST) if time_ns < now_ns and has_books else PRESENT,
+    )
+
+
+def renewal_of(found: list[Balance], now_ns: int) -> int:
+    """Return when another grant, or the default allowance, comes into force with something left; TIME_END_NS if none does."""
+    running = balances_in_force(found, now_ns)
+    for change_ns in sorted(
+        {ns for one in found for ns in (one.starts_ns, one.expires_ns) if now_ns < ns < TIME_END_NS}
+    ):
+        for one in balances_in_force(found, change_ns):
+            if one not in running and (one.amount or one.overage_max):
+                is_spent = one.amount != UNLIMITED and one.used >= one.amount and not one.overage_max
+                return max(change_ns, one.window.end_ns) if is_spent else change_ns
+    return TIME_END_NS
+
+
+def _sum(amounts: list[int]) -> int:
+    return UNLIMITED if UNLIMITED in amounts else min(sum(amounts), limits.VALUE_MAX)

@@ -1,0 +1,105 @@
+"""Reads the grants that a payload's events create.
+
+Terms are parsed once per property set, because many accounts get the same terms. Other events of a grants
+metric change a grant, or begin or end a reservation. Those events are rare, and are read individually.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.library import core
+from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.single_events import metric_numbers, property_numbers, property_set_at
+from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
+from tallymark_protocol.periods.boundaries import Period, window_of
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.tables import WHOLE_GRANT, Rows
+
+
+class GrantEvents(NamedTuple):
+    """Accepted events of a payload's grants metrics, in order."""
+
+    events: Ints  # their positions in the payload
+    places: Ints  # the features whose grants they are
+    patterns: Rows  # of WHOLE_GRANT: grants without account, id, offset and, where it isn't UNLIMITED, amount
+    pattern_of: Ints  # by event, its pattern; -1: it makes no grant
+
+    def run_from(self, first: int) -> int:
+        """Return the end of the run of events from `first` on that make grants."""
+        others = np.flatnonzero(self.pattern_of[first:] < 0)
+        return first + int(others[0]) if len(others) else len(self.events)
+
+
+def read_grants(
+    data: Bytes,
+    columns: Ints,
+    slots: Ints,
+    verdicts: Bytes | None,
+    holders: Mapping[int, int],
+    features: list[FeatureRecord],
+    append_ns: int,
+    *,
+    adds: bool,
+) -> GrantEvents:
+    """Find the events that `GrantEvents` has.
+
+    `holders` has by a metric's slot the feature whose grants are its events. With `adds`, a grant that comes
+    once is beside the default allowance.
+    """
+    place_of = np.array([holders.get(slot, -1) for slot in slots.tolist()], np.int64)
+    places = place_of[metric_numbers(data, columns)]
+    chosen = places >= 0
+    if verdicts is not None:
+        chosen &= verdicts == 0
+    events = chosen.nonzero()[0]
+    places = places[events]
+    sets = property_numbers(data, columns)[events]
+    keys = places << 32 | sets
+    # Most payloads have one grant, and sorting it takes longer than all the rest.
+    kinds, kind_of = np.unique(keys, return_inverse=True) if len(keys) > 1 else (keys, np.zeros_like(keys))
+    patterns = np.zeros(len(kinds), WHOLE_GRANT)
+    makes = np.zeros(len(kinds), np.bool_)
+    for number, kind in enumerate(kinds.tolist()):
+        properties = property_set_at(data, columns, kind & 0xFFFFFFFF)
+        makes[number] = _fill(patterns[number], features[kind >> 32], properties, append_ns)
+        if adds and patterns[number]["every"] == 0:
+            patterns[number]["every"] = EVERY_ADDED
+        patterns[number]["feature"] = kind >> 32
+    return GrantEvents(events, places, patterns, np.where(makes[kind_of], kind_of, -1))
+
+
+def _fill(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
+    """Write what a property set says into a pattern. Return False where no grant is made with it."""
+    terms = terms_of(0, parse_properties(properties))
+    if terms is None or terms.changes or (terms.overage_max and record.books is None):
+        return False
+    starts_ns = append_ns if terms.starts_ns is None else terms.starts_ns
+    window = Period(starts_ns, TIME_END_NS)
+    if terms.every is not None:
+        has_books = record.books is not None
+        # With books, a grant that has expired already is in its last window.
+        last_ns = min(append_ns, terms.expires_ns - 1) if has_books and terms.expires_ns else append_ns
+        window = window_of(starts_ns, terms.every, max(starts_ns, last_ns), record.zone)
+        if has_books and window.start_ns > starts_ns:
+            past = window_of(starts_ns, terms.every, window.start_ns - 1, record.zone)
+            pattern["past_ns"] = window.start_ns - past.start_ns
+        pattern["every"] = EVERY.index(terms.every) + 1
+    pattern["amount"] = UNLIMITED if terms.amount == UNLIMITED else 0
+    pattern["overage_max"] = terms.overage_max or 0
+    pattern["starts_ns"] = starts_ns
+    pattern["expires_ns"] = TIME_END_NS if terms.expires_ns is None else terms.expires_ns
+    pattern["window_start"], pattern["window_end"] = window.start_ns, window.end_ns
+    return True
+
+
+def key_of(account: int, uid: int, identifier: bytes) -> npt.NDArray[np.uint64]:
+    """Return the key of the id of an account's grant or reservation; `uid` is the feature's."""
+    key = np.zeros(2, np.uint64)
+    core.blake2b_128(account, uid, identifier, len(identifier), key)
+    return key

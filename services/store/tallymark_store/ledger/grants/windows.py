@@ -1,0 +1,389 @@
+"""Computes the windows of a grant at an instant: the current window and, if the feature tracks monthly usage, the previous window.
+
+Windows reset lazily: nothing runs when a window ends. The next event that needs the grant renews its row, and
+reads compute the same windows without changing the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import (
+    EVERY,
+    EVERY_DEFAULT,
+    EVERY_PLAN,
+    UNLIMITED,
+    FeatureRecord,
+    overage_max_of,
+)
+from tallymark_protocol.model import Every, PeriodType
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Base
+from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, Period, day_of, period_of, window_of
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC
+from tallymark_store.ledger.rules.plan_grants import LENGTHS, PlanGrant
+from tallymark_store.ledger.rules.rollover import Carried
+from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, with_remainder
+from tallymark_store.ledger.storage.tables import Row, number_of
+
+NOTHING: Final = -2  # the amount of a feature without a default allowance
+
+_MEAN_MONTH_NS: Final = 146_097 * DAY_NS // 4_800  # of the 400 years in which the calendar repeats
+_UNSKIPPED_NS: Final = 70 * DAY_NS  # more than two months: the last windows are worked out one by one
+_PERIODS: Final = {"day": PeriodType.DAY, "month": PeriodType.CALENDAR, "year": PeriodType.YEAR}
+
+
+class PlanState(NamedTuple):
+    """What a plan grant has in its current window besides its amount."""
+
+    carried: Carried  # from earlier months; a part of the amount
+    overage_max: int
+    changed_ns: int  # when these terms began to hold
+    turns_ns: int  # when the next terms begin; 0: never
+
+
+class Inherited(NamedTuple):
+    """What the first window of a plan grant takes over from the grants before it."""
+
+    used: int = 0
+    beyond: int = 0
+    carried: Carried = ()
+
+
+class AccountPlans(NamedTuple):
+    """Looks up an account's plan grants of a feature by key."""
+
+    grant: Callable[[int], PlanGrant]
+    carried: Callable[[int], Carried]  # into the window that the grant's row has
+    kept: Callable[[PlanGrant], Inherited]
+
+
+class Window(NamedTuple):
+    """A grant in one window."""
+
+    period: Period
+    amount: int  # UNLIMITED
+    used: int = 0
+    beyond: int = 0  # usage for which no grant had anything left
+    plan: PlanState | None = None  # of a plan grant's current window
+
+
+class Windows(NamedTuple):
+    """What a grant remembers."""
+
+    present: Window
+    past: Window | None = None
+
+    def at(self, time_ns: int) -> Window | None:
+        """Return the window that has an instant; None where it isn't remembered."""
+        return next((one for one in self if one is not None and one.period.start_ns <= time_ns), None)
+
+
+class DefaultAllowance(NamedTuple):
+    """A feature's default allowance."""
+
+    amount: int = NOTHING
+    every: Every | None = None
+    overage_max: int = 0
+
+    @classmethod
+    def of(cls, record: FeatureRecord) -> DefaultAllowance:
+        """Return the allowance of a feature; a deleted feature has none."""
+        default = record.default
+        if default is None or record.deleted:
+            return cls()
+        amount = UNLIMITED if default.amount is None else default.amount
+        return cls(amount, default.every, overage_max_of(default.limit, default.max_overage))
+
+    @property
+    def rule(self) -> int:
+        """Stands for the way in which the windows follow each other; above 0."""
+        return (*EVERY, None).index(self.every) + 1
+
+
+class GrantWindows:
+    """Works out the windows of an account's grants of a feature.
+
+    Args:
+        record: the feature.
+        months: of the account. They move daily and monthly windows of a feature with books.
+        plans: of the account, if it has ever subscribed.
+        terms_ns: as in `LogRules`; for the rollover.
+
+    Attributes:
+        default: the feature's allowance.
+    """
+
+    def __init__(
+        self,
+        record: FeatureRecord,
+        months: AccountMonths = NO_BILLINGS,
+        plans: AccountPlans | None = None,
+        *,
+        terms_ns: int = 0,
+    ) -> None:
+        self._terms_ns = terms_ns
+        self._plans = plans
+        self.default = DefaultAllowance.of(record)
+        self._zone = record.zone
+        self._has_books = record.books is not None
+        self._months = months if self._has_books else NO_BILLINGS
+        self._own_months = months
+        self._periods: dict[int, Periods] = {}  # by the key of a plan grant with windows of its own
+
+    def default_window(self, time_ns: int) -> Period:
+        """Return the default allowance's window that has an instant, for accounts without a billing day."""
+        every = self.default.every
+        return ALL_TIME if every is None else period_of(time_ns, _PERIODS[every], 1, self._zone)
+
+    def every_of(self, grant: Row) -> Every | None:
+        """Return how often a grant's amount is there anew."""
+        every = int(grant["every"])
+        if every == EVERY_DEFAULT:
+            return self.default.every
+        every %= EVERY_PLAN
+        found: Every | None = EVERY[every - 1] if 1 <= every <= len(EVERY) else None
+        return found
+
+    def window_at(self, grant: Row, time_ns: int) -> Period:
+        """Return the window that has an instant of a grant's term, whatever windows the grant has had."""
+        every, starts_ns = self.every_of(grant), int(grant["starts_ns"])
+        base: Base = self.default_window
+        if grant["every"] != EVERY_DEFAULT:
+            if every is None:
+                return Period(starts_ns, TIME_END_NS)
+            base = partial(window_of, starts_ns, every, zone=self._zone)
+        if every == "month":
+            return self._months.month_at(time_ns, base)
+        return self._months.day_at(time_ns, base) if every == "day" else base(time_ns)
+
+    def plan_window(self, plan: PlanGrant, time_ns: int) -> Period:
+        """Return a plan grant's window that has an instant. The first window may have begun before the grant.
+
+        Days are the account's, and so are months without an anchor. A year without an anchor, and the single
+        window of a one-time allowance, go on after a gap in the subscription.
+        """
+        if plan.has_own_windows:
+            periods = self._periods_of(plan)
+            return (
+                periods.at(time_ns)
+                if plan.fixed_term is None
+                else with_remainder(periods, time_ns, plan.fixed_term)
+            )
+        every, months = self.every_of({"every": plan.every}), self._own_months
+        if every in {"day", "month"}:
+            base = partial(period_of, period_type=_PERIODS[every], billing_cycle_day=1, zone=self._zone)
+            return months.month_at(time_ns, base) if every == "month" else months.day_at(time_ns, base)
+        if every is None:
+            return Period(plan.earlier[0].start_ns if plan.earlier else plan.starts_ns, TIME_END_NS)
+        return self._year_at(self.years_from(plan), time_ns)
+
+    def _periods_of(self, plan: PlanGrant) -> Periods:
+        if plan.key not in self._periods:
+            length = LENGTHS[self.every_of({"every": plan.every})]
+            years = partial(self._year_at, self.years_from(plan)) if length == YEAR else None
+            self._periods[plan.key] = Periods(
+                Calendar(self._own_months, self._zone), length, plan.cycles, years
+            )
+        return self._periods[plan.key]
+
+    def own_resets(self, plan: PlanGrant, until_ns: int) -> Iterator[int]:
+        """Yield the instants up to `until_ns` at which a plan grant resets, unless these follow from the account's calendar."""
+        time_ns = plan.starts_ns
+        while not self._follows_calendar(plan) and time_ns < min(until_ns, plan.expires_ns):
+            time_ns = self.plan_window(plan, time_ns).end_ns
+            yield time_ns
+
+    def _follows_calendar(self, plan: PlanGrant) -> bool:
+        """Return whether a plan grant resets only when the account does, as a subscription that has set the billing day."""
+        if not any(cycle.anchor_ns for cycle in plan.cycles):
+            return True
+        billings, cycle = self._own_months.billings, plan.cycles[0]
+        if len(billings) != 1 or len(plan.cycles) > 1 or self.every_of({"every": plan.every}) != "month":
+            return False
+        (billing,) = billings
+        anchor = Anchor.at(cycle.anchor_ns, UTC if cycle.is_utc else billing.zone)
+        is_same = (anchor.day, anchor.clock_ns, anchor.zone.name) == (
+            billing.day,
+            billing.clock_ns,
+            billing.zone.name,
+        )
+        return is_same and billing.from_ns <= plan.starts_ns
+
+    def years_from(self, plan: PlanGrant) -> int:
+        """Return the instant from which the years of a plan grant follow each other."""
+        terms = [*plan.earlier, Period(plan.starts_ns, plan.expires_ns)]
+        first_ns = terms[0].start_ns
+        for before, term in pairwise(terms):
+            if term.start_ns >= self._year_at(first_ns, before.end_ns - 1).end_ns:
+                first_ns = term.start_ns
+        return first_ns
+
+    def _year_at(self, first_ns: int, time_ns: int) -> Period:
+        """Return the year that has an instant, of years that begin at an instant and then at 00:00 on its anniversaries."""
+        billing = self._own_months.billing_at(first_ns)
+        zone = self._zone if billing is None else billing.zone
+        year = window_of(day_of(first_ns, zone).start_ns, "year", time_ns, zone)
+        return Period(max(year.start_ns, first_ns), year.end_ns)
+
+    def is_running(self, grant: Row, now_ns: int) -> bool:
+        """Return whether a grant's row has the window of an instant."""
+        if grant["every"] != EVERY_DEFAULT:
+            return bool(now_ns < grant["window_end"])
+        if grant["terms"]:
+            return bool(grant["terms"] == self.default.rule and now_ns < grant["window_end"])
+        return _period_of(grant) == self.default_window(now_ns)
+
+    def has_same_rule(self, grant: Row) -> bool:
+        """Return whether a row's windows are of the way in which they follow each other now: a default allowance can change that."""
+        return bool(grant["every"] != EVERY_DEFAULT or grant["terms"] in {0, self.default.rule})
+
+    def stored(self, grant: Row) -> Windows:
+        """Return the windows that a grant's row has."""
+        is_noted = grant["every"] != EVERY_DEFAULT or grant["terms"]
+        amount = int(grant["amount"]) if is_noted else self.default.amount
+        return Windows(
+            Window(_period_of(grant), amount, number_of(grant["used"]), number_of(grant["beyond"])),
+            _past_of(grant),
+        )
+
+    def renewed(self, grant: Row, now_ns: int) -> Windows:
+        """Return a grant's windows at an instant of its term that isn't before the row's window."""
+        if grant["every"] & EVERY_PLAN:
+            return self._of_plan(grant, now_ns)
+        known, past = self.stored(grant)
+        amount = self.default.amount if grant["every"] == EVERY_DEFAULT else known.amount
+        if self.is_running(grant, now_ns):
+            return Windows(known._replace(amount=amount), past)
+        is_same_rule = self.has_same_rule(grant)
+        has_known = is_same_rule and known.period.start_ns < known.period.end_ns <= now_ns
+        starts_ns = int(grant["starts_ns"])
+        # A window that was running when the account got its billing day has kept its end.
+        floor_ns = known.period.end_ns if has_known and self._months.billings else starts_ns
+
+        def unused(time_ns: int) -> Window:
+            period = self.window_at(grant, time_ns)
+            return Window(Period(max(period.start_ns, floor_ns), period.end_ns), amount)
+
+        present = unused(now_ns)
+        if not self._has_books or not is_same_rule or present.period.start_ns <= starts_ns:
+            return Windows(present)
+        if has_known and known.period.end_ns == present.period.start_ns:
+            return Windows(present, known)
+        return Windows(present, unused(present.period.start_ns - 1))
+
+    def _of_plan(self, grant: Row, now_ns: int) -> Windows:
+        """Return `renewed` of a plan grant. The remainder of each window rolls over into the next one."""
+        assert self._plans is not None, "the account has subscribed"
+        (known, past), key = self.stored(grant), int(grant["offset"])
+        carried, turns_ns = self._plans.carried(key), int(grant["turns_ns"])
+        if now_ns < min(known.period.end_ns, turns_ns or TIME_END_NS):
+            return Windows(
+                known._replace(plan=PlanState(carried, int(grant["overage_max"]), 0, turns_ns)), past
+            )
+        plan = self._plans.grant(key)
+        rolls_over = plan.rolls_over
+        while (end_ns := known.period.end_ns) <= now_ns:
+            has_begun = known.period.start_ns < end_ns
+            # A row that rules 12 have written lacks the remainder that joins its window.
+            if has_begun and plan.fixed_term and (joined := self.plan_window(plan, end_ns)).start_ns < end_ns:
+                known = known._replace(period=Period(known.period.start_ns, joined.end_ns))
+                continue
+            past = (
+                known._replace(amount=plan.amount_at(end_ns - 1, known.period.start_ns, carried))
+                if has_begun
+                else None
+            )
+            carried = self.carried_from(plan, known.period, carried, known.used) if has_begun else ()
+            period = self.plan_window(plan, end_ns)
+            if not rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
+                period = self.plan_window(plan, self.plan_window(plan, now_ns).start_ns - 1)
+            kept = Inherited()
+            if not has_begun and plan.may_inherit and (period.start_ns < plan.starts_ns or plan.resumes):
+                kept = self._plans.kept(plan) if period.start_ns <= plan.starts_ns else kept
+                carried = kept.carried
+            period = Period(max(period.start_ns, end_ns), period.end_ns)
+            if rolls_over and not kept.used:
+                period, carried = self.skip_unused(plan, period, carried, now_ns)
+            known = Window(period, 0, kept.used, kept.beyond)
+        amount = plan.amount_at(now_ns, known.period.start_ns, carried)
+        return Windows(
+            known._replace(amount=amount, plan=self.plan_state(plan, carried, now_ns)),
+            past if self._has_books else None,
+        )
+
+    def carried_from(self, plan: PlanGrant, window: Period, carried: Carried, used: int) -> Carried:
+        """Return what a window of a plan grant leaves to the next one."""
+        if not plan.rolls_over:
+            return ()
+        if plan.has_own_windows:
+            is_cut = self._periods_of(plan).is_cut_short(window.end_ns)
+        else:
+            is_cut = Calendar(self._months, self._zone).is_restart(window.end_ns)
+        return plan.carried_from(
+            window, carried, used, is_whole_month=not is_cut, is_by_expiry=window.start_ns >= self._terms_ns
+        )
+
+    def skip_unused(
+        self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int
+    ) -> tuple[Period, Carried]:
+        """Return a window nearer to an instant, and what is carried into it, given a month from which on nothing is used.
+
+        The months of one step and one billing are all alike, so the work doesn't grow with their number.
+        """
+        start_ns = window.start_ns
+        if time_ns - start_ns < 2 * _UNSKIPPED_NS or plan.step_at(start_ns)[0] >= start_ns:
+            return window, carried
+        changes = [one.from_ns for one in self._own_months.billings] + [one.from_ns for one in plan.cycles]
+        billings = iter(sorted(one for one in changes if one >= start_ns))
+        until_ns = (
+            min(time_ns, plan.turns_after(start_ns) or time_ns, next(billings, time_ns)) - _UNSKIPPED_NS
+        )
+        if until_ns < window.end_ns or window != self.plan_window(plan, start_ns):
+            return window, carried
+        later = self.plan_window(plan, until_ns)
+        return later, plan.carried_through(
+            window, round((later.start_ns - start_ns) / _MEAN_MONTH_NS), carried
+        )
+
+    def plan_state(self, plan: PlanGrant, carried: Carried, time_ns: int) -> PlanState:
+        """Return the state of a plan grant at an instant of its term.
+
+        A change makes the core ask for an outline (`outlines`).
+        """
+        start_ns, _, included = plan.step_at(time_ns)
+        has_changed = start_ns > plan.starts_ns or not self._follows_calendar(plan)
+        return PlanState(carried, included.overage_max, start_ns * has_changed, plan.turns_after(time_ns))
+
+    def latest(self, grant: Row, now_ns: int) -> Windows:
+        """Return a grant's windows at any instant: an expired grant stays in its last window, and a future one has its first."""
+        return self.renewed(grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"])))
+
+    def write(self, grant: Row, windows: Windows) -> None:
+        """Write windows into a grant's row."""
+        present, past = windows
+        grant["window_start"], grant["window_end"] = present.period.start_ns, present.period.end_ns
+        grant["used"], grant["beyond"] = int128.to_words(present.used), int128.to_words(present.beyond)
+        if not self._has_books:
+            return
+        past = past or Window(Period(0, 0), 0)
+        grant["past_ns"], grant["past_amount"] = past.period.end_ns - past.period.start_ns, past.amount
+        grant["past_used"], grant["past_beyond"] = int128.to_words(past.used), int128.to_words(past.beyond)
+        if grant["every"] == EVERY_DEFAULT:
+            grant["amount"], grant["terms"] = present.amount, self.default.rule
+
+
+def _period_of(grant: Row) -> Period:
+    return Period(int(grant["window_start"]), int(grant["window_end"]))
+
+
+def _past_of(grant: Row) -> Window | None:
+    end_ns, length = int(grant["window_start"]), int(grant["past_ns"])
+    if not length:
+        return None
+    used, beyond = number_of(grant["past_used"]), number_of(grant["past_beyond"])
+    return Window(Period(end_ns - length, end_ns), int(grant["past_amount"]), used, beyond)

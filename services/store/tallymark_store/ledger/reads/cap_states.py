@@ -1,0 +1,99 @@
+"""Reads how much of its caps an account has used and reserved."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from tallymark_protocol.messages import CapCount, CapInfo, CapList
+from tallymark_protocol.model import Cap
+from tallymark_store.ledger.caps.counter import Caps
+from tallymark_store.ledger.caps.counts import TEXT_SHARED, Counts, Rows, has_shape
+from tallymark_store.ledger.caps.sources import HeldCap
+from tallymark_store.ledger.caps.tables import Shape, digest_shape
+from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.storage.arrays import Ints
+
+
+def cap_states(ledger: Ledger, call: CapList, place: int, now_ns: int) -> list[CapInfo]:
+    """Return an account's caps of a feature. The ledger stays as it is."""
+    caps = ledger.caps
+    if caps is None or place not in caps.places:
+        return []
+    ledger.move_to(now_ns)
+    held = caps.held_by(call.account_id, place, now_ns)
+    before = [_Reading(ledger, caps, call.account_id, place, one, now_ns) for one in held]
+    after = before
+    if ledger.count_reservations(call.account_id, place, now_ns):
+        after = [_Reading(ledger, caps, call.account_id, place, one, now_ns) for one in held]
+        caps.end_judging()
+    code = ledger.features[place].feature.code
+    return [
+        CapInfo(code, one.cap, one.source, one.expires_ns, *_counts(caps.counts, one.cap, call, *readings))
+        for one, *readings in zip(held, before, after, strict=True)
+    ]
+
+
+def full_caps(ledger: Ledger, account: int, place: int, now_ns: int) -> list[str]:
+    """Return what the caps without room count ("usage", "overage"), of those that hold for all of an account's events."""
+    caps = ledger.caps
+    if caps is None or place not in caps.places:
+        return []
+    ledger.move_to(now_ns)
+    held = [one for one in caps.held_by(account, place, now_ns) if not one.cap.per and not one.cap.where]
+    has_reservations = ledger.count_reservations(account, place, now_ns)
+    found = {
+        one.cap.counts
+        for one in held
+        if one.cap.amount is not None and caps.read(account, place, one, now_ns)[0] >= one.cap.amount
+    }
+    if has_reservations:
+        caps.end_judging()
+    return sorted(found)
+
+
+class _Reading:
+    """An account's own count of a cap, and the running counts of its values with their rows."""
+
+    def __init__(
+        self, ledger: Ledger, caps: Caps, account: int, place: int, held: HeldCap, now_ns: int
+    ) -> None:
+        self.used, self.end_ns, since_ns = caps.read(account, place, held, now_ns)
+        counts = caps.counts.rows if held.cap.per else caps.counts.rows[:0]
+        rows: Ints = np.flatnonzero(counts["account"] == np.uint64(account))
+        own = counts[rows]
+        is_running = (own["end_ns"] > now_ns) & (own["since_ns"] >= since_ns) & (own["text"] < TEXT_SHARED)
+        shape = digest_shape(held.cap, ledger.features[place].uid, held.month)
+        self.rows = rows[is_running & (has_shape(own, shape) | has_shape(own, Shape(shape.checksum)))]
+        self.counts: Rows = counts[self.rows]
+
+
+def _counts(
+    counts: Counts, cap: Cap, call: CapList, before: _Reading, after: _Reading
+) -> tuple[CapCount, list[CapCount], int]:
+    """Return the last fields of a `CapInfo`. `after` has the reservations too."""
+    used = np.zeros(len(after.rows), np.int64)
+    used[after.rows.searchsorted(before.rows)] = before.counts["used"]
+    chosen = np.argsort(-after.counts["used"], kind="stable")
+    if call.value is not None:
+        chosen = counts.with_value(after.rows, call.value)
+    values = []
+    for at in chosen[: call.limit].tolist():
+        value, (_, _, end_ns, total, *_) = counts.value_of(int(after.rows[at])) or "", after.counts[at].item()
+        values.append(
+            CapCount(value, cap.amounts.get(value, cap.amount), int(used[at]), total - int(used[at]), end_ns)
+        )
+    if call.value is not None and cap.per is not None and not values:
+        values = [
+            CapCount(
+                call.value,
+                cap.amounts.get(call.value, cap.amount),
+                0,
+                0,
+                0 if cap.from_first_use else before.end_ns,
+            )
+        ]
+    return (
+        CapCount(None, cap.amount, before.used, after.used - before.used, before.end_ns),
+        values,
+        len(after.rows),
+    )

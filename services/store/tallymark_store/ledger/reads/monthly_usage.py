@@ -1,0 +1,111 @@
+"""Reads the months of accounts, and how much of a feature the accounts used in each month."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Final
+
+import numpy as np
+
+from tallymark_protocol.messages import MonthRow, MonthsPage
+from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
+from tallymark_protocol.periods.boundaries import DAY_NS, Period, PeriodSpec
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
+from tallymark_store.ledger.state import Ledger
+
+Naming = Callable[[AccountMonths], list[Period]]  # returns the months of an account that a question is about
+
+_PAGE_ROWS: Final = 256  # for which months are worked out: a few milliseconds of the loop's time
+_PAGE_ACCOUNTS_MIN: Final = 4
+# An account's current or last month starts no further from the calendar's.
+_APART_NS: Final = 35 * DAY_NS + MARGIN_NS
+
+
+def starts_of(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int) -> Period:
+    """Return a range in which the months of all accounts start that a period stands for."""
+    common = NO_BILLINGS.named(spec, now_ns, ledger.features[place].zone)
+    if not common:
+        return Period(0, TIME_END_NS)
+    return Period(max(common[0].start_ns - _APART_NS, 0), min(common[-1].end_ns + _APART_NS, TIME_END_NS))
+
+
+def months_of_account(
+    ended: EndedMonths, account: int, place: int, spec: PeriodSpec, now_ns: int
+) -> MonthsPage:
+    """Return what an account has used of a feature in the months that a period stands for."""
+    ledger, rows = ended.ledger, []
+    for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[place].zone):
+        found = ended.month_at(account, place, month.start_ns)
+        rows.append(
+            _row_of(account, Month(month.start_ns, month.end_ns, 0, 0, 0) if found is None else found[1])
+        )
+    return MonthsPage(rows)
+
+
+def page_accounts(starts: Period) -> int:
+    """Return how many accounts a page of `months_with_usage` has, for a range of `starts_of`."""
+    return max(_PAGE_ROWS // max((starts.end_ns - starts.start_ns) // _APART_NS - 2, 1), _PAGE_ACCOUNTS_MIN)
+
+
+def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: int) -> list[int]:
+    """Return the first accounts above one that may have used a feature in a month that starts in a range, ascending."""
+    months = ended.ledger.tables.months
+    is_near = (starts.start_ns <= months["start_ns"]) & (months["start_ns"] < starts.end_ns)
+    accounts = months["account"][is_near & (months["feature"] == place)]
+    if after >= 0:
+        accounts = accounts[accounts > np.uint64(after)]
+    shed = islice(ended.accounts(ended.shed_months(starts), after), count)
+    return sorted({*sorted_distinct(accounts)[:count].tolist(), *shed})[:count]
+
+
+def months_with_usage(
+    ended: EndedMonths, place: int, spec: PeriodSpec, now_ns: int, cursor: int
+) -> MonthsPage:
+    """Return a page of the months that a period stands for, in which accounts have used a feature.
+
+    The cursor is an account.
+    """
+    ledger, rows = ended.ledger, []
+    zone, starts = ledger.features[place].zone, starts_of(ledger, place, spec, now_ns)
+    common = {month.start_ns for month in NO_BILLINGS.named(spec, now_ns, zone)}
+    count, shed_months = page_accounts(starts), ended.shed_months(starts)
+    accounts = users_of(ended, place, starts, cursor - 1, count + 1)
+    for account in accounts[:count]:
+        own = ledger.billings.months_of(account)
+        for month in ended.sealed_months(account, place, shed_months):
+            period = Period(month.start_ns, month.end_ns)
+            if not own.billings:
+                is_named = period.start_ns in common
+            else:
+                is_near = starts.start_ns <= period.start_ns < starts.end_ns
+                is_named = is_near and period in own.named(spec, now_ns, zone, near=period)
+            if is_named:
+                rows.append(_row_of(account, month))
+    return MonthsPage(rows, accounts[count] if len(accounts) > count else -1)
+
+
+def billed_months(ledger: Ledger, naming: Naming, cursor: int, only: int | None = None) -> MonthsPage:
+    """Return a page of the accounts with a billing day, each with some of its months.
+
+    The cursor is a row's number.
+    """
+    billings = ledger.billings
+
+    def rows_of(account: int) -> list[MonthRow]:
+        months = naming(billings.months_of(account)) or [Period(0, 0)]
+        return [MonthRow(account, month.start_ns, month.end_ns) for month in months]
+
+    if only is not None:
+        return MonthsPage(rows_of(only) if billings.months_of(only).billings else [])
+    rows = []
+    for row, account in enumerate(billings.rows["account"][cursor : cursor + _PAGE_ROWS].tolist(), cursor):
+        if billings.rows_of(account)[0] == row:
+            rows += rows_of(account)
+    return MonthsPage(rows, cursor + _PAGE_ROWS if cursor + _PAGE_ROWS < billings.count else -1)
+
+
+def _row_of(account: int, month: Month) -> MonthRow:
+    return MonthRow(account, month.start_ns, month.end_ns, *month.figures[:2])

@@ -1,0 +1,242 @@
+"""Divides an account's month of a feature among the plan lines of its bill. Read-only.
+
+A line's `included` is what its own allowance has covered. Overage goes on one line. What no line has is the
+**remainder**: it belongs to grants, and to a default allowance that is no plan's.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import pairwise
+from operator import itemgetter
+
+from msgspec.structs import replace
+
+from tallymark_core.library import core
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN, replaces_default
+from tallymark_protocol.messages import FeatureLine, PlanLine
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.features.versions import OWN
+from tallymark_store.ledger.recount.account_grants import DEFAULT, Source, is_payable
+from tallymark_store.ledger.recount.ended_months import EndedMonths
+from tallymark_store.ledger.recount.replay import Use, uses_of
+from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
+
+_Figures = list[int]  # included, over, and the overage under a hard limit
+
+
+class PlanUsage:
+    """Gives the plan lines of one account their features. The ledger must not change meanwhile.
+
+    Attributes:
+        has_replayed: whether some month has taken a replay.
+    """
+
+    def __init__(self, ended: EndedMonths, account: int) -> None:
+        self._ended, self._ledger, self._account = ended, ended.ledger, account
+        self.has_replayed = False
+
+    def lines(self, plans: list[PlanLine], months: Sequence[tuple[int, FeatureLine]]) -> list[PlanLine]:
+        """Return plan lines with their parts of some months, each of which comes after its feature's place."""
+        found = [replace(line, features=[]) for line in plans]
+        for place, month in months:
+            if place in self._ledger.versions.beginnings:
+                for line, part in self._parts(found, place, month):
+                    assert line.features is not None, "each line has got a list"
+                    line.features.append(part)
+        return found
+
+    def _parts(
+        self, plans: list[PlanLine], place: int, month: FeatureLine
+    ) -> list[tuple[PlanLine, FeatureLine]]:
+        """Return the lines that have a part of a month, each with its part.
+
+        The cheapest way that is exact finds them.
+        """
+        having = [line for line in plans if self._may_include(line, place)]
+        if not having:
+            return []
+        if self._has_only_plans(place, month):
+            if len(having) == 1 and self._is_throughout(having[0], place, month):
+                return [(having[0], month)]
+            if (figures := self._by_rows(having, place, month)) is not None:
+                return _as_parts(having, month, figures)
+        return _as_parts(plans, month, self._replayed(plans, place, month, plans.index(having[-1])))
+
+    def _may_include(self, line: PlanLine, place: int) -> bool:
+        ledger = self._ledger
+        if line.is_default:
+            return any(record.plan is not None for _, record in ledger.versions.allowances(place))
+        uid = ledger.features[place].uid
+        return uid in ledger.subscriptions.plans[line.plan, line.version].allowances or any(
+            uid in phase.overrides
+            for timeline in ledger.subscriptions.of(self._account).values()
+            for phase in timeline
+        )
+
+    # ------------------------------------------------------------ one plan at a time
+
+    def _has_only_plans(self, place: int, month: FeatureLine) -> bool:
+        """Return whether no opening balance, grant or reservation can have a part of a month."""
+        ledger = self._ledger
+        if self._is_opened(place, month):
+            return False
+        grants = ledger.tables.grants
+        kinds, following = grants["every"], grants["next"]
+        row = core.first_grant(ledger.tables.native, self._account, place)
+        while row >= 0:
+            if (every := kinds.item(row)) != EVERY_DEFAULT and not every & EVERY_PLAN:
+                grant = grants[row]
+                is_untouched = every == EVERY_ADDED and not grant["used"].any() and not any(month.over)
+                if (
+                    not is_untouched
+                    and grant["starts_ns"] < month.end_ns
+                    and month.start_ns < grant["expires_ns"]
+                ):
+                    return False
+            row = following.item(row) - 1
+        settled = ledger.settled_instants(self._account, place)[::2]
+        return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
+
+    def _is_opened(self, place: int, month: FeatureLine) -> bool:
+        beginning = self._ledger.versions.beginnings[place]
+        return beginning.has_opening and month.start_ns < beginning.append_ns
+
+    def _is_throughout(self, line: PlanLine, place: int, month: FeatureLine) -> bool:
+        """Return whether a line's allowance took the place of the default allowance for a whole month."""
+        if line.start_ns <= month.start_ns and month.end_ns <= line.end_ns:
+            return self._is_base(line, place)
+        if not line.is_default or self._ledger.subscriptions.of(self._account):
+            return False
+        first, last = (
+            self._ledger.versions.allowance_at(place, one) for one in (month.start_ns, month.end_ns - 1)
+        )
+        return first is last and first.plan is not None
+
+    def _by_rows(self, plans: list[PlanLine], place: int, month: FeatureLine) -> list[_Figures] | None:
+        """Return the figures of base plans that follow each other, from the usage rows; None where the rows don't tell."""
+        ledger, found = self._ledger, [[0, 0, 0] for _ in plans]
+        if any(one.end_ns > later.start_ns for one, later in pairwise(plans)) or not all(
+            self._is_base(line, place) for line in plans
+        ):
+            return None
+        if ledger.is_stale(self._account, place):
+            return None
+        starts = [line.start_ns for line in plans]
+        for row in self._ended.rows_in(self._account, place, Period(month.start_ns, month.end_ns)):
+            at = bisect_right(starts, row.start_ns) - 1
+            if at < 0 or row.start_ns >= plans[at].end_ns or plans[at].is_default:
+                at = self._default_line(plans, place, row.start_ns)
+            elif row.last_ns >= plans[at].end_ns:
+                return None
+            if at < 0 or row.source != OWN:
+                return None
+            for column, amount in enumerate((row.cost - row.over, row.over, row.withheld)):
+                found[at][column] += amount
+        return found if tuple(map(sum, zip(*found, strict=True))) == _totals(month) else None
+
+    def _is_base(self, line: PlanLine, place: int) -> bool:
+        """Return whether a line's plan includes a feature, and takes the place of its default allowance."""
+        ledger = self._ledger
+        if line.is_default:
+            return ledger.versions.allowance_at(place, line.start_ns).plan is not None
+        plan = ledger.subscriptions.plans[line.plan, line.version]
+        return plan.record.plan.kind != "add_on" and ledger.features[place].uid in plan.allowances
+
+    # ------------------------------------------------------------ any bill
+
+    def _replayed(self, plans: list[PlanLine], place: int, month: FeatureLine, last: int) -> list[_Figures]:
+        """Return the figures of each line, and then of the remainder.
+
+        `last` is the last line that may have the feature.
+        """
+        self.has_replayed = True
+        found = [[0, 0, 0] for _ in range(len(plans) + 1)]
+        for use in uses_of(self._ended, self._account, place, Period(month.start_ns, month.end_ns)):
+            for source, amount in use.covered:
+                found[self._line_of(plans, place, source, use.time_ns)][0] += amount
+            if use.over:
+                figures = found[self._line_of_overage(plans, place, use)]
+                figures[1] += use.over
+                figures[2] += use.hard
+        _fit(found, _totals(month), -1 if self._is_opened(place, month) else last)
+        return found
+
+    def _line_of(self, plans: list[PlanLine], place: int, source: Source, time_ns: int) -> int:
+        """Return the number of the line that has a source's allowance at an instant; -1: the remainder has it."""
+        if source.plan is None:
+            return self._default_line(plans, place, time_ns) if source.offset == DEFAULT else -1
+        time_ns = min(time_ns, source.plan.expires_ns - 1)  # a reservation outlasts its grant
+        timeline = self._ledger.subscriptions.of(self._account)[source.plan.group]
+        code = (phase_at(timeline, time_ns) or NO_PLAN).plan
+        # In another time zone, a feature's month begins or ends outside of its calendar bill.
+        time_ns = min(max(time_ns, plans[0].start_ns), max(line.end_ns for line in plans) - 1)
+        for number, line in enumerate(plans):
+            if line.plan == code and not line.is_default and line.start_ns <= time_ns < line.end_ns:
+                return number
+        return -1
+
+    def _default_line(self, plans: list[PlanLine], place: int, time_ns: int) -> int:
+        """Return `_line_of` for the default allowance: the first default line since which the allowance holds without a break.
+
+        The allowance outlasts a line under a plan that lacks the feature, and in a version that leaves it the
+        same. No usage row ends then. If such a plan comes first, the next default line has its usage.
+        """
+        versions = self._ledger.versions.allowances(place)
+        following = bisect_right(versions, time_ns, key=itemgetter(0))
+        since_ns, record = versions[following - 1]
+        if record.plan is None:
+            return -1
+        until_ns = versions[following][0] if following < len(versions) else TIME_END_NS
+        for line in plans:
+            if not line.is_default and self._is_base(line, place):
+                if line.end_ns <= time_ns:
+                    since_ns = max(since_ns, line.end_ns)
+                elif line.start_ns > time_ns:
+                    until_ns = min(until_ns, line.start_ns)
+        for number, line in enumerate(plans):
+            if line.is_default and line.start_ns < until_ns and since_ns < line.end_ns:
+                return number
+        return -1
+
+    def _line_of_overage(self, plans: list[PlanLine], place: int, use: Use) -> int:
+        """Return the line that gets an interval's overage: a soft limit comes first, then a plan, a base plan, the first group."""
+        ranked = []
+        for source in use.in_force:
+            number = self._line_of(plans, place, source, use.time_ns)
+            is_hard = not is_payable([source], use.time_ns)
+            group = "" if source.plan is None else source.plan.group
+            ranked.append((is_hard, number < 0, not replaces_default(source.every), group, number))
+        return min(ranked)[-1] if ranked else -1
+
+
+def _as_parts(
+    plans: list[PlanLine], month: FeatureLine, figures: list[_Figures]
+) -> list[tuple[PlanLine, FeatureLine]]:
+    return [
+        (line, replace(month, included=int128.to_bytes(included), over=int128.to_bytes(over), hard=hard))
+        for line, (included, over, hard) in zip(plans, figures, strict=False)
+        if included or over or hard
+    ]
+
+
+def _totals(month: FeatureLine) -> tuple[int, int, int]:
+    return int128.from_bytes(month.included), int128.from_bytes(month.over), month.hard
+
+
+def _fit(parts: list[_Figures], totals: tuple[int, int, int], last: int) -> None:
+    """Make parts add up to a month's totals, which differ from a replay's if the month is sealed or a recount is due.
+
+    An excess leaves the last parts first. The part `last` gets what is missing.
+    """
+    for column, total in enumerate(totals):
+        missing = total - sum(part[column] for part in parts)
+        for part in reversed(parts):
+            if missing < 0:
+                less = min(-missing, max(part[column], 0))
+                part[column] -= less
+                missing += less
+        parts[last][column] += missing

@@ -1,0 +1,487 @@
+"""Looks up an account's grants of a feature by event time: which were in force at an instant, and in which window. Read-only."""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, replaces_default
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, PlanState
+from tallymark_store.ledger.notes import KeptWindow
+from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.rules.rollover import Carried
+from tallymark_store.ledger.rules.terms import REMAINDER_NS, Calendar
+from tallymark_store.ledger.storage.starting_points import SavedCounter, StartingPoint, packed, unpacked
+from tallymark_store.ledger.storage.tables import Row, Rows, number_of
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+DEFAULT: Final = -1  # stands for the offset of the default allowance
+_KEPT_MONTHS: Final = 5  # that `month_at` remembers: a recount of the open months needs no more
+_until_of: Final = itemgetter(0)
+_start_of: Final = attrgetter("start_ns")
+
+
+class Terms(NamedTuple):
+    """A grant at an instant."""
+
+    amount: int  # UNLIMITED; NOTHING: there is no default allowance
+    overage_max: int
+    expires_ns: int
+
+
+class Counter(msgspec.Struct):
+    """What was used of a grant in one window."""
+
+    start_ns: int
+    end_ns: int
+    used: int = 0
+    beyond: int = 0  # usage for which no grant had anything left
+    amount: int | None = None  # of a window that was over at the opening balance; None: by the grant's terms
+    is_remembered: bool = (
+        True  # False: the opening balance has forgotten the window, and `used` is an upper bound
+    )
+    carried: Carried = ()  # of a plan grant, like the next field
+    kept: int = 0  # the part of `used` that the grants have covered which this one replaces
+
+
+class Source(msgspec.Struct):
+    """A grant, or the default allowance."""
+
+    offset: int  # of the event that made the grant, or DEFAULT
+    every: int  # as in GRANT
+    starts_ns: int
+    terms: list[tuple[int, Terms]]  # each until an instant, in the order of time
+    counters: list[Counter] = []
+    rule: int = 0  # of the default allowance: `DefaultAllowance.rule` of its counters
+    plan: PlanGrant | None = None
+    reach_ns: int = 0  # the latest end of its counters
+
+    def at(self, time_ns: int) -> Terms:
+        """Return the terms at an instant."""
+        return self.terms[bisect_right(self.terms, time_ns, key=_until_of)][1]
+
+    def add(self, counter: Counter) -> None:
+        """Add a window."""
+        self.counters.append(counter)
+        self.reach_ns = max(self.reach_ns, counter.end_ns)
+
+    def amount_in(self, counter: Counter, time_ns: int) -> int:
+        """Return the amount of a window at one of its instants."""
+        if self.plan is not None:
+            return self.plan.amount_at(time_ns, counter.start_ns, counter.carried)
+        return self.at(time_ns).amount if counter.amount is None else counter.amount
+
+
+def _saved(counter: Counter) -> SavedCounter:
+    used, beyond, kept = packed(counter.used), packed(counter.beyond), packed(counter.kept)
+    return (
+        counter.start_ns,
+        counter.end_ns,
+        used,
+        beyond,
+        counter.amount,
+        counter.is_remembered,
+        counter.carried,
+        kept,
+    )
+
+
+def _restored(saved: SavedCounter) -> Counter:
+    start_ns, end_ns, used, beyond, amount, is_remembered, carried, kept = saved
+    return Counter(
+        start_ns, end_ns, unpacked(used), unpacked(beyond), amount, is_remembered, carried, unpacked(kept)
+    )
+
+
+def is_payable(sources: Iterable[Source], time_ns: int) -> bool:
+    """Return whether an account has agreed to pay for overage at an instant, given the sources in force: one is soft, and no trial."""
+    return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in sources)
+
+
+class AccountGrants:
+    """The grants of one account and feature. Windows begin unused, or as the opening balance has them.
+
+    Attributes:
+        sources: the grants, and last the default allowance.
+        applies_ns: earlier usage is neither used nor over.
+        instants: rising; at which a grant, its terms or a load begins or ends.
+        opening_months: MONTH.
+        shed: the chain's summary. Counters have none of its usage until `restore`.
+    """
+
+    def __init__(self, ledger: Ledger, account: int, place: int) -> None:
+        self._ledger, self.account, self.place = ledger, account, place
+        self.shed = ledger.shed.of(account, place)
+        self._months = ledger.billings.months_of(account)
+        self._found_months: list[Period] = []  # by `month_at`
+        self._windows = GrantWindows(ledger.features[place], self._months, terms_ns=ledger.terms_ns)
+        self._beginning = ledger.versions.beginnings[place]
+        self.sources = [*self._grants(), *self._plan_grants(), self._default()]
+        self._by_offset = {source.offset: source for source in self.sources}
+        resumed = (self._by_offset[one.plan.resumes] for one in self.sources if one.plan and one.plan.resumes)
+        self._unopened = sorted(
+            resumed, key=lambda one: -one.starts_ns
+        )  # suspended grants, the next one last
+        starts = [source.starts_ns for source in self.sources[:-1]]
+        self.applies_ns = 0 if self._beginning.has_opening else min([self._beginning.append_ns, *starts])
+        instants = {self.applies_ns, *starts}
+        if self._beginning.has_opening:
+            instants.add(self._beginning.append_ns)
+        if 0 < ledger.terms_ns < TIME_END_NS:
+            instants.add(ledger.terms_ns)
+        for source in self.sources:
+            for until_ns, terms in source.terms:
+                instants |= {until_ns, terms.expires_ns}
+        if ledger.sources.partial and (first := next(ledger.tables.chain(account, place), -1)) >= 0:
+            loads = ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()
+            for load in {*loads, *(one.source for one in self.shed.loads)}:
+                instants.update(self.load_spans(load))
+        self.instants = sorted(instants.union(ledger.settled_instants(account, place)))
+        grants, self.opening_months = ledger.openings.of(account, place)
+        self._opened = self._open(grants)
+        # The windows that `_open` has made, by the offset of their source.
+        self._given = {one.offset: list(map(_saved, one.counters)) for one in self.sources if one.counters}
+        self._first_rule = self.sources[-1].rule
+
+    def _grants(self) -> Iterator[Source]:
+        tables, former = self._ledger.tables, self._ledger.notes.former_terms(self.account, self.place)
+        for row in tables.chain(self.account, self.place):
+            *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
+            if every != EVERY_DEFAULT and not every & EVERY_PLAN:
+                terms = [
+                    (one.until_ns, Terms(one.amount, one.overage_max, one.expires_ns))
+                    for one in former
+                    if one.grant == offset
+                ]
+                present = Terms(amount, int(tables.annex(row)["overage_max"]), expires_ns)
+                yield Source(offset, every, starts_ns, [*terms, (TIME_END_NS, present)])
+
+    def _plan_grants(self) -> Iterator[Source]:
+        for plan in self._ledger.plan_grants(self.account, self.place).values():
+            ends = [*(start_ns for start_ns, _, _ in plan.steps[1:]), TIME_END_NS]
+            terms = [Terms(one.amount, one.overage_max, plan.expires_ns) for _, _, one in plan.steps]
+            yield Source(plan.key, plan.every, plan.starts_ns, list(zip(ends, terms, strict=True)), plan=plan)
+
+    def _default(self) -> Source:
+        versions = self._ledger.versions.allowances(self.place)
+        ends = [*(since_ns for since_ns, _ in versions[1:]), TIME_END_NS]
+        defaults = [GrantWindows(record).default for _, record in versions]
+        terms = [Terms(default.amount, default.overage_max, TIME_END_NS) for default in defaults]
+        return Source(DEFAULT, EVERY_DEFAULT, 0, list(zip(ends, terms, strict=True)), rule=defaults[0].rule)
+
+    def _open(self, grants: Rows) -> set[int]:
+        """Give the sources the windows that the opening balance has, and those that have kept their ends.
+
+        Return the opened grants.
+        """
+        by_offset, opened = self._by_offset, set()
+        first = GrantWindows(self._ledger.versions.allowance_at(self.place, 0), self._months)
+        for grant in grants[
+            grants["every"] & EVERY_PLAN == 0
+        ]:  # a plan's feature had no usage before its books
+            source = by_offset[DEFAULT if grant["every"] == EVERY_DEFAULT else int(grant["offset"])]
+            opened.add(source.offset)
+            present, past = first.stored(grant)
+            for window in (past, present) if first.has_same_rule(grant) else ():
+                if window is not None and window.period.start_ns < window.period.end_ns:
+                    end_ns = (
+                        self._cut(source, window.period)
+                        if not window.used + window.beyond
+                        else window.period.end_ns
+                    )
+                    amount = window.amount if window is past else None
+                    source.counters.append(
+                        Counter(window.period.start_ns, end_ns, window.used, window.beyond, amount)
+                    )
+        for kept in self._ledger.notes.of(self.account, self.place, KeptWindow):
+            # The ledger of a draft may lack a plan grant.
+            counters = by_offset[kept.grant].counters if kept.grant in by_offset else []
+            counters[:] = [one for one in counters if one.start_ns != kept.start_ns or one.used + one.beyond]
+            if all(one.start_ns != kept.start_ns for one in counters):
+                counters.append(Counter(kept.start_ns, kept.end_ns))
+        # An account that begins a new month has whole allowances.
+        for source in self.sources:
+            if not source.counters:
+                continue
+            if self._windows_at(source, 0).every_of({"every": source.every}) in {"day", "month"}:
+                for counter in source.counters:
+                    restarts = [
+                        one.from_ns for one in self._months.billings[1:] if one.from_ns > counter.start_ns
+                    ]
+                    if restarts and self._months.is_restart(restarts[0]):
+                        counter.end_ns = min(counter.end_ns, restarts[0])
+            source.reach_ns = max(counter.end_ns for counter in source.counters)
+        return opened
+
+    def _cut(self, source: Source, period: Period) -> int:
+        """Return the end of a window that was unused at the opening balance: a later billing day may have cut it."""
+        return min(period.end_ns, self._period_at(source, max(period.start_ns, source.starts_ns)).end_ns)
+
+    def _windows_at(self, source: Source, time_ns: int) -> GrantWindows:
+        if source.offset != DEFAULT or len(source.terms) == 1:
+            return self._windows
+        return GrantWindows(self._ledger.versions.allowance_at(self.place, time_ns), self._months)
+
+    def _period_at(self, source: Source, time_ns: int) -> Period:
+        grant: Row = {"every": source.every, "starts_ns": source.starts_ns}
+        return self._windows_at(source, time_ns).window_at(grant, time_ns)
+
+    def in_force(self, time_ns: int) -> list[Source]:
+        """Return what an event of some time can draw on."""
+        *grants, default = self.sources
+        found = [one for one in grants if one.starts_ns <= time_ns < one.at(time_ns).expires_ns]
+        if not any(replaces_default(one.every) for one in found) and default.at(time_ns).amount != NOTHING:
+            found.append(default)
+        return found
+
+    def counter(self, source: Source, time_ns: int) -> Counter:
+        """Return a source's window that has an instant.
+
+        For the default allowance, instants have to rise across a change of `every`.
+        """
+        # What the default allowance covers in a pause must not count as usage from before the paused grant.
+        while source.offset == DEFAULT and self._unopened and self._unopened[-1].starts_ns <= time_ns:
+            suspended = self._unopened.pop()
+            self.counter(suspended, suspended.starts_ns)
+        if source.offset == DEFAULT and source.rule != (
+            rule := self._windows_at(source, time_ns).default.rule
+        ):
+            source.counters, source.rule, source.reach_ns = [], rule, 0
+        is_later = 0 < source.reach_ns <= time_ns  # than all windows so far, as in a replay
+        for known in () if is_later else reversed(source.counters):
+            if known.start_ns <= time_ns < known.end_ns:
+                return known
+        if source.plan is not None:
+            return self._plan_counter(source, source.plan, time_ns)
+        period = self._period_at(source, time_ns)
+        floors = []
+        if self._months.billings:
+            floors = (
+                [source.reach_ns]
+                if is_later
+                else [one.end_ns for one in source.counters if one.end_ns <= time_ns]
+            )
+        made = Counter(max([period.start_ns, source.starts_ns, *floors]), period.end_ns)
+        if source.offset in self._opened and made.end_ns <= self._beginning.append_ns:
+            made.used, made.is_remembered = self._forgotten_use(made), False
+        source.add(made)
+        return made
+
+    def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
+        """Make a plan grant's window that has an instant.
+
+        With a rollover, the windows before it come first, but for unused ones.
+        """
+        counters, rolls_over = source.counters, plan.rolls_over
+        while True:
+            last = counters[-1] if counters and rolls_over else None
+            period = self._windows.plan_window(
+                plan, (last.end_ns if last else plan.starts_ns) if rolls_over else time_ns
+            )
+            made = Counter(max(period.start_ns, plan.starts_ns), period.end_ns)
+            if last is not None:
+                made.carried = self._windows.carried_from(
+                    plan, Period(last.start_ns, last.end_ns), last.carried, last.used
+                )
+            if plan.resumes and period.start_ns <= plan.starts_ns:
+                self._resume(made, plan, period)
+            elif period.start_ns < plan.starts_ns:
+                made.used = made.kept = self._replaced_use(plan, period.start_ns) if plan.may_inherit else 0
+            elif rolls_over:
+                period, carried = self._windows.skip_unused(plan, period, made.carried, time_ns)
+                made = Counter(period.start_ns, period.end_ns, carried=carried)
+            source.add(made)
+            if time_ns < made.end_ns:
+                return made
+
+    def _resume(self, first: Counter, plan: PlanGrant, period: Period) -> None:
+        """Give a grant's first window what the grant that it resumes has left.
+
+        Windows between the two add and age nothing.
+        """
+        unopened = [self._by_offset[plan.resumes]]
+        while (last := unopened[-1]).plan and last.plan.resumes and not last.counters:
+            unopened.append(self._by_offset[last.plan.resumes])
+        for source in reversed(unopened):  # the oldest first, so that no call nests deeply
+            assert source.plan is not None, "a plan grant resumes a plan grant"
+            suspended, window = source.plan, self.counter(source, source.plan.expires_ns - 1)
+        if period.start_ns < suspended.expires_ns:
+            first.used = first.kept = window.used
+            first.beyond, first.carried = window.beyond, window.carried
+        else:
+            ended = Period(window.start_ns, window.end_ns)
+            first.carried = self._windows.carried_from(suspended, ended, window.carried, window.used)
+
+    def plan_state(self, plan: PlanGrant, counter: Counter, time_ns: int) -> PlanState:
+        """Return the state of a plan grant at an instant of one of its windows."""
+        return self._windows.plan_state(plan, counter.carried, time_ns)
+
+    def _replaced_use(self, plan: PlanGrant, since_ns: int) -> int:
+        """Return what the group's earlier grants and the default allowance have covered in the windows that began from an instant on."""
+        replaced = [
+            one
+            for one in self.sources
+            if one.plan is not None
+            and one.plan.group == plan.group
+            and one.starts_ns < plan.starts_ns
+            and plan.shares_windows(one.plan)
+        ]
+        if self._windows.every_of({"every": plan.every}) not in {"day", "month"}:
+            replaced = [one for one in replaced if one.every == plan.every]
+        elif replaces_default(plan.every) and not plan.is_trial and not plan.steps[0][1].anchor_ns:
+            replaced += [one for one in self.in_force(plan.starts_ns - 1) if one.offset == DEFAULT]
+        return sum(
+            one.used - one.kept for source in replaced for one in source.counters if one.start_ns >= since_ns
+        )
+
+    def has_rule_at(self, source: Source, time_ns: int) -> bool:
+        """Return whether a source's windows followed each other at an instant as its last counter does."""
+        return source.offset != DEFAULT or source.rule == self._windows_at(source, time_ns).default.rule
+
+    def _forgotten_use(self, window: Counter) -> int:
+        """Return the most that may have been used in a window that the opening balance doesn't remember."""
+        months = self.opening_months
+        months = months[(months["start_ns"] < window.end_ns) & (window.start_ns < months["end_ns"])]
+        return sum(number_of(included) for included in months["included"])
+
+    def load_spans(self, source: int) -> list[int]:
+        """Return the ranges of time in which the usage rows of a load count."""
+        return self._ledger.sources.spans_for(source, self._months)
+
+    def is_deleted(self, source: int) -> bool:
+        """Return whether a load is gone, so that its usage rows never count again."""
+        return source in self._ledger.sources.deleted
+
+    def month_at(self, time_ns: int) -> Period:
+        """Return the account's month that has an instant."""
+        for month in self._found_months[-_KEPT_MONTHS:]:
+            if month.start_ns <= time_ns < month.end_ns:
+                return month
+        self._found_months.append(self._ledger.month_of(self.account, self.place, time_ns))
+        return self._found_months[-1]
+
+    def interval_at(self, time_ns: int, month: Period) -> Period:
+        """Return the time around an instant of a month in which the order of events makes no difference.
+
+        The core has the same rules (`intervals.c`).
+        """
+        following = bisect_right(self.instants, time_ns)
+        bounds = [month.start_ns, month.end_ns, *self.instants[max(following - 1, 0) : following + 1]]
+        for source in self.in_force(time_ns):
+            counter = self.counter(source, time_ns)
+            bounds += counter.start_ns, counter.end_ns
+        start_ns = max(bound for bound in bounds if bound <= time_ns)
+        return Period(max(start_ns, 0), min(bound for bound in bounds if bound > time_ns))
+
+    # ------------------------------------------------------------ starting points
+
+    def saved(self, time_ns: int) -> list[tuple[int, list[SavedCounter]]]:
+        """Return the windows that a replay needs from an instant on.
+
+        It has drawn all earlier usage, and no later usage. These are each source's last two windows, and the
+        windows whose usage a plan grant has yet to take over.
+        """
+        inherited = [
+            (since_ns, one.starts_ns)
+            for one in self.sources
+            if not one.counters and (since_ns := self._inherits_since(one)) < time_ns
+        ]
+        found = []
+        for source in sorted(self.sources, key=attrgetter("offset")):
+            if counters := sorted((one for one in source.counters if one.start_ns < time_ns), key=_start_of):
+                older = [
+                    one
+                    for one in counters[:-2]
+                    if any(since_ns <= one.start_ns < until_ns for since_ns, until_ns in inherited)
+                ]
+                found.append((source.offset, list(map(_saved, (*older, *counters[-2:])))))
+        return found
+
+    def _inherits_since(self, source: Source) -> int:
+        """Return from when on a source may take over the usage of daily or monthly windows (`_replaced_use`)."""
+        plan = source.plan
+        if plan is None or not plan.may_inherit or plan.steps[0][2].every not in {"day", "month"}:
+            return TIME_END_NS
+        since_ns = self._windows.plan_window(plan, plan.starts_ns).start_ns
+        return since_ns if since_ns < plan.starts_ns else TIME_END_NS
+
+    def restore(self, point: StartingPoint) -> None:
+        """Give the sources the windows of a starting point."""
+        saved, default = dict(point.counters), self.sources[-1]
+        default.rule = point.rule
+        for source in self.sources:
+            given = self._given.get(source.offset, ())
+            if source is default and point.rule != self._first_rule:
+                given = ()
+            later = [one for one in given if one[0] >= point.time_ns]
+            source.counters = list(map(_restored, (*later, *saved.get(source.offset, ()))))
+            source.reach_ns = max((one.end_ns for one in source.counters), default=0)
+        self._unopened = [one for one in self._unopened if one.offset not in saved]
+
+    def fits(self, point: StartingPoint) -> bool:
+        """Return whether a starting point follows from the present terms."""
+        return point.terms == self.digest_before(point.time_ns)
+
+    def digest_before(self, time_ns: int) -> bytes:
+        """Return a digest of everything, other than usage rows and loads, on which a replay up to an instant depends.
+
+        A change that it needlessly reflects costs a longer replay. A change that it misses leaves wrong
+        months.
+        """
+        resumed = {one.plan.resumes for one in self.sources if one.plan}
+        parts: list[object] = [
+            self.month_at(max(time_ns - 1, 0)),
+            min(self.applies_ns, time_ns),
+            min(self._ledger.terms_ns, time_ns),
+            [
+                (one.from_ns, one.day, one.zone.name, one.clock_ns)
+                for one in self._months.billings
+                if one.from_ns < time_ns
+            ],
+        ]
+        for source in sorted(self.sources, key=attrgetter("offset")):
+            if source.starts_ns >= time_ns:
+                if (since_ns := self._inherits_since(source)) < time_ns:
+                    parts.append((since_ns, source.starts_ns))
+                continue
+            given = [one[:2] for one in self._given.get(source.offset, ()) if one[0] < time_ns]
+            parts += source.offset, source.every, source.starts_ns, given
+            if source.plan is None:
+                parts.append(self._grant_before(source, time_ns))
+            else:
+                is_resumed = source.plan.expires_ns < time_ns and source.offset in resumed
+                parts += self._plan_before(source.plan, time_ns), is_resumed
+        return hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
+
+    def _grant_before(self, source: Source, time_ns: int) -> object:
+        terms = source.terms[: bisect_right(source.terms, time_ns - 1, key=_until_of) + 1]
+        window = self._period_at(source, time_ns - 1)
+        return window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
+
+    def _plan_before(self, plan: PlanGrant, time_ns: int) -> object:
+        # A later change reaches back to the start of the window in which it takes effect.
+        window = self._windows.plan_window(plan, max(min(time_ns, plan.expires_ns) - 1, plan.starts_ns))
+        steps = [(start_ns, included) for start_ns, _, included in plan.steps if start_ns < time_ns]
+        term, calendar = plan.fixed_term, Calendar(self._months, self._ledger.features[self.place].zone)
+        return (
+            window,
+            (plan.group, plan.earlier, plan.trial_starts_ns, plan.resumes, plan.may_inherit),
+            steps,
+            [
+                (cycle, cycle.anchor_ns and calendar.zone_at(cycle.from_ns).name)
+                for cycle in plan.cycles
+                if cycle.from_ns < time_ns
+            ],
+            (min(plan.expires_ns, window.end_ns), min(plan.lost_ns, window.end_ns + 1)),
+            term if term is not None and term.end_ns < window.end_ns + REMAINDER_NS else None,
+            term is not None and any(included.prorated is not None for _, included in steps),
+        )

@@ -1,0 +1,409 @@
+"""Replays an account's usage rows in event time against the grants in force at each time (ADR 35). Read-only.
+
+The order of events within an interval doesn't matter, so one sum represents them all. If a backdated grant
+causes a change within a row's interval, the row has to be **measured** from raw events. Until then the row
+counts at its start time, and the recount stays due.
+
+A replay begins at a starting point, and makes another one at the end of each month that is shed (`shedding`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.features.versions import BEFORE_BOOKS, OWN, UNMEASURED
+from tallymark_store.ledger.grants.windows import Inherited
+from tallymark_store.ledger.notes import SealedMonth, Settled
+from tallymark_store.ledger.recount.account_grants import AccountGrants, Counter, Source, is_payable
+from tallymark_store.ledger.recount.ended_months import EndedMonths
+from tallymark_store.ledger.recount.grant_order import Offers
+from tallymark_store.ledger.recount.overage_changes import OverageChanges, with_posted
+from tallymark_store.ledger.recount.reserved_usage import ReservedUsage, ended_windows
+from tallymark_store.ledger.recount.shedding import (
+    NO_MONTH,
+    Reach,
+    reaches,
+)
+from tallymark_store.ledger.storage.reservations import Held
+from tallymark_store.ledger.storage.starting_points import ORIGIN, StartingPoint
+from tallymark_store.ledger.storage.tables import number_of
+from tallymark_store.ledger.storage.usage_rows import UsageRow, usage_rows
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+class DifferenceError(Exception):
+    """A replay has found another starting point than the one that its reach rejoins."""
+
+
+class Use(NamedTuple):
+    """The usage of one interval, and the grants that have covered it."""
+
+    time_ns: int
+    month_end_ns: int  # of the account's month that has the usage; 0: no month has it
+    in_force: list[Source]
+    covered: list[tuple[Source, int]]
+    over: int
+    hard: int  # the part of `over` that came under a hard limit
+
+
+class Outlasting(NamedTuple):
+    """What amounts that have ended cover of an account's running reservations."""
+
+    covered: int  # without what would have rolled over, or would count against a present amount
+    # Each reservation that has outlasted an amount, behind the last such end.
+    ends: Sequence[tuple[int, Held]]
+    until_ns: int  # the next change of the account's grants
+
+    def reserved_at(self, time_ns: int) -> int:
+        """Return the sum of the reservations that have outlasted an amount since an instant."""
+        return sum(held.amount for end_ns, held in self.ends if time_ns < end_ns)
+
+
+class MonthSums(msgspec.Struct):
+    """What a replay has found so far of one of an account's months."""
+
+    end_ns: int
+    included: int = 0
+    over: int = 0
+    hard: int = 0
+    prepaid: int = 0  # the part of the opening balance's `included` that grants have covered which come once
+
+
+def inherited_by(ledger: Ledger, account: int, place: int, key: int) -> Inherited:
+    """Return what the first window of a plan grant begins with."""
+    return Replayer(ledger, account, place, gives_up=True).inherited_by(key)
+
+
+def uses_of(ended: EndedMonths, account: int, place: int, month: Period) -> list[Use]:
+    """Return an account's usage of a feature in one of its months, in the order of time.
+
+    The account has a grant, or usage.
+    """
+    replayer, reach = Replayer(ended.ledger, account, place, gives_up=True), None
+    if month.start_ns < replayer.terms.shed.point.time_ns:
+        reach = next(reaches(ended, replayer.terms, month))._replace(rejoins=None)
+    return replayer.uses(reach, month)
+
+
+def outlasting_of(
+    ledger: Ledger, account: int, place: int, reservations: Sequence[Held], changed_ns: int, now_ns: int
+) -> Outlasting:
+    """Return what ended amounts cover of some reservations, all from before the last change of the account's grants."""
+    terms = AccountGrants(ledger, account, place)
+    ends = [
+        (max(ended), one)
+        for one in sorted(reservations, key=lambda one: one.made_ns)
+        if (ended := ended_windows(terms, one.made_ns, now_ns))
+    ]
+    until_ns = terms.interval_at(now_ns, terms.month_at(now_ns)).end_ns
+    if not ends:
+        return Outlasting(0, (), until_ns)
+    notes = [Settled(0, account, place, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
+    settled, unsettled = (
+        Replayer(ledger, account, place, gives_up=True).room_after(pending, changed_ns, now_ns)
+        for pending in (notes, [])
+    )
+    return Outlasting(max(settled - unsettled, 0), ends, until_ns)
+
+
+class Replayer:
+    """One replay of an account's use of a feature. With `gives_up`, no row is measured."""
+
+    def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
+        self._ledger, self._account, self._place = ledger, account, place
+        self._first = next(ledger.tables.chain(account, place), -1)
+        self.terms = AccountGrants(ledger, account, place)
+        plans = [source.plan for source in self.terms.sources if source.plan is not None]
+        self._offers = Offers(ledger, account, place, plans)
+        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []
+        self._gives_up = gives_up
+        self._spans: dict[int, list[int]] = {
+            OWN: [0, TIME_END_NS],
+            BEFORE_BOOKS: [0, TIME_END_NS],
+        }  # by source
+        self._measured_ns = ledger.measured_ns(account, place)
+        self._reach = Reach(self.terms.shed.point, {})
+        self._notes: list[SealedMonth | Settled] = [
+            *ledger.notes.of(account, place, SealedMonth),
+            *ledger.notes.of(account, place, Settled),
+        ]
+        self._shed_rows: list[UsageRow] = []  # of the reach
+        self._months: dict[int, MonthSums] = {}  # by start
+        self._cuts: list[
+            tuple[int, int]
+        ] = []  # the times and months of the starting points to make, the next one last
+        self._points: list[tuple[StartingPoint, StartingPoint]] = []  # as in `Replayed`
+        self._last_point = self._point = self._reach.start  # the last one, and the last one that is usable
+        self._postings = OverageChanges()
+        self._result: list[UsageRow] = []
+        self._unmeasured: list[Period] = []
+        self._uses: list[Use] = []
+
+    def inherited_by(self, key: int) -> Inherited:
+        """Replay the rows before a plan grant, and return what its first window begins with."""
+        source = next(one for one in self.terms.sources if one.offset == key)
+        self._stored = [row for row in self._stored if row.start_ns < source.starts_ns]
+        self._replay(self._begin(None))
+        first = self.terms.counter(source, source.starts_ns)
+        return Inherited(first.kept, first.beyond, first.carried)
+
+    def uses(self, reach: Reach | None, month: Period) -> list[Use]:
+        """Replay the rows, and return what each interval of a month has drawn."""
+        if reach is not None and max(reach.records, default=NO_MONTH) < self.terms.shed.point.month:
+            self._stored = [row for row in self._stored if row.start_ns < month.end_ns]
+        self._replay(self._begin(reach))
+        return [use for use in self._uses if use.month_end_ns == month.end_ns]
+
+    def room_after(self, pending: Sequence[Settled], changed_ns: int, now_ns: int) -> int:
+        """Replay the rows before an instant, with settlements that are still to come.
+
+        Return what ended amounts cover of the settlements, plus what is left at `now_ns`, minus the overage.
+        """
+        self._stored = [row for row in self._stored if row.start_ns < changed_ns]
+        settled = self._replay(self._begin(None), pending)
+        settled.draw_until(now_ns)
+        room = sum(share for _, share in settled.covered_at(now_ns + 1)) - sum(use.over for use in self._uses)
+        for source in self.terms.in_force(now_ns):
+            counter = self.terms.counter(source, now_ns)
+            if (amount := source.amount_in(counter, now_ns)) != UNLIMITED:
+                room += max(amount - counter.used, 0)
+        return room
+
+    def _replay(self, rows: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
+        """Replay the rows, one interval after the other.
+
+        No row has the usage of the `pending` settlements.
+        """
+        for source in {row.source for row in rows} - self._spans.keys():
+            self._spans[source] = self.terms.load_spans(source)
+        notes = [note for note in self._notes if isinstance(note, Settled)]
+        settled = ReservedUsage(notes, pending, rows, self.terms, self._offers)
+        month, first = Period(0, 0), 0
+        while first < len(rows):
+            time_ns = rows[first].start_ns
+            self._cut_until(time_ns, settled)
+            settled.draw_until(time_ns)
+            month = month if time_ns < month.end_ns else self.terms.month_at(time_ns)
+            interval, end = self.terms.interval_at(time_ns, month), first
+            while end < len(rows) and rows[end].start_ns < interval.end_ns:
+                end += 1
+            self._replay_interval(rows[first:end], interval, month, settled.covered_at(time_ns))
+            first = end
+        self._cut_until(TIME_END_NS, settled)
+        return settled
+
+    def _earlier_events(self) -> list[UsageRow]:
+        """Return a row that stands for the events from before the feature to which a new grant has made the feature apply."""
+        applies_ns = self.terms.applies_ns
+        until_ns = min(self._ledger.unmeasured_ns(self._place), self._measured_ns or TIME_END_NS)
+        if max(applies_ns, 1) >= until_ns:
+            return []
+        return [UsageRow(applies_ns, applies_ns, until_ns - 1, UNMEASURED, 1)]
+
+    # ------------------------------------------------------------ starting points
+
+    def _begin(self, reach: Reach | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
+        """Go to the start of a reach, or else to the starting point in memory.
+
+        Return the rows from there on.
+        """
+        if reach is not None:
+            self._reach, self._last_point, self._point = reach, reach.start, reach.start
+            self._shed_rows = [row for record in reach.records.values() for row in record.rows]
+            self._notes[:0] = [note for record in reach.records.values() for note in record.notes]
+        start, rejoins = self._reach.start, self._reach.rejoins
+        if start != ORIGIN:
+            self.terms.restore(start)
+        skipped = Period(0, 0) if rejoins is None else Period(rejoins.time_ns, self.terms.shed.point.time_ns)
+        for _, start_ns, end_ns, included, over, prepaid, *_ in self.terms.opening_months.tolist():
+            if (
+                start_ns < end_ns
+                and self._is_from(start, start_ns)
+                and not skipped.start_ns <= start_ns < skipped.end_ns
+            ):
+                end_ns = self.terms.month_at(max(start_ns, 0)).end_ns
+                self._months[start_ns] = MonthSums(
+                    end_ns, number_of(included), number_of(over), prepaid=prepaid
+                )
+        if earlier := self._earlier_events():
+            self._measured_ns = max(self.terms.applies_ns, 1)
+        rows = _netted([*self._shed_rows, *self._stored, *measured, *earlier])
+        return [row for row in rows if self._is_from(start, row.start_ns)]
+
+    @staticmethod
+    def _is_from(point: StartingPoint, time_ns: int) -> bool:
+        return point.time_ns <= time_ns or point.month == NO_MONTH
+
+    def _cut_until(self, time_ns: int, settled: ReservedUsage) -> None:
+        """Make the starting points up to an instant. Raises DifferenceError."""
+        terms, rejoins = self.terms, self._reach.rejoins
+        while self._cuts and self._cuts[-1][0] <= time_ns:
+            cut_ns, month = self._cuts.pop()
+            settled.draw_until(cut_ns - 1)
+            # Rows that have yet to be measured stay in the tables, and so do all later ones.
+            is_usable = not self._unmeasured and not settled.has_drawn_across(cut_ns)
+            digest = terms.digest_before(cut_ns) if is_usable else None
+            point = StartingPoint(cut_ns, month, digest, terms.sources[-1].rule, terms.saved(cut_ns))
+            self._points.append((self._last_point, point))
+            if rejoins is not None and month == rejoins.month:
+                if point != rejoins:
+                    raise DifferenceError
+                point = terms.shed.point
+                terms.restore(point)
+            self._last_point = point
+            if is_usable:
+                self._point = point
+
+    # ------------------------------------------------------------ drawing
+
+    def _replay_interval(
+        self,
+        rows: Sequence[UsageRow],
+        interval: Period,
+        period: Period,
+        reserved: Sequence[tuple[Source, int]],
+    ) -> None:
+        time_ns, over, withheld = rows[0].start_ns, 0, 0
+        costs: dict[bool, int] = {}  # by whether the account's months have the events
+        for row in rows:
+            if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
+                is_in_month = row.source != BEFORE_BOOKS
+                costs[is_in_month] = costs.get(is_in_month, 0) + row.cost
+        if costs and time_ns >= self.terms.applies_ns:
+            in_force = self.terms.in_force(time_ns)
+            if costs.get(False):
+                self._use(in_force, time_ns, costs[False], MonthSums(0, *[int128.MAX] * 4))
+            if costs.get(True):
+                month = self._months.setdefault(period.start_ns, MonthSums(period.end_ns))
+                over = self._use(in_force, time_ns, costs[True], month, reserved)
+                if over and time_ns >= self._ledger.terms_ns and not is_payable(in_force, time_ns):
+                    withheld = over
+        self._keep_rows(rows, interval, over, withheld)
+
+    def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, over: int, withheld: int) -> None:
+        """Note the rows that an interval has after the replay, and the change of its overage."""
+        sources, kept = self._ledger.sources, list[UsageRow]()
+        unmeasured_count = len(self._unmeasured)
+        for row in rows:
+            spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
+            # While a row waits to be measured, the voids of its events go to later rows, whose costs they may
+            # cancel.
+            if spans_change and (row.cost or self._unmeasured) and self._is_measurable(row):
+                from_ns = row.start_ns if row.source == UNMEASURED else interval.end_ns
+                self._unmeasured.append(Period(from_ns, row.last_ns + 1))
+                kept.append(row._replace(end_ns=row.start_ns))  # later events go to other rows
+            elif (
+                row.source not in sources.deleted
+                and row.source != UNMEASURED
+                and (row.cost or not spans_change)
+            ):
+                end_ns, last_ns = min(row.end_ns, interval.end_ns), min(row.last_ns, interval.end_ns - 1)
+                _merge(kept, row._replace(end_ns=end_ns, last_ns=last_ns), interval)
+        # A sender would report provisional overage. Stores of earlier rules expect its postings.
+        if len(self._unmeasured) > unmeasured_count and self._ledger.terms_ns < TIME_END_NS:
+            self._result += with_posted(kept, rows)
+            return
+        self._postings.replace(rows, interval, over=over, withheld=withheld)
+        self._result += [row._replace(over=over, withheld=withheld) for row in kept[:1]]
+        self._result += [row._replace(over=0, withheld=0) for row in kept[1:]]
+
+    def _is_measurable(self, row: UsageRow) -> bool:
+        """Return whether raw events can say what a row has: nothing is counted again that an opening balance has."""
+        beginning = self._ledger.versions.beginnings[self._place]
+        return not self._gives_up and (not beginning.has_opening or row.start_ns >= beginning.append_ns)
+
+    def _use(
+        self,
+        sources: list[Source],
+        time_ns: int,
+        cost: int,
+        month: MonthSums,
+        reserved: Sequence[tuple[Source, int]] = (),
+    ) -> int:
+        """Use grants up, or give back to them.
+
+        Return the change of the overage. Ended windows have covered `reserved`.
+        """
+        terms = self.terms
+        windows = [(source, terms.counter(source, time_ns)) for source in sources]
+        if len(windows) > 1:
+            windows.sort(key=lambda one: self._offers.rank(one[0], one[1], time_ns))
+        if cost < 0:
+            return _give_back([counter for _, counter in windows], -cost, month)
+        covered = [
+            *reserved,
+            *self._offers.draw(windows, time_ns, cost - sum(share for _, share in reserved)),
+        ]
+        over = cost - sum(share for _, share in covered)
+        if over and windows:
+            # Overage stays with a recurring grant rather than another, and then with a soft one.
+            _, keeper = min(
+                windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[0].at(time_ns).overage_max)
+            )
+            keeper.beyond += over
+        month.included += cost - over
+        month.over += over
+        hard = 0 if is_payable(sources, time_ns) else over
+        month.hard += hard
+        self._uses.append(Use(time_ns, month.end_ns, sources, covered, over, hard))
+        return over
+
+
+def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
+    """Return the rows that aren't free in the order of time.
+
+    Rows of one source and range become one, so a row and its opposite cancel.
+    """
+    found: dict[tuple[int, int, int], UsageRow] = {}
+    for row in rows:
+        if row.last_ns >= row.start_ns:
+            key = row.start_ns, row.last_ns, row.source
+            found[key] = row.plus(found[key]) if key in found else row
+    return sorted(found.values())
+
+
+def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
+    """Add a row to the rows of an interval, which have one row for each source."""
+    for at, other in enumerate(kept):
+        if other.source == row.source and max(other.last_ns, row.last_ns) < interval.end_ns:
+            kept[at] = other.plus(row)
+            return
+    kept.append(row)
+
+
+def _give_back(counters: list[Counter], amount: int, month: MonthSums) -> int:
+    """Take usage out of an opening balance: first out of the overage, then out of the grants.
+
+    Return the change of the overage.
+    """
+    amount = min(amount, month.included + month.over)
+    is_known = any(counter.used or counter.beyond for counter in counters) and all(
+        counter.is_remembered for counter in counters
+    )
+    beyond = sum(counter.beyond for counter in counters) if is_known else amount
+    less_over = max(min(amount, month.over, beyond), amount - month.included)
+    month.over -= less_over
+    month.included -= amount - less_over
+    rest = less_over
+    for counter in counters:
+        part = min(rest, counter.beyond)
+        counter.beyond -= part
+        rest -= part
+    rest = amount - less_over
+    for counter in reversed(counters):
+        comes_once = counter.end_ns == TIME_END_NS
+        part = min(rest, counter.used, month.prepaid if comes_once else rest)
+        counter.used -= part
+        month.prepaid -= part * comes_once
+        rest -= part
+    return -less_over

@@ -1,0 +1,107 @@
+"""Lets settled usage draw on what its reservation had reserved, where that has ended before the usage (ADR 35).
+
+Each window that was in force when the reservation was made, and has ended since, covers as much of the
+settled usage as it had left at its end. The rest draws at its own time. All of it counts in the month of its
+own time, so no earlier bill changes.
+
+A settlement leaves a note, and the instant of its usage becomes an interval of its own. A void or a
+correction of the usage changes the cost of that interval, and so what the note can draw.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_right
+from collections import Counter as Sums
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_store.ledger.features.versions import OWN
+from tallymark_store.ledger.notes import Settled
+from tallymark_store.ledger.recount.account_grants import AccountGrants, Source
+from tallymark_store.ledger.recount.grant_order import Drawable, Offers
+from tallymark_store.ledger.storage.usage_rows import UsageRow
+
+
+def ended_windows(terms: AccountGrants, made_ns: int, used_ns: int) -> dict[int, list[Drawable]]:
+    """Return by their ends the windows that were in force when a reservation was made, and have ended by its usage.
+
+    A lower amount is an end as well.
+    """
+    changes = terms.instants[bisect_right(terms.instants, made_ns) : bisect_right(terms.instants, used_ns)]
+    found: defaultdict[int, list[Drawable]] = defaultdict(list)
+    for source in terms.in_force(made_ns):
+        counter = terms.counter(source, made_ns)
+        ends = (one for one in changes if one < counter.end_ns and _ends_at(terms, (source, counter), one))
+        if (end_ns := next(ends, counter.end_ns)) <= used_ns:
+            found[end_ns].append((source, counter))
+    return found
+
+
+def _ends_at(terms: AccountGrants, window: Drawable, time_ns: int) -> bool:
+    source, counter = window
+    if all(one is not source for one in terms.in_force(time_ns)) or not terms.has_rule_at(source, time_ns):
+        return True
+    before, after = source.amount_in(counter, time_ns - 1), source.amount_in(counter, time_ns)
+    return after != UNLIMITED and (before == UNLIMITED or after < before)
+
+
+class ReservedUsage:
+    """The settlements of one account and feature during a replay.
+
+    The `pending` settlements have no usage rows yet.
+    """
+
+    def __init__(
+        self,
+        notes: Sequence[Settled],
+        pending: Sequence[Settled],
+        rows: Iterable[UsageRow],
+        terms: AccountGrants,
+        offers: Offers,
+    ) -> None:
+        self._terms, self._offers = terms, offers
+        notes = [*notes, *pending]
+        self._instants = [note.used_ns for note in notes]
+        self._amounts = [note.amount for note in notes]  # that no window has covered yet
+        self._costs: Sums[int] = Sums()  # likewise, by the instant of the usage
+        for note in pending:
+            self._costs[note.used_ns] += note.amount
+        instants = {note.used_ns for note in notes}
+        for row in rows if notes else ():
+            if row.source == OWN and row.start_ns in instants:
+                self._costs[row.start_ns] += row.cost
+        self._covered: defaultdict[int, list[tuple[Source, int]]] = defaultdict(list)  # by the same instant
+        # A heap of instants. Each has whether a reservation begins or windows end, the usage's instant, and
+        # the note.
+        self._due = sorted((note.made_ns, True, note.used_ns, number) for number, note in enumerate(notes))
+        self._ended: dict[int, dict[int, list[Drawable]]] = {}  # `ended_windows` by the note
+
+    def draw_until(self, time_ns: int) -> None:
+        """Draw on the windows that end by an instant.
+
+        The replay has drawn all earlier usage, and no later usage.
+        """
+        while self._due and self._due[0][0] <= time_ns:
+            due_ns, begins, used_ns, number = heapq.heappop(self._due)
+            if begins:
+                self._ended[number] = ended_windows(self._terms, due_ns, used_ns)
+                for end_ns in self._ended[number]:
+                    heapq.heappush(self._due, (end_ns, False, used_ns, number))
+            elif (cost := min(self._amounts[number], self._costs[used_ns])) > 0:
+                for source, share in self._offers.draw(self._ended[number][due_ns], due_ns - 1, cost):
+                    self._amounts[number] -= share
+                    self._costs[used_ns] -= share
+                    self._covered[used_ns].append((source, share))
+
+    def has_drawn_across(self, time_ns: int) -> bool:
+        """Return whether usage from an instant on may have drawn on a window that has ended before that instant."""
+        return any(
+            used_ns >= time_ns and min(self._ended.get(number, ()), default=time_ns) < time_ns
+            for number, used_ns in enumerate(self._instants)
+        )
+
+    def covered_at(self, time_ns: int) -> list[tuple[Source, int]]:
+        """Return, once, what ended windows have covered of the usage of an instant."""
+        return self._covered.pop(time_ns, [])

@@ -1,0 +1,201 @@
+"""Decides which shed months a recount replays, and which months it sheds (ADR 50). Read-only.
+
+A recount starts at the last starting point before the change. It replays month records until it finds the
+same starting point as the next record has, and then goes on from the starting point in memory. Shedding is a
+recount that moves this point forward.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from tallymark_protocol.periods.bill_periods import month_bounds, month_number
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.ledger.features.versions import BEFORE_BOOKS, OWN
+from tallymark_store.ledger.notes import SealedMonth, Settled, time_of
+from tallymark_store.ledger.records import Shedding
+from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.recount.ended_months import (
+    MONTH_NS_MAX,
+    EndedMonth,
+    EndedMonths,
+    Month,
+    encode_ended_month,
+    record_month,
+)
+from tallymark_store.ledger.storage.starting_points import (
+    ORIGIN,
+    ShedLoad,
+    ShedSummary,
+    StartingPoint,
+    encode_summary,
+)
+from tallymark_store.ledger.storage.usage_rows import UsageRow
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+SHED_AGE_NS = 35 * DAY_NS  # after the end of a UTC month, until the months that have ended in it are shed
+NO_MONTH: Final = ORIGIN.month
+
+
+class Reach(NamedTuple):
+    """The shed months that one replay goes through."""
+
+    start: StartingPoint
+    records: Mapping[int, EndedMonth]  # by month
+    # The starting point of the next record, which the replay expects to find again; None: it goes on to the
+    # tables.
+    rejoins: StartingPoint | None = None
+
+
+def last_month_to_shed(now_ns: int) -> int:
+    """Return the last UTC month that is old enough."""
+    return month_number(now_ns - SHED_AGE_NS) - 1
+
+
+def chains_to_shed(ledger: Ledger, last_month: int) -> list[tuple[int, int]]:
+    """Return the chains whose tables have months of the records up to a UTC month, by place and account."""
+    tables, end_ns, found = ledger.tables, month_bounds(last_month).end_ns, []
+    ends, lasts = tables.months["end_ns"], tables.usages["last_ns"]
+    months = tables.months[(ends > 0) & (ends <= end_ns)]
+    # Rows that count in no month, such as those of a staged load.
+    usages = tables.usages[(lasts >= 0) & (lasts < end_ns - MONTH_NS_MAX)]
+    for place in sorted(ledger.versions.beginnings):
+        accounts = sorted_distinct(*(rows["account"][rows["feature"] == place] for rows in (months, usages)))
+        found += [(account, place) for account in accounts.tolist()]
+    return found
+
+
+def changed_times(terms: AccountGrants, rows: Iterable[UsageRow]) -> Period | None:
+    """Return the range of a chain's shed months in which something has changed, given the rows that aren't shed."""
+    point = terms.shed.point
+    if point == ORIGIN:
+        return None
+    times = [row.start_ns for row in rows if row.start_ns < point.time_ns and row.start_ns <= row.last_ns]
+    for load in terms.shed.loads:
+        if load.spans != terms.load_spans(load.source):
+            times += load.first_ns, load.last_ns
+    if not terms.fits(point):
+        return Period(min([point.time_ns, *times]), TIME_END_NS)
+    return Period(min(times), max(times) + 1) if times else None
+
+
+def months_to_load(terms: AccountGrants, changed: Period) -> range:
+    """Return the UTC months whose records a recount may read."""
+    first = 0 if changed.end_ns == TIME_END_NS else month_number(changed.start_ns) - 1
+    return range(max(first, terms.shed.first_month), terms.shed.point.month + 1)
+
+
+def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: int = 0) -> Iterator[Reach]:
+    """Yield ever longer reaches that cover a range of time, and at first some records beyond.
+
+    The last one rejoins nothing.
+    """
+    shed, read = terms.shed, dict[int, EndedMonth | None]()
+
+    def records_from(first: int) -> Iterator[tuple[int, EndedMonth]]:
+        for month in range(max(first, shed.first_month), shed.point.month + 1):
+            if month not in read:
+                read[month] = ended.record(terms.account, terms.place, month)
+            if (record := read[month]) is not None:
+                yield month, record
+
+    start = shed.point
+    if times.start_ns < start.time_ns:
+        first = record_month(terms.month_at(max(times.start_ns, 0)).end_ns)
+        start = next((record.start for _, record in records_from(first) if record.start), start)
+    while start != ORIGIN and (times.start_ns < start.time_ns or not terms.fits(start)):
+        earlier = ended.record(terms.account, terms.place, start.month)
+        if earlier is None or earlier.start is None:
+            # Retention has deleted the earlier months, so their balance stands.
+            start = replace(start, terms=terms.digest_before(start.time_ns))
+            break
+        start = earlier.start
+    records: dict[int, EndedMonth] = {}
+    skipped = beyond
+    for month, record in records_from(start.month + 1):
+        point = record.start
+        if point is not None and point.terms is not None and point.time_ns >= times.end_ns and records:
+            if not skipped:
+                yield Reach(start, dict(records), point)
+                skipped = len(records)
+            skipped -= 1
+        records[month] = record
+    yield Reach(start, records)
+
+
+class Replayed(NamedTuple):
+    """What a replay has found of the months that are shed before or after it."""
+
+    # For each month record, the starting points before and after it.
+    points: Sequence[tuple[StartingPoint, StartingPoint]]
+    point: StartingPoint  # from which on the tables have the chain; records after it are withdrawn
+    rows: Sequence[UsageRow]  # in the order of time, as the next field
+    months: Sequence[Month]
+    notes: Sequence[SealedMonth | Settled]
+
+
+def shedding_of(terms: AccountGrants, reach: Reach, replayed: Replayed) -> Shedding:
+    """Return a chain's new summary, and those of its month records that change."""
+    point, records = replayed.point, {}
+    for start, end in replayed.points:
+        if end.month <= point.month:
+            low, high = -TIME_END_NS if start == ORIGIN else start.time_ns, end.time_ns
+            rows, months = (
+                [bisect_left(some, one, key=itemgetter(0)) for one in (low, high)]
+                for some in (replayed.rows, replayed.months)
+            )
+            records[end.month] = EndedMonth.of(
+                terms.place,
+                start,
+                replayed.rows[slice(*rows)],
+                replayed.months[slice(*months)],
+                (note for note in replayed.notes if low <= time_of(note) < high),
+            )
+    summary = _summary_of(terms, replayed, min(records, default=point.month + 1))
+    records |= {month: EndedMonth(terms.place) for month in reach.records if month > point.month}
+    return Shedding(
+        encode_summary(summary),
+        [
+            (month, encode_ended_month(one))
+            for month, one in records.items()
+            if one != reach.records.get(month)
+        ],
+        [note for note in replayed.notes if point.time_ns <= time_of(note) < terms.shed.point.time_ns],
+    )
+
+
+def _summary_of(terms: AccountGrants, replayed: Replayed, first_month: int) -> ShedSummary:
+    former, end_ns = terms.shed, replayed.point.time_ns
+    rows = [row for row in replayed.rows if row.start_ns < end_ns]
+    starts, lasts = [row.start_ns for row in rows[:1]], [row.last_ns for row in rows]
+    if former.point != ORIGIN:
+        first_month = min(first_month, former.first_month)
+    if former.last_ns >= 0:
+        starts.append(former.first_ns)
+        lasts.append(min(former.last_ns, end_ns - 1))
+    ranges = {load.source: [load.first_ns, min(load.last_ns, end_ns - 1)] for load in former.loads}
+    for row in rows:
+        if row.source not in {OWN, BEFORE_BOOKS}:
+            ranges.setdefault(row.source, []).append(row.start_ns)
+    settled = {*former.settled, *(note.used_ns for note in replayed.notes if isinstance(note, Settled))}
+    return ShedSummary(
+        replayed.point,
+        first_month,
+        min(starts, default=0),
+        max(lasts, default=-1),
+        [
+            ShedLoad(source, min(times), max(times), terms.load_spans(source))
+            for source, times in sorted(ranges.items())
+            if max(times) < end_ns and not terms.is_deleted(source)
+        ],
+        sorted(one for one in settled if one < end_ns),
+    )

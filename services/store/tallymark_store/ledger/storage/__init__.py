@@ -1,0 +1,1 @@
+"""The tables and collections that hold a ledger's data, each with an undo log for uncommitted records."""

@@ -1,0 +1,62 @@
+"""Opening balances: the grants and months of features at the point where the ledger began to keep usage rows.
+
+A recount never goes back further than these balances.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import numpy as np
+
+from tallymark_store.ledger.storage.tables import MONTH, WHOLE_GRANT, Rows, Tables
+
+
+class Openings:
+    """The opening balances of one ledger.
+
+    Its arrays are sorted by account; they are replaced, and never changed.
+
+    Attributes:
+        grants: WHOLE_GRANT.
+        months: MONTH.
+    """
+
+    def __init__(self, grants: Rows | None = None, months: Rows | None = None) -> None:
+        self.grants = np.zeros(0, WHOLE_GRANT) if grants is None else grants
+        self.months = np.zeros(0, MONTH) if months is None else months
+        if (self.grants.dtype, self.months.dtype) != (WHOLE_GRANT, MONTH):
+            raise ValueError("the opening balances have other fields")
+        self._accounts = self.grants["account"].copy(), self.months["account"].copy()
+
+    def of(self, account: int, place: int) -> tuple[Rows, Rows]:
+        """Return an account's grants and months of a feature."""
+        if not len(self.grants):
+            return self.grants, self.months
+        number = np.uint64(account)
+        grants, months = (
+            rows[accounts.searchsorted(number) : accounts.searchsorted(number, side="right")]
+            for rows, accounts in zip((self.grants, self.months), self._accounts, strict=True)
+        )
+        return grants[grants["feature"] == place], months[months["feature"] == place]
+
+    def plus(self, tables: Tables, places: Collection[int]) -> Openings:
+        """Return these balances, and those that some further features have now."""
+        chosen = np.isin(tables.grants["feature"], list(places))
+        grants = np.zeros(int(chosen.sum()), WHOLE_GRANT)
+        for rows in (tables.grants[chosen], tables.annexes_of(np.flatnonzero(chosen))):
+            grants[list(rows.dtype.names or ())] = rows
+        months = tables.months[np.isin(tables.months["feature"], list(places))]
+        return Openings(_sorted(self.grants, grants), _sorted(self.months, months))
+
+    def only(self, places: Collection[int]) -> Openings:
+        """Return the balances of some features."""
+        return Openings(
+            *(rows[np.isin(rows["feature"], list(places))] for rows in (self.grants, self.months))
+        )
+
+
+def _sorted(*tables: Rows) -> Rows:
+    rows = np.concatenate(tables)
+    found: Rows = rows[rows["account"].argsort(kind="stable")]
+    return found

@@ -1,0 +1,147 @@
+"""Reservations: amounts of features that are held for an account until they are settled, released or expired.
+
+Reservations are part of the ledger: they are at the judge's offset, and changes by uncommitted records are
+tracked for rollback. Expiry is passive: a reservation no longer counts for records appended at or after its
+expiry time, and nothing runs at that time.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol.periods.boundaries import DAY_NS
+
+_LATE_SETTLEMENT_NS: Final = 7 * DAY_NS
+_SWEEP_MIN: Final = 1_024  # reservations below which none is looked for that has expired
+
+
+class Held(NamedTuple):
+    """A reservation."""
+
+    amount: int
+    expires_ns: int
+    properties: bytes = b""  # of the usage, encoded
+    made_ns: int = 0  # 0 before rules 13, and for a feature that isn't recounted
+    outlasts_ns: int = 0  # the first change of the account's grants that was due before the expiry; 0: none
+
+    @property
+    def kept_ns(self) -> int:
+        """Until when the ledger keeps the reservation.
+
+        A client's queue may deliver a settlement long after its time.
+        """
+        return self.expires_ns + _LATE_SETTLEMENT_NS if self.outlasts_ns else self.expires_ns
+
+
+class ReservationRow(NamedTuple):
+    """A reservation, with all that names it."""
+
+    account: int
+    place: int  # of the feature
+    key: bytes  # of the reservation's id
+    held: Held
+
+
+class _Stored(msgspec.Struct, array_like=True):
+    account: int
+    place: int
+    key: bytes
+    amount: int
+    expires_ns: int
+    properties: bytes = b""
+    made_ns: int = 0
+    outlasts_ns: int = 0
+
+
+class Reservations:
+    """The reservations of one replica of a partition."""
+
+    def __init__(self) -> None:
+        self._held: dict[tuple[int, int], dict[bytes, Held]] = {}  # by account and place, by key
+        self._count = 0
+        self._sweep_at = _SWEEP_MIN  # the number of reservations at which expired ones are dropped
+        # What a reservation was before the record at an offset changed it; None: it wasn't there.
+        self._changes: deque[tuple[int, int, int, bytes, Held | None]] = deque()
+
+    def __bool__(self) -> bool:
+        return self._count > 0
+
+    @property
+    def memory_bytes(self) -> int:
+        """About the memory of the reservations."""
+        return 400 * len(self._held) + 300 * self._count
+
+    def total(self, account: int, place: int, now_ns: int) -> int:
+        """Return how much an account has reserved of a feature."""
+        held = self._held.get((account, place))
+        return 0 if held is None else sum(one.amount for one in held.values() if one.expires_ns > now_ns)
+
+    def of(self, account: int, place: int) -> dict[bytes, Held]:
+        """Return by key an account's reservations of a feature, also those that have expired."""
+        return self._held.get((account, place), {})
+
+    def find(self, account: int, place: int, key: bytes, now_ns: int) -> Held | None:
+        """Return a reservation; None where there is none, or has expired."""
+        found = self._held.get((account, place), {}).get(key)
+        return found if found is not None and found.expires_ns > now_ns else None
+
+    def put(self, offset: int, account: int, place: int, key: bytes, held: Held | None) -> None:
+        """Make a reservation by the record at an offset, or (None) end it."""
+        self._changes.append((offset, account, place, key, self._held.get((account, place), {}).get(key)))
+        self._set(account, place, key, held)
+
+    def _set(self, account: int, place: int, key: bytes, held: Held | None) -> None:
+        of_account = self._held.setdefault((account, place), {})
+        self._count += (held is not None) - (key in of_account)
+        if held is not None:
+            of_account[key] = held
+        else:
+            of_account.pop(key, None)
+            if not of_account:
+                del self._held[account, place]
+
+    def commit(self, end_offset: int, append_ns: int) -> None:
+        """Forget what changed below an offset, which is committed; and now and then what had expired by then."""
+        while self._changes and self._changes[0][0] < end_offset:
+            self._changes.popleft()
+        if self._count >= self._sweep_at:
+            for entry in self._entries():
+                if entry.held.kept_ns <= append_ns:
+                    self._set(entry.account, entry.place, entry.key, None)
+            self._sweep_at = max(2 * self._count, _SWEEP_MIN)
+
+    def roll_back(self, applied: int) -> None:
+        """Take back what records from an offset on have changed."""
+        while self._changes and self._changes[-1][0] >= applied:
+            self._set(*self._changes.pop()[1:])
+
+    def _entries(self) -> list[ReservationRow]:
+        return [
+            ReservationRow(account, place, key, held)
+            for (account, place), of_account in self._held.items()
+            for key, held in of_account.items()
+        ]
+
+    def encode(self, applied: int, last_ns: int) -> bytes:
+        """Return the reservations as of the folded offset, whose last record was appended at `last_ns`; b"" if there are none."""
+        known: dict[tuple[int, int, bytes], Held | None] = {
+            entry[:3]: entry.held for entry in self._entries()
+        }
+        for offset, account, place, key, before in reversed(self._changes):
+            if offset >= applied:
+                known[account, place, key] = before
+        listed = sorted(
+            (*name, *(held if held.made_ns else held[:3] if held.properties else held[:2]))
+            for name, held in known.items()
+            if held is not None and held.kept_ns > last_ns
+        )
+        return msgspec.msgpack.encode(listed) if listed else b""
+
+    def load(self, data: bytes) -> None:
+        """Take what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        for one in msgspec.msgpack.decode(data, type=list[_Stored]) if data else ():
+            account, place, key, *held = msgspec.structs.astuple(one)
+            self._set(account, place, key, Held(*held))

@@ -1,0 +1,187 @@
+"""Reads and writes usage rows from Python, and applies a recount record to a ledger."""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from tallymark_core.layouts import LedgerCounters
+from tallymark_core.library import core
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_DEFAULT
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.grants.plan_rows import PlanRows
+from tallymark_store.ledger.grants.windows import PlanState, Window, Windows
+from tallymark_store.ledger.notes import SealedMonth
+from tallymark_store.ledger.records import AccountRecount, GrantUse, MonthUse, RowUse, Shedding, WindowUse
+from tallymark_store.ledger.recount.account_grants import DEFAULT
+from tallymark_store.ledger.storage.starting_points import decode_summary
+from tallymark_store.ledger.storage.tables import HARD, IS_WITHHELD, Rows, Tables, number_of
+from tallymark_store.ledger.updates.suspended_alerts import resume_marks
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+class UsageRow(NamedTuple):
+    """The core's `tm_usage`."""
+
+    start_ns: int
+    end_ns: int
+    last_ns: int
+    source: int
+    cost: int
+    over: int = 0
+    withheld: int = 0  # the part of `over` that was posted as withheld; in a stored row all or nothing
+
+    def plus(self, other: UsageRow) -> UsageRow:
+        """Return the row that also has the events of another one, which starts no earlier."""
+        return self._replace(
+            end_ns=max(self.end_ns, other.end_ns),
+            last_ns=max(self.last_ns, other.last_ns),
+            cost=self.cost + other.cost,
+            over=self.over + other.over,
+            withheld=self.withheld + other.withheld,
+        )
+
+
+FREE: Final = UsageRow(0, 0, -1, 0, 0)
+
+
+def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
+    """Return the usage rows of the chain that a grant begins, by position."""
+    usages = tables.usages
+    return [read_usage_row(usages, row) for row in tables.usage_chain(first)]
+
+
+def read_usage_row(usages: Rows, row: int) -> UsageRow:
+    """Return one row of a table of usage."""
+    _, start_ns, end_ns, last_ns, cost, over, _, source, _, is_withheld = usages[row].item()
+    posted = number_of(over)
+    return UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), posted, posted if is_withheld else 0)
+
+
+def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
+    stored = tables.keep_usage(offset, row)
+    stored["start_ns"], stored["end_ns"], stored["last_ns"], stored["source"] = usage[:4]
+    stored["cost"], stored["over"] = int128.to_words(usage.cost), int128.to_words(usage.over)
+    stored[IS_WITHHELD] = bool(usage.withheld)
+
+
+def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int, append_ns: int) -> None:
+    """Put an account's recounted rows in place of the ledger's.
+
+    Raises RemoteProtocolError where the account lacks a grant.
+    """
+    tables, account = ledger.tables, recount.account
+    rows = {
+        DEFAULT if tables.grants[row]["every"] == EVERY_DEFAULT else int(tables.grants[row]["offset"]): row
+        for row in tables.chain(account, place)
+    }
+    if not rows or any(use.grant not in rows and use.grant != DEFAULT for use in recount.grants):
+        raise RemoteProtocolError(f"the recount at offset {offset} names a grant that isn't in the log")
+    first = next(tables.chain(account, place))
+    if recount.grants:
+        windows, writer = (
+            ledger.windows(account, place),
+            PlanRows(tables, ledger.notes, account, place, offset),
+        )
+        for use in recount.grants:
+            row = (
+                rows[use.grant]
+                if use.grant in rows
+                else core.add_default(tables.ready(), account, place, offset)
+            )
+            resume_marks(ledger, row, offset, append_ns)
+            writer.write(row, windows, _windows_of(use))
+    shed_ns = (
+        0 if recount.shedding is None else _apply_shedding(ledger, first, recount, recount.shedding, offset)
+    )
+    _apply_rows(tables, first, recount.row_count, recount.rows, offset)
+    for month in recount.months:
+        if month.end_ns > shed_ns:
+            _apply_month(ledger, first, month, offset)
+    postings = [(time_ns, value, 0) for time_ns, value in recount.postings]
+    postings += [(time_ns, 0, value) for time_ns, value in recount.withheld]
+    for posting in sorted(postings, key=itemgetter(0)):  # the core merges neighbours with the same time
+        core.post_overage(tables.ready(), offset, account, place, *posting)
+    head = tables.keep_grant(offset, first)
+    head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
+    if not recount.is_final:
+        tables.counters[LedgerCounters.HAS_STALE] = 1
+
+
+def _apply_shedding(
+    ledger: Ledger, first: int, recount: AccountRecount, shedding: Shedding, offset: int
+) -> int:
+    """Move the starting point of the chain that a grant begins, and drop what lies before it.
+
+    Return its time.
+    """
+    tables, account, place = ledger.tables, recount.account, ledger.tables.grants["feature"].item(first)
+    try:
+        summary = decode_summary(shedding.summary)
+    except msgspec.DecodeError as error:
+        raise RemoteProtocolError(f"the recount at offset {offset} has no starting point: {error}") from error
+    time_ns, ends = summary.point.time_ns, tables.months["end_ns"]
+    ledger.shed.put(offset, account, place, shedding.summary, shedding.records)
+    tables.drop(
+        offset,
+        months=[row for row in tables.month_chain(first) if ends.item(row) <= time_ns],
+        usages=list(tables.usage_chain(first))[max(recount.row_count, 0) :],
+    )
+    ledger.notes.drop_before(offset, account, place, time_ns)
+    for note in shedding.notes:
+        ledger.notes.add(msgspec.structs.replace(note, offset=offset))
+    if any(load.spans not in ([], [0, TIME_END_NS]) for load in summary.loads):
+        # The core asks for an outline of a chain that has changed, and only the outline has the spans of shed
+        # loads.
+        head = tables.keep_grant(offset, first)
+        head["changed_ns"] = max(int(head["changed_ns"]), 1)
+    return time_ns
+
+
+def _apply_rows(tables: Tables, first: int, count: int, changed: list[RowUse], offset: int) -> None:
+    chain = list(tables.usage_chain(first))
+    if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
+        raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
+    chain[:0] = reversed([core.add_usage(tables.ready(), offset, first) for _ in range(count - len(chain))])
+    for one in changed:
+        cost, over = int128.from_bytes(one.cost), int128.from_bytes(one.over)
+        _write(
+            tables,
+            offset,
+            chain[one.position],
+            UsageRow(
+                one.start_ns, one.end_ns, one.last_ns, one.source, cost, over, over if one.is_withheld else 0
+            ),
+        )
+
+
+def _apply_month(ledger: Ledger, first: int, month: MonthUse, offset: int) -> None:
+    tables = ledger.tables
+    row = core.find_month(tables.native, first, max(month.start_ns, 0))
+    if row < 0:
+        row = core.add_month(tables.ready(), offset, first, month.start_ns, month.end_ns)
+    stored = tables.keep_month(offset, row)
+    if month.keeps_former:
+        included, over = (int128.to_bytes(number_of(stored[name])) for name in ("included", "over"))
+        whose = offset, int(stored["account"]), int(stored["feature"])
+        ledger.notes.add(SealedMonth(*whose, month.start_ns, included, over, int(stored[HARD])))
+    stored["end_ns"], stored[HARD] = month.end_ns, month.hard
+    stored["included"], stored["over"] = (
+        int128.to_words(int128.from_bytes(one)) for one in (month.included, month.over)
+    )
+
+
+def _windows_of(use: GrantUse) -> Windows:
+    def window(one: WindowUse) -> Window:
+        used, beyond = map(int128.from_bytes, (one.used, one.beyond))
+        return Window(Period(one.start_ns, one.end_ns), one.amount, used, beyond)
+
+    plan = None if use.plan is None else PlanState(*msgspec.structs.astuple(use.plan))
+    return Windows(window(use.present)._replace(plan=plan), None if use.past is None else window(use.past))

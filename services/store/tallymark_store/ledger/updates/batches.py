@@ -1,0 +1,87 @@
+"""Applies an event batch to a ledger: first its voids, then its grants and its usage in their order."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from tallymark_protocol.chunks.layout import CHUNK_ENTRY
+from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS
+from tallymark_protocol.chunks.single_events import read_event
+from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.rules import V6_VOID_REFUNDS, V7_EXACT_REFUNDS
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.pending_events import PRODUCER
+from tallymark_store.ledger.updates import draws, grant_changes, settlements, voids
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+def apply_batch(
+    ledger: Ledger,
+    data: Bytes,
+    columns: Ints,
+    schemas: SchemaTable,
+    verdicts: Bytes | None,
+    base_offset: int,
+    append_ns: int,
+    *,
+    version: int,
+) -> None:
+    """Do the work of `Ledger.apply`."""
+    slots = schemas.metrics_of(data, columns).slots
+    ledger.urgent = {}
+    has_draws, has_voids, has_grants, posts, _ = ledger.payload_uses(schemas, slots)
+    if posts and verdicts is None:
+        producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
+        if producer == PRODUCER:
+            ledger.postings.note_posted(base_offset, sequence)
+    gives_back, is_exact = version >= V6_VOID_REFUNDS, version >= V7_EXACT_REFUNDS
+    has_voids &= gives_back
+    if not has_draws and not has_grants and not has_voids:
+        return
+    ledger.feature_rows.move_to(append_ns)
+    kept = np.zeros(columns[C_EVENTS], np.int64) if has_voids else None
+    settled = []
+    if kept is not None:
+        # First: an event that is amended in this record may use what it gives back.
+        settled = voids.apply_voids(
+            ledger, data, columns, schemas, slots, verdicts, kept, base_offset, append_ns, is_exact=is_exact
+        )
+    found = (
+        ledger.grant_events(data, columns, slots, verdicts, append_ns, adds=gives_back)
+        if has_grants
+        else None
+    )
+    if has_draws and found is not None and ledger.reservations:
+        for one in settlements.settlements_in(ledger, data, columns, found, append_ns):
+            settlements.note_if_ended(ledger, one, data, columns, slots, verdicts, base_offset, append_ns)
+            if one.held.properties:
+                settled.append((one.first, one.end, one.held.properties))
+    if has_draws and ledger.caps is not None:
+        ledger.caps.count(data, columns, slots, verdicts, base_offset, append_ns, sorted(settled))
+    done = 0
+    if found is not None:
+        first = 0
+        while first < len(found.events):
+            event = int(found.events[first])
+            if has_draws:
+                draws.draw(ledger, data, columns, slots, verdicts, kept, done, event, base_offset, append_ns)
+                done = event + 1
+            if found.pattern_of[first] < 0:
+                single = read_event(data, columns, event)
+                place = int(found.places[first])
+                grant_changes.apply_single_event(
+                    ledger, single, place, base_offset, append_ns, is_exact=is_exact
+                )
+                first += 1
+                continue
+            end = first + 1 if has_draws else found.run_from(first)
+            grant_changes.make_grants(ledger, data, columns, found, first, end, base_offset, append_ns)
+            first = end
+    if has_draws:
+        draws.draw(
+            ledger, data, columns, slots, verdicts, kept, done, int(columns[C_EVENTS]), base_offset, append_ns
+        )

@@ -1,0 +1,48 @@
+"""Applies the record of an account's billing day to a ledger."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from tallymark_protocol.definitions.features import EVERY_DEFAULT
+from tallymark_store.ledger.notes import KeptWindow
+from tallymark_store.ledger.records import SetBilling
+from tallymark_store.ledger.recount.account_grants import DEFAULT
+from tallymark_store.ledger.updates import draws
+from tallymark_store.ledger.updates.first_billing import move_to_billing
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int) -> None:
+    """Give an account a billing day, and move its windows and months to that day."""
+    account, is_first = change.account, not ledger.billings.rows_of(change.account)
+    ledger.billings.add(
+        offset, account, change.from_ns, change.day, change.zone, change.set_ns, change.clock_ns
+    )
+    ledger.urgent = {}
+    if ledger.features:
+        ledger.tables.use(billings=ledger.billings.native)
+        ledger.follow_caps(account, set())
+    for place, record in enumerate(ledger.features):
+        if record.books is None or not (rows := list(ledger.tables.chain(account, place))):
+            continue
+        if is_first:
+            move_to_billing(ledger.tables, rows, ledger.windows(account, place), change.from_ns, offset)
+        if place in ledger.versions.beginnings:
+            _note_windows(ledger, rows if is_first else [], change.from_ns, offset)
+            ledger.make_stale(rows[0], offset)
+        if is_first:
+            draws.review(ledger, [account], place, offset, append_ns)
+
+
+def _note_windows(ledger: Ledger, rows: Iterable[int], from_ns: int, offset: int) -> None:
+    """Note the windows of some grants that have kept their ends, though the account's first billing begins before these."""
+    for grant in map(ledger.tables.grant, rows):
+        account, place = int(grant["account"]), int(grant["feature"])
+        start_ns, end_ns = int(grant["window_start"]), int(grant["window_end"])
+        if ledger.windows(account, place).every_of(grant) in {"day", "month"} and start_ns < from_ns < end_ns:
+            made = DEFAULT if grant["every"] == EVERY_DEFAULT else int(grant["offset"])
+            ledger.notes.add(KeptWindow(offset, account, place, made, start_ns, end_ns))

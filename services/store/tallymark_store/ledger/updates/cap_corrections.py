@@ -1,0 +1,145 @@
+"""Gives caps their room back when usage is voided or corrected, and takes it again when a correction is reverted (ADR 38).
+
+An event is in the counts of the caps that held when it was stored. A count can outlive its cap and be used by
+a later one, so the present caps don't say which counts have the event.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.chunks.sections import property_set
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.model import Allowance, Cap
+from tallymark_store.fold.billing.correction_steps import Capped, Step, unpacked
+from tallymark_store.fold.rules import NEVER
+from tallymark_store.ledger.caps.counter import OF_LOAD, ChangedUse
+from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX, HeldCap, ReplacedPhases, caps_of
+from tallymark_store.ledger.features.versions import OWN
+from tallymark_store.ledger.records import TimelineChange
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phase_at
+from tallymark_store.ledger.storage.tables import Rows
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+# The count of this shape begins with the month's usage, so it also has loads, and events from before its cap.
+_MONTH: Final = HeldCap(Cap("month", None, "month"), "feature")
+_capping: Final = attrgetter("plan", "version", "overrides", "trial_starts_ns", "anchor_ns")  # of a phase
+
+
+def correct_counts(ledger: Ledger, changes: Iterable[ChangedUse], offset: int, append_ns: int) -> None:
+    """Apply changes of stored events to the running counts, by the record at an offset."""
+    caps = ledger.caps
+    if caps is None:
+        return
+    known: list[HeldCap] | None = None
+    rule, place = 0, -1
+    for change in changes:
+        if caps.is_exact:
+            held = _held_when_stored(ledger, change)
+            if not any(one.month for one in held):
+                held.append(_MONTH)
+        else:  # earlier rules go by the present caps
+            held = (
+                caps.held_by(change.account, change.place, append_ns) if change.place in caps.places else []
+            )
+        if (held, change.place) != (known, place):
+            known, place, rule = held, change.place, caps.first_rule_of(change.place, held)
+        caps.correct(rule, change, offset, append_ns)
+
+
+def _held_when_stored(ledger: Ledger, change: ChangedUse) -> list[HeldCap]:
+    uid, log = ledger.features[change.place].uid, ledger.feature_log
+    earlier = reversed(range(bisect_left(log, change.offset, key=lambda entry: entry[0])))
+    record = next((log[at][1] for at in earlier if log[at][1].uid == uid), None)
+    if record is None or change.offset == OF_LOAD:
+        return []
+    own = ledger.account_caps.at(change.account, uid, change.offset)
+    account, subscriptions = change.account, ledger.subscriptions
+    timelines = ledger.account_caps.timelines_at(account, subscriptions.of(account), change.offset)
+    return caps_of(record, subscriptions, ledger.billings, own, account, change.stored_ns, timelines)[0]
+
+
+def note_backdated(
+    ledger: Ledger, change: TimelineChange, before: Timeline, offset: int, append_ns: int
+) -> None:
+    """Keep the phases that a change of a timeline has replaced in the past, if their caps may have been other ones."""
+    if change.from_ns >= append_ns or not before or ledger.terms_ns == NEVER:
+        return
+    after = ledger.subscriptions.of(change.account)[change.group]
+    since_ns = max(change.from_ns, append_ns - WINDOW_NS_MAX)
+    starts = {since_ns, *(one.start_ns for one in (*before, *after) if since_ns < one.start_ns <= append_ns)}
+    pairs = [(phase_at(before, at_ns) or NO_PLAN, phase_at(after, at_ns) or NO_PLAN) for at_ns in starts]
+    if any(_may_differ_in_caps(ledger, *pair) for pair in pairs):
+        phases = [one for one in before if one.start_ns >= change.from_ns]
+        ledger.account_caps.note_phases(
+            change.account, ReplacedPhases(offset, append_ns, change.group, change.from_ns, phases)
+        )
+
+
+def _may_differ_in_caps(ledger: Ledger, old: Phase, new: Phase) -> bool:
+    if _capping(old) == _capping(new):
+        return False
+    allowances = [record.plan.allowance for record in ledger.features if record.plan]
+    for phase in (old, new):
+        if phase.plan:
+            allowances += ledger.subscriptions.plans[phase.plan, phase.version].allowances.values()
+            allowances += phase.overrides.values()
+    return any(one.caps for one in allowances)
+
+
+def changes_in(ledger: Ledger, step: Step) -> Iterator[ChangedUse]:
+    """Yield what the step of a correction changes. Raises RemoteProtocolError."""
+    try:
+        sets = [property_set(one.items()) for one in step.cap_properties]
+    except (ValueError, OverflowError) as error:
+        raise RemoteProtocolError("the properties in a record of a correction are too long") from error
+    for account, uid, source, cost, time_ns, stored_ns, offset, number in unpacked(
+        step.capped, Capped.WORDS
+    ).tolist():
+        is_counted = source == OWN or source in ledger.sources.applied
+        if is_counted and (place := ledger.place_of(uid)) >= 0 and 0 <= number < len(sets):
+            event = offset if source == OWN else OF_LOAD
+            properties = sets[number]
+            yield ChangedUse(
+                account & limits.ACCOUNT_ID_MAX, place, cost, time_ns, stored_ns, event, properties
+            )
+
+
+def take_out_loads(ledger: Ledger, usages: Rows, offset: int, now_ns: int) -> None:
+    """Take the usage rows of reverted loads out of the counts of the running month."""
+    if ledger.caps is None or not ledger.caps.is_exact:
+        return
+    ledger.move_to(now_ns)
+    recent = usages[usages["last_ns"] > np.int64(now_ns - WINDOW_NS_MAX)]
+    rows = zip(*(recent[name].tolist() for name in ("account", "feature", "cost", "last_ns")), strict=True)
+    changes = (
+        ChangedUse(
+            account, place, -min(int128.from_words(*cost), limits.VALUE_MAX), last_ns, last_ns, OF_LOAD
+        )
+        for account, place, cost, last_ns in rows
+    )
+    correct_counts(ledger, changes, offset, now_ns)
+
+
+def capped_properties(ledger: Ledger, accounts: Iterable[int]) -> set[str] | None:
+    """Return the properties that the present and former caps of some accounts may name; None if corrections change no count."""
+    if ledger.caps is None or not ledger.caps.is_exact:
+        return None
+    caps = [cap for _, record in ledger.feature_log for cap in record.feature.caps]
+    allowances: list[Allowance] = [record.plan.allowance for _, record in ledger.feature_log if record.plan]
+    allowances += [one for plan in ledger.subscriptions.plans.values() for one in plan.allowances.values()]
+    for account in accounts:
+        caps += ledger.account_caps.all_of(account)
+        for timeline in ledger.subscriptions.of(account).values():
+            allowances += [one for phase in timeline for one in phase.overrides.values()]
+    caps += [cap for allowance in allowances for cap in allowance.caps]
+    return {key for cap in caps for key in (cap.per, *cap.where) if key}

@@ -1,0 +1,55 @@
+"""Adjusts an account's existing months and grant windows when the account gets its first billing day."""
+
+from __future__ import annotations
+
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_store.ledger.grants.windows import GrantWindows, Windows
+from tallymark_store.ledger.storage.tables import HARD, Tables
+
+
+def move_to_billing(
+    tables: Tables, rows: list[int], windows: GrantWindows, from_ns: int, offset: int
+) -> None:
+    """End an account's running month, and its unused daily and monthly windows, where its first billing begins.
+
+    A window that was drawn on keeps its end. Later calendar months are emptied: a recount has to follow.
+
+    Args:
+        tables: of the ledger.
+        rows: of the account's grants of a feature.
+        windows: of these grants, with the billing.
+        from_ns: when the billing begins.
+        offset: of its record.
+    """
+    _cut_months(tables, rows[0], from_ns, offset)
+    for row in rows:
+        grant = tables.grant(row)
+        if windows.every_of(grant) in {"day", "month"} and windows.has_same_rule(grant):
+            stored = windows.stored(grant)
+            cut = _cut(stored, from_ns, int(grant["starts_ns"]))
+            if cut != stored:
+                windows.write(tables.keep_grant(offset, row), cut)
+
+
+def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
+    row = int(tables.annex(first)["month"]) - 1
+    while row >= 0:
+        if tables.months[row]["end_ns"] > from_ns:
+            month = tables.keep_month(offset, row)
+            month["end_ns"] = from_ns
+            if month["start_ns"] >= from_ns:
+                for name in ("start_ns", "end_ns", "included", "over", HARD):
+                    month[name] = 0
+        row = int(tables.months[row]["next"]) - 1
+
+
+def _cut(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
+    """Return a grant's windows without their unused time from an instant on; the grant's next use begins another window there."""
+    present, past = stored
+    if present.used or present.beyond or present.period.end_ns <= from_ns:
+        return stored
+    if present.period.start_ns < from_ns:
+        return Windows(present._replace(period=Period(present.period.start_ns, from_ns)), past)
+    if past is None:
+        return Windows(present._replace(period=Period(starts_ns, starts_ns)))
+    return _cut(Windows(past), from_ns, starts_ns)

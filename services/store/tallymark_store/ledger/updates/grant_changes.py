@@ -1,0 +1,169 @@
+"""Applies the events that make or change grants, and those that begin or end reservations."""
+
+from __future__ import annotations
+
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from tallymark_core.layouts import LedgerCounters
+from tallymark_core.library import core
+from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
+from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, is_of_join, terms_of
+from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
+from tallymark_store.ledger.notes import FormerTerms, Moved, Revised, revised_amount
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.tables import Rows
+from tallymark_store.ledger.updates import draws
+from tallymark_store.ledger.updates.settlements import held_by
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+_URGENT_GRANTS_MAX: Final = 16  # in a row; more are an import, whose recounts run in the background
+
+
+def make_grants(
+    ledger: Ledger,
+    data: Bytes,
+    columns: Ints,
+    found: GrantEvents,
+    first: int,
+    end: int,
+    offset: int,
+    append_ns: int,
+) -> None:
+    """Make the grants of `found` from position `first` up to `end`."""
+    places, events = found.places[first:end], found.events[first:end]
+    reviewed = {
+        place: account_numbers(data, columns)[events[places == place]]
+        for place in sorted(set(places.tolist()))
+        if ledger.features[place].feature.has_marks
+    }
+    for place, accounts in reviewed.items():
+        draws.review(ledger, accounts, place, offset, append_ns)
+    patterns = found.patterns[found.pattern_of[first:end]] if ledger.shed.latest_ns else None
+    while first < end:
+        first = core.make_grants(
+            data,
+            columns,
+            found.events,
+            found.pattern_of,
+            first,
+            end,
+            found.patterns,
+            offset,
+            ledger.tables.ready(),
+        )
+    if patterns is not None and (is_old := patterns["starts_ns"] < ledger.shed.latest_ns).any():
+        _recount_shed_usage(
+            ledger, account_numbers(data, columns)[events[is_old]].tolist(), patterns[is_old], offset
+        )
+    for place, accounts in reviewed.items():
+        draws.review(ledger, accounts, place, offset, append_ns)
+    # Whoever tops an account up expects its new balance, even right after a late event's recount.
+    if ledger.tables.counters.item(LedgerCounters.HAS_STALE) and len(events) <= _URGENT_GRANTS_MAX:
+        chains = zip(account_numbers(data, columns)[events].tolist(), places.tolist(), strict=True)
+        ledger.urgent |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
+
+
+def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, offset: int) -> None:
+    """Make the recounts due for new grants that may cover shed usage.
+
+    The core knows only the rows in the tables.
+    """
+    firsts = [
+        core.first_grant(ledger.tables.native, account, place)
+        for account, (place, starts_ns) in zip(
+            accounts, patterns[["feature", "starts_ns"]].tolist(), strict=True
+        )
+        if max(starts_ns, 0) <= ledger.shed.of(account, place).last_ns
+    ]
+    ledger.tables.make_stale(offset, np.array(firsts, np.int64))
+
+
+def apply_single_event(
+    ledger: Ledger, event: SingleEvent, place: int, offset: int, append_ns: int, *, is_exact: bool
+) -> None:
+    """Take an event that changes a grant, or that begins or ends a reservation."""
+    record, properties = ledger.features[place], parse_properties(event.properties)
+    if ended := ended_by(properties):
+        key = key_of(event.account, record.uid, ended).tobytes()
+        ledger.reservations.put(offset, event.account, place, key, None)
+    elif hold := hold_of(properties):
+        key = key_of(event.account, record.uid, event.id).tobytes()
+        held = held_by(ledger, hold, event.account, place, offset, append_ns)
+        ledger.reservations.put(offset, event.account, place, key, held)
+    elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
+        row = ledger.find(event.account, place, key_of(event.account, record.uid, terms.changes))
+        if row >= 0:
+            draws.review(ledger, [event.account], place, offset, append_ns)
+            if terms.revised:
+                _revise(ledger, row, terms.revised, offset)
+            else:
+                _change(ledger, row, terms, offset, append_ns, is_exact=is_exact)
+                if terms.amount == 0 and is_of_join(event.id) and append_ns >= ledger.terms_ns:
+                    _note_move(ledger, row, offset)
+            draws.review(ledger, [event.account], place, offset, append_ns)
+
+
+def has_moved(ledger: Ledger, row: int) -> bool:
+    """Return whether a join has moved the rest of a grant to another account."""
+    grant = ledger.tables.grants[row]
+    moved = ledger.notes.of(int(grant["account"]), int(grant["feature"]), Moved)
+    return any(one.grant == grant["offset"] for one in moved)
+
+
+def _note_move(ledger: Ledger, row: int, offset: int) -> None:
+    grant = ledger.tables.grants[row]
+    if (place := int(grant["feature"])) in ledger.versions.beginnings:
+        ledger.notes.add(Moved(offset, int(grant["account"]), place, int(grant["offset"])))
+
+
+def _change(ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int, *, is_exact: bool) -> None:
+    if append_ns >= ledger.tables.grants[row]["window_end"]:
+        draws.renew(ledger, row, offset, append_ns)
+    _note_terms(ledger, row, offset, append_ns)
+    grant = ledger.tables.keep_grant(offset, row)
+    if terms.amount is not None:
+        grant["amount"] = terms.amount
+    if terms.overage_max is not None:
+        grant["overage_max"] = terms.overage_max
+    if terms.expires_ns is not None:
+        # Events used the grant until now, also where the change names an earlier end: a voided one gives back
+        # to this grant alone.
+        was_until_ns = min(int(grant["expires_ns"]), append_ns)
+        grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if is_exact else terms.expires_ns
+
+
+def _revise(ledger: Ledger, row: int, difference: int, offset: int) -> None:
+    """Change the amount with which a grant was made, for as long as that amount has held."""
+    grant = ledger.tables.keep_grant(offset, row)
+    account, place, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
+    former = [one for one in ledger.notes.former_terms(account, place) if one.grant == made]
+    # A move ends that time, also if earlier revisions have left the amount at the 0 that the move sets.
+    moves = [one.offset for one in ledger.notes.of(account, place, Moved) if one.grant == made]
+    before_move = (one for one in former if not moves or one.offset <= moves[0])
+    same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
+    if same:
+        ledger.notes.add(Revised(offset, account, place, made, same[-1].until_ns, difference))
+    if not moves and len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
+        grant["amount"] = revised_amount(int(grant["amount"]), difference)
+    if place in ledger.versions.beginnings:
+        ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
+
+
+def _note_terms(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
+    """Note the terms of a grant that is about to change, for recounts."""
+    grant = ledger.tables.grant(row)
+    account, place = int(grant["account"]), int(grant["feature"])
+    if place not in ledger.versions.beginnings:
+        return
+    terms = (int(grant[name]) for name in ("amount", "overage_max", "expires_ns"))
+    ledger.notes.add(FormerTerms(offset, account, place, int(grant["offset"]), append_ns, *terms))
+    first = core.first_grant(ledger.tables.native, account, place)
+    ledger.tables.keep_grant(offset, first)["changed_ns"] = append_ns
+    if core.has_usage_from(ledger.tables.native, first, append_ns):  # of this very record
+        ledger.make_stale(first, offset)

@@ -1,0 +1,149 @@
+"""Applies a correction step to grants: events that it removes are refunded, and events that it restores are charged again.
+
+Refunds follow the same rule as voids (`given_back`). An account's events that fall in the same grant, window
+and month are refunded together.
+
+A grant keeps two windows. An event from an earlier window refunds overage first, then credits.
+`Step.refunded` records how much of each was refunded by corrections in a month, and a restored event is
+charged no more than that.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.billing.correction_steps import Charges, Ints, Step, Use, unpacked
+from tallymark_store.ledger.storage.tables import number_of
+from tallymark_store.ledger.updates.legacy_refunds import Cost, Voided, is_forgotten
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+class CorrectedUses(NamedTuple):
+    """Applies the record of a correction step to a ledger."""
+
+    ledger: Ledger
+    offset: int
+    append_ns: int
+    give_back: Callable[[Voided, Cost], object]
+    draw: Callable[[Voided, Cost], None]
+
+    def apply(self, step: Step) -> Charges:
+        """Change the grants. Return the changes of `Step.refunded`."""
+        refunded = Counter({(account, uid, month): amount for account, uid, month, amount in step.refunded})
+        before = refunded.copy()
+        for event, cost in self._alike(unpacked(step.given_back, Use.WORDS)):
+            key, charged = self._month_key(event, cost), self._charged(event, cost)
+            self.give_back(event, cost)
+            if self._is_forgotten(event, cost):
+                refunded[key] += charged - self._charged(event, cost)
+        for event, cost in self._alike(unpacked(step.used_again, Use.WORDS)):
+            if self._is_forgotten(event, cost):
+                key = self._month_key(event, cost)
+                charged = min(cost.amount, refunded[key])
+                refunded[key] -= charged
+                self._include(event, cost._replace(amount=cost.amount - charged))
+                self.draw(event, cost._replace(amount=charged))
+            elif cost.has_books or self._is_in_its_windows(event, cost):
+                self.draw(event, cost)
+        refunded.subtract(before)
+        return [
+            (*key, max(min(amount, limits.VALUE_MAX), -limits.VALUE_MAX))
+            for key, amount in refunded.items()
+            if amount
+        ]
+
+    def _alike(self, uses: Ints) -> Iterator[tuple[Voided, Cost]]:
+        """Yield an event for each set of events that are alike, with the cost of all.
+
+        Rows of one account and feature are neighbours.
+        """
+        changes = (np.diff(uses[:, : Use.OFFSET], axis=0) != 0).any(axis=1)
+        for rows in np.split(uses, np.flatnonzero(changes) + 1) if len(uses) else ():
+            account, uid, has_books = rows[0, : Use.OFFSET].tolist()
+            account &= limits.ACCOUNT_ID_MAX
+            if (place := self.ledger.place_of(uid)) < 0:
+                continue
+            times = np.minimum(rows[:, Use.TIME], rows[:, Use.STORED]).clip(0)
+            instants, offsets = self._edges(account, place, times)
+            keys = (
+                instants.searchsorted(times, side="right"),
+                instants.searchsorted(rows[:, Use.STORED], side="right"),
+                offsets.searchsorted(rows[:, Use.OFFSET], side="right"),
+            )
+            kinds = (keys[0] * (len(instants) + 1) + keys[1]) * (len(offsets) + 1) + keys[2]
+            order = kinds.argsort(kind="stable")
+            firsts = np.flatnonzero(np.diff(kinds[order], prepend=-1))
+            costs = np.add.reduceat(rows[order, Use.COST].astype(object), firsts)
+            for row, cost in zip(rows[order[firsts]].tolist(), costs.tolist(), strict=True):
+                event = Voided(account, -1, 0, row[Use.OFFSET], row[Use.STORED], max(row[Use.TIME], 0), {})
+                yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(has_books))
+
+    def _edges(self, account: int, place: int, times: Ints) -> tuple[Ints, Ints]:
+        """Return the instants and the offsets from which on an account's events are treated otherwise, both ascending."""
+        ledger, instants, offsets = self.ledger, [], []
+        windows, rows = ledger.windows(account, place), list(ledger.tables.chain(account, place))
+        for grant in map(ledger.tables.grant, rows):
+            instants += [
+                int(grant[name]) for name in ("starts_ns", "expires_ns", "window_start", "window_end")
+            ]
+            instants += [window.period.start_ns for window in windows.latest(grant, self.append_ns) if window]
+            offsets.append(int(grant["offset"]) + 1)
+        while len(times):
+            month = ledger.month_of(account, place, int(times.min()))
+            instants.append(month.end_ns)
+            if rows and (row := core.find_month(ledger.tables.native, rows[0], int(times.min()))) >= 0:
+                offsets += [int(ledger.tables.months[row][name]) for name in ("bare_start", "bare_end")]
+            times = times[times >= month.end_ns]
+        return sorted_distinct(np.array(instants, np.int64)), sorted_distinct(np.array(offsets, np.int64))
+
+    def _rows(self, event: Voided, cost: Cost) -> list[int]:
+        return list(self.ledger.tables.chain(event.account, self.ledger.place_of(cost.uid)))
+
+    def _is_forgotten(self, event: Voided, cost: Cost) -> bool:
+        windows = self.ledger.windows(event.account, self.ledger.place_of(cost.uid))
+        return cost.has_books and is_forgotten(
+            self.ledger.tables, self._rows(event, cost), windows, event, self.append_ns
+        )
+
+    def _is_in_its_windows(self, event: Voided, cost: Cost) -> bool:
+        """Return whether an event without books would use the same windows now."""
+        if self.ledger.features[self.ledger.place_of(cost.uid)].books is not None:
+            return False
+        grants = self.ledger.tables.grants[self._rows(event, cost)]
+        grants = grants[(grants["starts_ns"] <= event.stored_ns) & (event.stored_ns < grants["expires_ns"])]
+        ends = np.minimum(grants["window_end"], grants["expires_ns"])
+        return len(grants) > 0 and bool(
+            ((grants["window_start"] <= event.stored_ns) & (self.append_ns < ends)).all()
+        )
+
+    def _month_key(self, event: Voided, cost: Cost) -> tuple[int, int, int]:
+        month = self.ledger.month_of(
+            event.account, self.ledger.place_of(cost.uid), min(event.time_ns, event.stored_ns)
+        )
+        return event.account, cost.uid, month.start_ns
+
+    def _month_row(self, event: Voided, cost: Cost) -> int:
+        rows, time_ns = self._rows(event, cost), min(event.time_ns, event.stored_ns)
+        return core.find_month(self.ledger.tables.native, rows[0], time_ns) if rows and cost.has_books else -1
+
+    def _charged(self, event: Voided, cost: Cost) -> int:
+        """Return the overage and the used credits of an event's month."""
+        row = self._month_row(event, cost)
+        months = self.ledger.tables.months
+        return 0 if row < 0 else number_of(months[row]["over"]) + int(months[row]["prepaid"])
+
+    def _include(self, event: Voided, cost: Cost) -> None:
+        """Add a cost to the usage that the plan of an event's month includes."""
+        if (row := self._month_row(event, cost)) >= 0:
+            month = self.ledger.tables.keep_month(self.offset, row)
+            month["included"] = int128.to_words(number_of(month["included"]) + cost.amount)

@@ -1,0 +1,40 @@
+"""Decides whether an account that is on course to run out gets an alert, and applies the record of such alerts (ADR 57).
+
+The leader finds the accounts, because the pace rests on the fold. Its record leaves a posting and a note on
+every replica. The note keeps any later leader from raising the alert again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_store.ledger.notes import Notes, PaceAlerted
+from tallymark_store.ledger.records import PaceAlert
+from tallymark_store.ledger.storage.pending_events import PACE
+from tallymark_store.ledger.storage.tables import Tables
+
+# One-time grants have no reset, so every account that uses them runs out some day. The alert comes so long
+# before.
+_NOTICE_NS: Final = 14 * DAY_NS
+
+
+def is_due(notes: Notes, place: int, alert: PaceAlert, now_ns: int) -> bool:
+    """Return whether an alert is the first of its window; for a date beyond the window, the first since a top-up."""
+    is_in_window = alert.runs_out_ns < alert.end_ns
+    if not is_in_window and alert.runs_out_ns > now_ns + _NOTICE_NS:
+        return False
+    return all(
+        last.time_ns < alert.start_ns if is_in_window else last.granted < alert.granted
+        for last in notes.of(alert.account, place, PaceAlerted)
+    )
+
+
+def apply_alerts(
+    tables: Tables, notes: Notes, place: int, alerts: list[PaceAlert], offset: int, append_ns: int
+) -> None:
+    """Apply the alerts of the record at an offset."""
+    for one in alerts:
+        notes.replace_alerted(PaceAlerted(offset, one.account, place, append_ns, one.granted))
+        amounts = one.used, one.included, one.left, one.start_ns, one.end_ns
+        tables.add_posting((offset, one.account, append_ns, one.runs_out_ns, place, PACE, *amounts))

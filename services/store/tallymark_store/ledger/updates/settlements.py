@@ -1,0 +1,113 @@
+"""Applies the events that begin and settle reservations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_protocol.chunks.layout import TIME_ABSENT
+from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.sections import property_set
+from tallymark_protocol.chunks.single_events import read_event, read_time
+from tallymark_protocol.definitions.features import Hold, ended_by
+from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
+from tallymark_store.ledger.notes import Settled
+from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.recount.reserved_usage import ended_windows
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.reservations import Held
+from tallymark_store.ledger.updates import draws
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+class Settlement(NamedTuple):
+    """The events of a payload that were used under a reservation."""
+
+    first: int  # the position of the event before them
+    end: int  # that of the event that ends the reservation
+    account: int
+    place: int
+    held: Held
+
+
+def held_by(ledger: Ledger, hold: Hold, account: int, place: int, offset: int, append_ns: int) -> Held:
+    """Return the reservation that an event makes."""
+    held = Held(hold.amount, append_ns + hold.for_ns, property_set(hold.properties.items()))
+    if append_ns < ledger.terms_ns or place not in ledger.versions.beginnings:
+        return held
+    _, next_ns = _changes(ledger, account, place, offset, append_ns)
+    return held._replace(made_ns=append_ns, outlasts_ns=next_ns if next_ns < held.expires_ns else 0)
+
+
+def settlements_in(
+    ledger: Ledger, data: Bytes, columns: Ints, found: GrantEvents, append_ns: int
+) -> Iterator[Settlement]:
+    """Yield a payload's settlements of reservations that the ledger still keeps."""
+    first = -1
+    for at in np.flatnonzero(found.pattern_of < 0).tolist():
+        position, place = int(found.events[at]), int(found.places[at])
+        event = read_event(data, columns, position)
+        properties = parse_properties(event.properties)
+        if first >= 0 and (ended := ended_by(properties)):
+            key = key_of(event.account, ledger.features[place].uid, ended).tobytes()
+            held = ledger.reservations.of(event.account, place).get(key)
+            if held is not None and (not held.made_ns or append_ns < held.kept_ns):
+                yield Settlement(first, position, event.account, place, held)
+        first = position if "used" in properties else -1
+
+
+def note_if_ended(
+    ledger: Ledger,
+    settlement: Settlement,
+    data: Bytes,
+    columns: Ints,
+    slots: Ints,
+    verdicts: Bytes | None,
+    offset: int,
+    append_ns: int,
+) -> None:
+    """Note a settlement for `reserved_usage` if something that it had reserved has ended.
+
+    Its events aren't drawn yet.
+    """
+    first, end, account, place, held = settlement
+    if not held.made_ns or place not in ledger.versions.beginnings:
+        return
+    changed_ns, _ = _changes(ledger, account, place, offset, append_ns)
+    if changed_ns <= held.made_ns:
+        return
+    sent_ns = read_time(data, columns, first + 1)
+    used_ns = append_ns if sent_ns == TIME_ABSENT else min(sent_ns, append_ns)
+    if not held.made_ns < used_ns < held.expires_ns:
+        return
+    tables = ledger.tables
+    cost = core.cost_of_events(
+        data, columns, verdicts, first, end, append_ns, slots, account, place, tables.native
+    )
+    amount = min(held.amount, cost)
+    if amount and ended_windows(AccountGrants(ledger, account, place), held.made_ns, used_ns):
+        ledger.notes.add(Settled(offset, account, place, held.made_ns, used_ns, amount))
+        row = core.first_grant(tables.native, account, place)
+        head = tables.keep_grant(offset, row)
+        head["changed_ns"] = max(
+            int(head["changed_ns"]), used_ns + 1
+        )  # the running interval begins behind it
+        ledger.make_stale(row, offset)
+
+
+def _changes(ledger: Ledger, account: int, place: int, offset: int, append_ns: int) -> list[int]:
+    """Return when a grant or a window of an account has changed last, and when the next one will."""
+    found = np.zeros(2, np.int64)
+    draws.complete(
+        ledger,
+        lambda: core.find_changes(ledger.tables.native, account, place, offset, append_ns, found),
+        offset,
+        append_ns,
+    )
+    instants: list[int] = found.tolist()
+    return instants

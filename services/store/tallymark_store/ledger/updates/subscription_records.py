@@ -1,0 +1,96 @@
+"""Applies the records of subscriptions to a ledger: the timelines, and the rows of plan grants."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tallymark_core.library import core
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_store.ledger.grants.plan_rows import PlanRows, same_rows
+from tallymark_store.ledger.grants.windows import GrantWindows
+from tallymark_store.ledger.records import SubscriptionChanges, TimelineChange
+from tallymark_store.ledger.rules.facts import Migration, Start
+from tallymark_store.ledger.rules.phases import Phase, phases_from
+from tallymark_store.ledger.rules.plan_grants import PlanGrant, features_of, grants_of_group
+from tallymark_store.ledger.updates import billing_records, draws
+from tallymark_store.ledger.updates.cap_corrections import note_backdated
+from tallymark_store.ledger.updates.suspended_alerts import suspend_marks
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int, append_ns: int) -> None:
+    """Take the record at an offset that changes subscriptions."""
+    ledger.urgent = {}
+    if record.billing is not None:
+        billing_records.set_billing(ledger, record.billing, offset, append_ns)
+    if record.plan is not None:
+        ledger.subscriptions.add_plan(record.plan, offset)
+    plans = ledger.subscriptions.plans
+    # By account and place, whether the record has changed a grant. A pause of several plans is one change for
+    # alerts.
+    reviewed: dict[tuple[int, int], bool] = {}
+    for change in record.changes:
+        named = [*(one for phase in change.phases for one in phase.subscriptions()), *change.facts]
+        if any(
+            isinstance(one, Phase | Start | Migration) and (one.plan, one.version) not in plans
+            for one in named
+        ):
+            raise RemoteProtocolError(
+                f"the subscription at offset {offset} names a plan that isn't in the log"
+            )
+        account, group = change.account, change.group
+        before = ledger.subscriptions.of(account).get(group, ())
+        phases = [*phases_from(before, change.from_ns - 1), *change.phases]
+        uids = sorted(
+            {uid for phase in phases for one in phase.subscriptions() for uid in features_of(one, plans)}
+        )
+        places = [
+            place for place in map(ledger.place_of, uids) if place >= 0 and not ledger.features[place].deleted
+        ]
+        for place in places:
+            if (account, place) not in reviewed or append_ns < ledger.terms_ns:
+                draws.review(ledger, [account], place, offset, append_ns)
+                reviewed[account, place] = False
+        ledger.subscriptions.change(change, offset)
+        note_backdated(ledger, change, before, offset, append_ns)
+        ledger.follow_caps(account, ledger.subscriptions.capped)
+        after = ledger.subscriptions.of(account)[group]
+        for place in places:
+            old, new = (
+                grants_of_group(group, one, plans, ledger.features[place].uid, ledger.terms_ns)
+                for one in (before, after)
+            )
+            if old != new:
+                suspend_marks(ledger, account, place, old, new, offset, append_ns)
+                _follow_plans(ledger, change, place, old, new, offset, append_ns)
+                if append_ns < ledger.terms_ns:
+                    draws.review(ledger, [account], place, offset, append_ns)
+                else:
+                    reviewed[account, place] = True
+    for (account, place), has_changed in reviewed.items():
+        if has_changed:
+            draws.review(ledger, [account], place, offset, append_ns)
+
+
+def _follow_plans(
+    ledger: Ledger,
+    change: TimelineChange,
+    place: int,
+    old: list[PlanGrant],
+    new: list[PlanGrant],
+    offset: int,
+    append_ns: int,
+) -> None:
+    """Change an account's plan grants of a feature.
+
+    A recount is due unless only their terms change, from now on.
+    """
+    account, tables = change.account, ledger.tables
+    PlanRows(tables, ledger.notes, account, place, offset).follow(
+        old, new, change.from_ns, GrantWindows(ledger.features[place])
+    )
+    is_backdated = change.from_ns < append_ns and place in ledger.versions.beginnings
+    if is_backdated or (not same_rows(old, new) and ledger.has_usage(account, place)):
+        ledger.make_stale(core.first_grant(tables.native, account, place), offset)

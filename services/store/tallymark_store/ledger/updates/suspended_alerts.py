@@ -1,0 +1,92 @@
+"""Carries an account's alert marks over a pause or a trial, so that no mark fires twice in one window of a paid allowance.
+
+The account's book serves whatever is in force meanwhile. A `Suspended` note keeps the book for the grant that
+resumes the window.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import EVERY_PLAN
+from tallymark_store.ledger.grants.plan_rows import keeps_row
+from tallymark_store.ledger.grants.windows import Inherited
+from tallymark_store.ledger.notes import Suspended
+from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.storage.tables import number_of
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+_KEPT: Final = ("percent", "percent_high", "left", "left_low")  # of a book, in the order of `Suspended.book`
+
+
+def suspend_marks(
+    ledger: Ledger,
+    account: int,
+    place: int,
+    old: Sequence[PlanGrant],
+    new: Sequence[PlanGrant],
+    offset: int,
+    append_ns: int,
+) -> None:
+    """Keep the marks if a record suspends a grant in force, or replaces its row.
+
+    The last review was by the old grants.
+    """
+    if append_ns < ledger.terms_ns or not ledger.features[place].feature.has_marks:
+        return
+    in_force = {one.key: one for one in old if one.starts_ns <= append_ns < one.expires_ns}
+    for grant in new:
+        if (former := in_force.get(grant.key)) is None:
+            continue
+        if grant.expires_ns <= append_ns:
+            if grant.is_suspended:
+                _note_book(ledger, account, place, grant.key, offset)
+        elif not keeps_row(former, grant) and ledger.has_usage(account, place):
+            if former.step_at(append_ns)[2] == grant.step_at(append_ns)[2]:
+                # The new row is unused until the recount, which must not look like a larger amount.
+                book = ledger.tables.keep_grant(offset, next(ledger.tables.chain(account, place)))
+                book["percent"], book["left"] = 0, limits.VALUE_MAX
+            if grant.resumes:
+                _note_book(ledger, account, place, grant.resumes, offset)
+
+
+def _note_book(ledger: Ledger, account: int, place: int, key: int, offset: int) -> None:
+    book = ledger.tables.annex(next(ledger.tables.chain(account, place)))
+    percent, percent_high, left, left_low = (int(book[name]) for name in _KEPT)
+    ledger.notes.add(Suspended(offset, account, place, key, (percent, percent_high, left, left_low)))
+
+
+def resume_marks(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inherited:
+    """Restore the book if a row is about to get its first window, and that window continues a suspended one.
+
+    Return what the suspended window has by its row, which stands until the recount. No note exists for a
+    scheduled suspension: the marks that this usage has reached then count as fired.
+    """
+    tables = ledger.tables
+    grant = tables.grants[row]
+    account, place = int(grant["account"]), int(grant["feature"])
+    is_first = grant["every"] & EVERY_PLAN and grant["window_start"] == grant["window_end"]
+    if not is_first or not ledger.features[place].feature.has_marks:
+        return Inherited()
+    plan, chain = ledger.plan_grants(account, place)[int(grant["offset"])], list(tables.chain(account, place))
+    if not plan.resumes:
+        return Inherited()
+    suspended = next(tables.grants[one] for one in chain if tables.grants[one]["offset"] == plan.resumes)
+    window = ledger.windows(account, place).plan_window(plan, plan.starts_ns)
+    is_same_window = window.start_ns < suspended["expires_ns"] <= suspended["window_end"]
+    if not is_same_window or window.end_ns <= append_ns:
+        return Inherited()
+    notes = [one for one in ledger.notes.of(account, place, Suspended) if one.grant == plan.resumes]
+    book = tables.keep_grant(offset, chain[0])
+    if notes:
+        book["period_start"] = plan.starts_ns
+        for name, value in zip(_KEPT, notes[-1].book, strict=True):
+            book[name] = value
+    else:
+        book["marks"] = 0
+    carried = ledger.notes.carried(account, place, plan.resumes)
+    return Inherited(number_of(suspended["used"]), number_of(suspended["beyond"]), carried)

@@ -1,0 +1,174 @@
+"""Applies voided events and the steps of corrections to a ledger."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tallymark_core.library import core
+from tallymark_protocol import limits
+from tallymark_protocol.chunks.layout import TIME_ABSENT
+from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.sections import property_set
+from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
+from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.billing.correction_steps import Charged, Charges, Step, unpacked
+from tallymark_store.fold.reads.cell_stats import aggregation
+from tallymark_store.ledger.caps.counter import ChangedUse
+from tallymark_store.ledger.features.draw_tables import event_cost
+from tallymark_store.ledger.features.versions import OWN, Charge, Usage
+from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.updates import draws
+from tallymark_store.ledger.updates.cap_corrections import changes_in, correct_counts
+from tallymark_store.ledger.updates.legacy_corrections import CorrectedUses
+from tallymark_store.ledger.updates.legacy_refunds import (
+    Amended,
+    Cost,
+    Voided,
+    cost_of,
+    give_back,
+    give_back_with_books,
+    voided_events,
+)
+
+if TYPE_CHECKING:
+    from tallymark_store.ledger.state import Ledger
+
+
+def apply_voids(
+    ledger: Ledger,
+    data: Bytes,
+    columns: Ints,
+    schemas: SchemaTable,
+    slots: Ints,
+    verdicts: Bytes | None,
+    kept: Ints,
+    base_offset: int,
+    append_ns: int,
+    *,
+    is_exact: bool,
+) -> list[tuple[int, int, bytes]]:
+    """Give back what the events that a batch voids had used.
+
+    `kept` gets, by event, what stays for an amended event. Return the amended events that caps count by the
+    properties of a reservation, as `Caps.count` takes them.
+    """
+    settled = []
+    for voided in voided_events(data, columns, slots, verdicts, ledger.metrics.voids):
+        if voided.amended >= 0 and voided.reserved:
+            settled.append((voided.amended, voided.amended + 1, property_set(voided.reserved.items())))
+        if _take_out_of_rows(ledger, voided, schemas, base_offset, append_ns):
+            continue
+        amended = _amended(ledger, voided, data, columns, slots, append_ns)
+        cost = cost_of(voided, ledger.feature_log, schemas)
+        stays = _give_back(ledger, voided, cost, amended, base_offset, append_ns, is_exact=is_exact)
+        if stays:
+            kept[voided.amended] = stays
+    return settled
+
+
+def apply_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) -> Charges:
+    """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
+    ledger.urgent = {}
+    if not step.given_back and not step.used_again and not step.charged and not step.capped:
+        return []
+    ledger.feature_rows.move_to(append_ns)
+    correct_counts(ledger, changes_in(ledger, step), offset, append_ns)
+    for account, uid, source, time_ns, precedes, cost in unpacked(step.charged, Charged.WORDS).tolist():
+        if (place := ledger.place_of(uid)) in ledger.versions.beginnings and 0 <= time_ns <= append_ns:
+            charge = Charge(place, source, time_ns, cost, bool(precedes))
+            draws.add_cost(ledger, account & limits.ACCOUNT_ID_MAX, charge, offset, append_ns)
+
+    def give_back(event: Voided, cost: Cost) -> None:
+        _give_back(ledger, event, cost, None, offset, append_ns, is_exact=True)
+
+    def draw(event: Voided, cost: Cost) -> None:
+        place = ledger.place_of(cost.uid)
+        use = (
+            event.account,
+            place,
+            cost.amount,
+            min(event.time_ns, event.stored_ns),
+            event.offset,
+            offset,
+            append_ns,
+        )
+        if cost.amount > 0 and not ledger.features[place].deleted:
+            draws.complete(ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns)
+
+    return CorrectedUses(ledger, offset, append_ns, give_back, draw).apply(step)
+
+
+def _take_out_of_rows(
+    ledger: Ledger, voided: Voided, schemas: SchemaTable, offset: int, append_ns: int
+) -> bool:
+    """Take a voided event's cost out of the usage rows.
+
+    Return False where the event has used a feature that isn't recounted.
+    """
+    value = voided.value if aggregation(schemas, voided.slot).has_values else 1
+    uid, times = int(schemas.uids[voided.slot]), (voided.time_ns, voided.stored_ns)
+    charge = ledger.versions.charge_of(Usage(uid, OWN, voided.offset, *times, value, voided.properties))
+    if charge is not None:
+        if ledger.caps is not None:
+            properties = property_set({**voided.properties, **voided.reserved}.items())
+            change = ChangedUse(voided.account, charge.place, -charge.cost, *times, voided.offset, properties)
+            correct_counts(ledger, [change], offset, append_ns)
+        draws.add_cost(ledger, voided.account, charge._replace(cost=-charge.cost), offset, append_ns)
+    earlier = cost_of(voided, ledger.feature_log, schemas)
+    return earlier is None or earlier.uid in ledger.beginnings
+
+
+def _amended(
+    ledger: Ledger, voided: Voided, data: Bytes, columns: Ints, slots: Ints, append_ns: int
+) -> Amended | None:
+    """Return the event of a payload that is stored in place of a voided one, if it draws on a feature."""
+    drawing = ledger.metrics.drawing.get(voided.slot)
+    if (
+        voided.amended < 0
+        or drawing is None
+        or slots[metric_numbers(data, columns)[voided.amended]] != voided.slot
+    ):
+        return None
+    event, time_ns = read_event(data, columns, voided.amended), read_time(data, columns, voided.amended)
+    cost = event_cost(drawing.draw, event.value, parse_properties(event.properties), counts=drawing.counts)
+    return (
+        Amended(append_ns if time_ns == TIME_ABSENT else min(time_ns, append_ns), cost)
+        if event.account == voided.account
+        else None
+    )
+
+
+def _give_back(
+    ledger: Ledger,
+    voided: Voided,
+    cost: Cost | None,
+    amended: Amended | None,
+    offset: int,
+    append_ns: int,
+    *,
+    is_exact: bool,
+) -> int:
+    """Give back what a voided event had used. Return the part that stays for the amended event."""
+    place = -1 if cost is None else ledger.place_of(cost.uid)
+    if cost is None or place < 0:
+        return 0
+    if amended is not None and ledger.metrics.drawing[voided.slot].place != place:
+        amended = None  # the metric draws on another feature by now
+    account, kept = voided.account, 0
+    draws.review(ledger, [account], place, offset, append_ns)
+    rows = list(ledger.tables.chain(account, place))
+    if cost.has_books:
+        kept = give_back_with_books(
+            ledger.tables,
+            rows,
+            ledger.windows(account, place),
+            voided,
+            cost.amount,
+            offset,
+            append_ns,
+            amended,
+        )
+    else:
+        give_back(ledger.tables, rows, voided, cost.amount, offset, append_ns, is_exact=is_exact)
+    draws.review(ledger, [account], place, offset, append_ns, arms=False)
+    return kept
