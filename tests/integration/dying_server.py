@@ -5,7 +5,7 @@ process dies that many steps after it starts to open a matching path. A test cou
 from outside. A step is an event of the interpreter's audit hooks, so the product's code runs unchanged.
 
 With FINAL_ROWS set, archived files with more than half of that many rows are final, and go to the archive's
-home at once. The product's own number is some millions.
+remote storage at once. The product's own number is some millions.
 """
 
 import fnmatch
@@ -48,7 +48,7 @@ class Death:
 
 
 def shrink_archives(rows: int) -> None:
-    """Merge archived files, make them final and send them to their home at a few rows."""
+    """Merge archived files, make them final and send them to remote storage at a few rows."""
     from tallymark_store.archive import merge_policy, uploader
 
     merge_policy.FAN_IN, merge_policy.BASE_ROWS, merge_policy.ROWS_MAX = 3, rows // 9, rows

@@ -219,10 +219,10 @@ async def test_nothing_is_left_and_totals_stay(tmp_path: Path, kind: str) -> Non
             await wait_spilled(node)
         if kind == "home":
 
-            async def is_at_home() -> bool:
+            async def is_uploaded() -> bool:
                 return any(name.startswith("bucket") for name in found_in(tmp_path))
 
-            await until(is_at_home)
+            await until(is_uploaded)
         before = await answers(client, number)
         for word in (NAME.encode(), b"private-id-", b"private-user-", b"private-key", b"private reason"):
             assert found_in(tmp_path, word)
@@ -509,24 +509,26 @@ async def test_words_of_dropped_events_go_too(tmp_path: Path, monkeypatch: pytes
         assert found_in(tmp_path) == set()
 
 
-async def test_an_erasure_waits_for_the_archives_home(tmp_path: Path) -> None:
-    """While the home is away the erasure says so, also after a restart; it ends by itself once the home is
-    back.
+async def test_an_erasure_waits_for_the_remote_storage(tmp_path: Path) -> None:
+    """While remote storage is away the erasure says so, also after a restart; it ends by itself once remote
+    storage is back.
     """
-    home, away = tmp_path / "bucket", tmp_path / "unmounted"
-    settings = settings_of(tmp_path / "data", archive_url=str(home), archive_cache_bytes=0)
+    remote, away = tmp_path / "bucket", tmp_path / "unmounted"
+    settings = settings_of(tmp_path / "data", archive_url=str(remote), archive_cache_bytes=0)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         await fill(node, client, 16)
 
-        async def is_at_home_only() -> bool:
+        async def is_remote_only() -> bool:
             archiver = node._store.archiver
             return (
-                bool(found_in(home)) and not archiver.keeper.waiting_bytes and not archiver.files.cache.bytes
+                bool(found_in(remote))
+                and not archiver.uploader.waiting_bytes
+                and not archiver.files.cache.bytes
             )
 
-        await until(is_at_home_only)
-        home.rename(away)
-        home.mkdir()
+        await until(is_remote_only)
+        remote.rename(away)
+        remote.mkdir()
         await client.accounts.erase(NAME)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
 
@@ -534,13 +536,13 @@ async def test_an_erasure_waits_for_the_archives_home(tmp_path: Path) -> None:
             found = await client.accounts.erasure(NAME)
             assert not found.is_finished
             return all("archive" in place for place in found.left) and bool(
-                node._store.archiver.keeper.problem
+                node._store.archiver.uploader.problem
             )
 
         await until(says_why)
         assert "remote storage" in " ".join((await client.accounts.erasure(NAME)).left)
-        shutil.rmtree(home)
-        away.rename(home)
+        shutil.rmtree(remote)
+        away.rename(remote)
         assert (await client.accounts.erasure(NAME, wait=60)).is_finished
         assert found_in(tmp_path) == set()
 

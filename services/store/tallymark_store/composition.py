@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
 
 _READ_THREADS: Final = 2  # make long answers, beside the event loop
-_HOME_THREADS: Final = 4  # copy files to the archive's home, and fetch them from there
+_REMOTE_THREADS: Final = 4  # copy files to the archive's remote storage, and fetch them from there
 
 
 class StoreParts(NamedTuple):
@@ -77,9 +77,9 @@ class StoreParts(NamedTuple):
     lease: LeaseKeeper
     leased_keys: LeasedKeys
     archiving: Archiving
-    home_threads: (
+    remote_threads: (
         OwnThreads | None
-    )  # wait for the archive's home; None: there is no home, or a port has its threads
+    )  # wait for the archive's remote storage; None: there is none, or a port has its threads
     read_threads: OwnThreads | None  # make long answers; None: a port has its threads
     manifests: Manifests
     copies: HostedReplicas
@@ -189,20 +189,20 @@ def compose(
         requests=requests,
         news=news,
     )
-    home_threads = None
+    remote_threads = None
     if config.archive_url and ports.aside is None:
-        home_threads = OwnThreads(_HOME_THREADS, "archive-home")
+        remote_threads = OwnThreads(_REMOTE_THREADS, "archive-home")
     # After an erasure or a move a store archives, whatever the setting says: its log lacks the archived
     # events.
     has_erased = bool(erasures.requested) or any(one.fold.erased.end for one in recovered.partitions.values())
     must_archive = has_erased or bool(opened.cluster.moves)
     archiving = Archiving(drops_log=config.recycle or must_archive, has_erasure=has_erased)
     if config.archive or must_archive:
-        archiving.archiver = _make_archiver(config, ports, opened, store, home_threads)
+        archiving.archiver = _make_archiver(config, ports, opened, store, remote_threads)
 
     async def make_archiver() -> Archiver:
         await offload(importlib.import_module, "tallymark_store.archive.archiver")  # takes long
-        return _make_archiver(config, ports, opened, store, home_threads)
+        return _make_archiver(config, ports, opened, store, remote_threads)
 
     def run_archiver(archiver: Archiver) -> None:
         for work in (archiver.archives.open_all(), *_work_of(archiver)):
@@ -303,7 +303,7 @@ def compose(
         lease=lease,
         leased_keys=leased_keys,
         archiving=archiving,
-        home_threads=home_threads,
+        remote_threads=remote_threads,
         read_threads=read_threads,
         manifests=manifests,
         copies=copies,
@@ -363,11 +363,11 @@ def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
 
 
 def _make_archiver(
-    config: StoreConfig, ports: Ports, opened: Opened, store: Store, home_threads: OwnThreads | None
+    config: StoreConfig, ports: Ports, opened: Opened, store: Store, remote_threads: OwnThreads | None
 ) -> Archiver:
     # Late: a store without an archive needs none of it, and it takes long to import.
     from tallymark_store.archive.archiver import Archiver
-    from tallymark_store.archive.remote_storage import Home
+    from tallymark_store.archive.remote_storage import RemoteStorage
 
     url = config.archive_url
     return Archiver(
@@ -380,9 +380,9 @@ def _make_archiver(
         lag_bytes_max=config.archive_lag_bytes_max,
         report=ports.report,
         offload=ports.offload,
-        home=Home(lambda: ports.open_home(url)) if url else None,
+        remote=RemoteStorage(lambda: ports.open_remote(url)) if url else None,
         cache_bytes=config.archive_cache_bytes,
-        home_offload=home_threads or ports.aside,
+        remote_offload=remote_threads or ports.aside,
     )
 
 
@@ -417,4 +417,4 @@ def running_work(
 
 
 def _work_of(archiver: Archiver) -> list[Coroutine[Any, Any, None]]:
-    return [archiver.run(), *([] if archiver.keeper is None else [archiver.keeper.run()])]
+    return [archiver.run(), *([] if archiver.uploader is None else [archiver.uploader.run()])]

@@ -221,7 +221,7 @@ class StoreNode:
         parts = self.parts
         if parts is not None:
             await parts.snapshots.close()
-            for threads in (parts.home_threads, parts.read_threads):
+            for threads in (parts.remote_threads, parts.read_threads):
                 if threads is not None:
                     threads.close()
             await parts.store.close()

@@ -105,24 +105,24 @@ ARCHIVE_FAILURES = Family(
     "counter",
     "Archiving steps postponed or abandoned.",
 )
-HOME_BYTES = Family(
+REMOTE_BYTES = Family(
     "tallymark_store_archive_home_bytes_total",
     "counter",
     "Archive bytes copied to and from archive_url.",
     ("change",),
 )
 # Files that are final, and so never merged any more.
-HOME_WAITING = Family(
+REMOTE_WAITING = Family(
     "tallymark_store_archive_home_waiting_bytes",
     "gauge",
     "Archive files awaiting their copy to archive_url.",
 )
-HOME_CACHED = Family(
+REMOTE_CACHED = Family(
     "tallymark_store_archive_home_cached_bytes",
     "gauge",
     "Local copies of files at archive_url.",
 )
-HOME_FAILURES = Family(
+REMOTE_FAILURES = Family(
     "tallymark_store_archive_home_failures_total",
     "counter",
     "Failed passes over remote storage (archive_url).",
@@ -367,13 +367,13 @@ def _add_archive(scrape: Scrape, archiver: Archiver, copies: list[int]) -> None:
     scrape.add(ARCHIVE_DROPPED, counters.events_dropped)
     scrape.add(ARCHIVE_FAILURES, counters.failures)
     scrape.add_histogram(ARCHIVE_SECONDS, counters.took_ns)
-    keeper = archiver.keeper
-    if keeper is not None:
-        scrape.add(HOME_BYTES, keeper.sent_bytes, "sent")
-        scrape.add(HOME_BYTES, archiver.files.fetched_bytes, "fetched")
-        scrape.add(HOME_WAITING, keeper.waiting_bytes)
-        scrape.add(HOME_CACHED, archiver.files.cache.bytes)
-        scrape.add(HOME_FAILURES, keeper.failures)
+    uploader = archiver.uploader
+    if uploader is not None:
+        scrape.add(REMOTE_BYTES, uploader.sent_bytes, "sent")
+        scrape.add(REMOTE_BYTES, archiver.files.fetched_bytes, "fetched")
+        scrape.add(REMOTE_WAITING, uploader.waiting_bytes)
+        scrape.add(REMOTE_CACHED, archiver.files.cache.bytes)
+        scrape.add(REMOTE_FAILURES, uploader.failures)
     for number, archive in sorted(archiver.archives.items()):
         scrape.add(ARCHIVED, archive.manifest.end_offset, str(number))
         scrape.add(ARCHIVE_FILES, len(archive.manifest.files), str(number))

@@ -6,7 +6,7 @@ from typing import Any
 
 from tallymark_ingest.accounts.erasures import ErasureAdmin
 from tallymark_store.archive.redaction import Blanking
-from tallymark_store.archive.uploader import HomeKeeper
+from tallymark_store.archive.uploader import Uploader
 from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.fold import erased_values
@@ -64,7 +64,7 @@ def _take_old_segments_for_dropped() -> list[Patch]:
 
 
 def _leave_old_objects_in_the_bucket() -> list[Patch]:
-    return [(HomeKeeper, "is_tidy", lambda *_: True), (HomeKeeper, "_tidy", _always)]
+    return [(Uploader, "is_tidy", lambda *_: True), (Uploader, "_tidy", _always)]
 
 
 def _blank_declared_values() -> list[Patch]:

@@ -102,10 +102,10 @@ class ErasureSimulation(CallSimulation):
         self._sent: list[Event] = []
         self._voided: set[str] = set()
         self._tasks: list[asyncio.Task[None]] = []
-        self._home = MemoryTarget()
+        self._remote = MemoryTarget()
         for process in self.processes.values():
-            process.home = self._home
-            process.failing_home = self.rng.choice((0.0, 0.1))
+            process.remote = self._remote
+            process.failing_remote = self.rng.choice((0.0, 0.1))
             process._archive_rng = self._new_rng()
 
     def figures(self) -> Counter[str]:
@@ -172,7 +172,7 @@ class ErasureSimulation(CallSimulation):
 
         if operator.ended_ns:
             cluster.crash()
-            self.counted, self._home, self.operator = backed_up, MemoryTarget(), operator
+            self.counted, self._remote, self.operator = backed_up, MemoryTarget(), operator
             numbers = [number_of(account) for account in erased]
             self.cluster = restored_cluster(self, operator.target, cluster.partition_count, numbers)
             self.cluster.start()
@@ -253,8 +253,8 @@ class ErasureSimulation(CallSimulation):
     # ------------------------------------------------------------ checks
 
     def _places_of(self, account: str) -> list[str]:
-        """Return the stores' files and the home's objects that have a word of an account."""
-        objects = [(f"home:{name}", bytes(data)) for name, data in self._home.objects.items()]
+        """Return the stores' files and the remote storage's objects that have a word of an account."""
+        objects = [(f"home:{name}", bytes(data)) for name, data in self._remote.objects.items()]
         return files_with(_word(account), [*store_files(self.cluster), *objects])
 
     def _check_gone(self, account: str) -> None:

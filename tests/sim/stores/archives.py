@@ -64,8 +64,8 @@ def check_archive(
     disk = process.disk.at("archive").at(folder(number))
     found: list[tuple[int, int, str, int, str]] = []
     for file in manifest.files:
-        if file.at_home:
-            _check_home(process, objects_of(number, manifest.copy_id), file, where)
+        if file.is_remote:
+            _check_remote(process, objects_of(number, manifest.copy_id), file, where)
         elif not is_sound(disk, file.name, file):
             raise SimulationError(f"{where}: {file.name} is not what the manifest lists")
         table = _opened(process, disk, number, manifest, file).read(list(_COLUMNS), use_threads=False)
@@ -106,18 +106,18 @@ def check_archive(
         )
 
 
-def _check_home(process: Process, objects: str, file: ArchiveFile, where: str) -> None:
-    data = process.home.objects.get(f"{objects}/{file.object_name}", b"")
+def _check_remote(process: Process, objects: str, file: ArchiveFile, where: str) -> None:
+    data = process.remote.objects.get(f"{objects}/{file.object_name}", b"")
     if (len(data), google_crc32c.value(data)) != (file.bytes, file.crc32c):
-        raise SimulationError(f"{where}: {file.name} is not at home, though the manifest says so")
+        raise SimulationError(f"{where}: {file.name} is not in remote storage, though the manifest says so")
 
 
 def _opened(
     process: Process, disk: MemoryDisk, number: int, manifest: Manifest, file: ArchiveFile
 ) -> pq.ParquetFile:
-    if not file.at_home:
+    if not file.is_remote:
         return open_file(disk, file.name)
-    data = process.home.objects[f"{objects_of(number, manifest.copy_id)}/{file.object_name}"]
+    data = process.remote.objects[f"{objects_of(number, manifest.copy_id)}/{file.object_name}"]
     return pq.ParquetFile(pa.BufferReader(data))
 
 

@@ -13,10 +13,9 @@ from unittest import mock
 import msgspec
 import numpy as np
 
-from tallymark_store.archive import incoming_archive, local_files, uploader
+from tallymark_store.archive import incoming_archive, local_files, remote_storage, uploader
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge as merging
-from tallymark_store.archive import remote_storage as home
 from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.checkpoints import loader, log_recycler
@@ -58,7 +57,7 @@ def _mutation(
     chunks: int = 36,
     recycle: bool = False,
     retains: bool = False,
-    homes: bool = False,
+    remote: bool = False,
     spills: bool = False,
     renews: bool = False,
 ) -> Callable[[Callable[[], list[Patch]]], Callable[[], list[Patch]]]:
@@ -71,7 +70,7 @@ def _mutation(
             chunks=chunks,
             recycle=recycle,
             retains=retains,
-            homes=homes,
+            remote=remote,
             spills=spills,
             renews=renews,
         )
@@ -519,13 +518,15 @@ def drop_without_writing_down() -> list[Patch]:
     return [(manifests, "added", lambda before, more: tuple(before))]
 
 
-@_mutation("a file is said to be at home that never got there", "kill", "power", recycle=True, homes=True)
+@_mutation(
+    "a file is said to be in remote storage that never got there", "kill", "power", recycle=True, remote=True
+)
 def list_what_was_not_copied() -> list[Patch]:
-    return [(home.Home, "send", lambda self, disk, folder, file, check: None)]
+    return [(remote_storage.RemoteStorage, "send", lambda self, disk, folder, file, check: None)]
 
 
-@_mutation("copies have one place at home in common", "kill", "power", recycle=True, homes=True)
-def share_a_home() -> list[Patch]:
+@_mutation("copies have one place in remote storage in common", "kill", "power", recycle=True, remote=True)
+def use_one_remote_folder() -> list[Patch]:
     def shared(partition: int, copy_id: str) -> str:
         return f"p-{partition:04d}"
 

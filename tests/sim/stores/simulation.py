@@ -66,7 +66,7 @@ class Options(BaseOptions, kw_only=True):
     recycle: bool | None = None  # whether stores drop their log below checkpoints; None: drawn
     # Whether metrics have a retention of raw events; None: drawn; needs `recycle`.
     retains: bool | None = None
-    homes: bool | None = None  # whether archives have a home; None: drawn; needs `recycle`
+    remote: bool | None = None  # whether archives have remote storage; None: drawn; needs `recycle`
     spills: bool | None = None  # whether stores have no memory for data that can be on disk; None: drawn
     histories: bool = False  # whether leaders begin new histories, as after restores
     renews: bool | None = None  # whether metrics are deleted and created again; None: drawn
@@ -127,12 +127,14 @@ class Simulation(Members):
         self.retains = does_recycle and (
             retain_rng.random() < 0.5 if options.retains is None else options.retains
         )
-        home_rng = random.Random(seed ^ 0x403E)
-        self.home = MemoryTarget()
-        failing_home = home_rng.choice((0.0, 0.02, 0.2))
-        self.has_home = does_recycle and (home_rng.random() < 0.5 if options.homes is None else options.homes)
-        if self.has_home:
-            cache_bytes = home_rng.choice((0, 10_000, 2**30))
+        remote_rng = random.Random(seed ^ 0x403E)
+        self.remote = MemoryTarget()
+        failing_remote = remote_rng.choice((0.0, 0.02, 0.2))
+        self.has_remote = does_recycle and (
+            remote_rng.random() < 0.5 if options.remote is None else options.remote
+        )
+        if self.has_remote:
+            cache_bytes = remote_rng.choice((0, 10_000, 2**30))
             config = msgspec.structs.replace(config, archive_url="home", archive_cache_bytes=cache_bytes)
         spill_rng = random.Random(seed ^ 0xD15C)
         does_spill = spill_rng.random() < 0.4 if options.spills is None else options.spills
@@ -158,12 +160,12 @@ class Simulation(Members):
                 on_recovered=self.checkers.recovered,
                 on_defect=self._found,
                 archive_rng=random.Random(recycle_rng.getrandbits(64)) if does_recycle else None,
-                home=self.home,
+                remote=self.remote,
             )
             if options.histories:
                 self.processes[name].history_rng = random.Random(f"{seed} {name}")
-            self.processes[name].failing_home = failing_home
-            self.processes[name].home_rng = random.Random(home_rng.getrandbits(64))
+            self.processes[name].failing_remote = failing_remote
+            self.processes[name].remote_rng = random.Random(remote_rng.getrandbits(64))
         for process in self.processes.values():
             process.peers = self.processes
         self.faults = Faults(
@@ -280,9 +282,9 @@ class Simulation(Members):
             Failure: an invariant was violated.
         """
         try:
-            # Archived files have few events, so that many are merged and some are full. With a home they are
-            # smaller still.
-            base_rows, rows_max = (10, 60) if self.has_home else (40, 360)
+            # Archived files have few events, so that many are merged and some are full. With remote storage
+            # they are smaller still.
+            base_rows, rows_max = (10, 60) if self.has_remote else (40, 360)
             with (
                 reported(self),
                 mock.patch.multiple(merge_policy, FAN_IN=3, BASE_ROWS=base_rows, ROWS_MAX=rows_max),

@@ -23,7 +23,7 @@ from typing import Any
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive.manifest import ArchiveError
-from tallymark_store.archive.remote_storage import HomeError
+from tallymark_store.archive.remote_storage import RemoteStorageError
 
 TURN_NS = 10_000  # how long a turn of a loop takes
 MILLISECOND = 1_000_000
@@ -364,7 +364,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
 
 
 # Errors that callers handle. Any other one is a defect.
-_HANDLED = (TallymarkError, DiskError, ArchiveError, HomeError, TimeoutError)
+_HANDLED = (TallymarkError, DiskError, ArchiveError, RemoteStorageError, TimeoutError)
 
 
 def is_defect(error: BaseException | None) -> bool:

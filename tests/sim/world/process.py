@@ -34,9 +34,9 @@ from tallymark_store.wal.pages import Loadable
 from .clock import SimClock
 from .coordination import Etcd, SimCoordinator
 from .disk import Gate, SimDisk, SimWalThreads
-from .home import SimTarget
 from .loop import MILLISECOND, Crash, ProcessLoop, World
 from .network import Network
+from .remote_storage import SimTarget
 from .trace import Trace
 
 _SLOW: Final = (
@@ -96,7 +96,7 @@ class Process:
         on_recovered: Callable[[Process, Any], None],
         on_defect: Callable[[str, BaseException | None], None],
         archive_rng: random.Random | None = None,
-        home: MemoryTarget | None = None,
+        remote: MemoryTarget | None = None,
     ) -> None:
         self.name = name
         self.disk = MemoryDisk()
@@ -132,10 +132,10 @@ class Process:
         self.merges = 0  # merges of archived files
         self.spilled = 0  # units of cells, and alert records, that left memory
         self.dropped = 0  # events dropped after their retention
-        self.homed = 0  # archived bytes that were copied to the home
-        self.home = home or MemoryTarget()  # the archive's home, if the run has one
-        self.failing_home = 0.0  # the share of calls to the home that fail
-        self.home_rng = random.Random(0)  # draws the failing calls
+        self.uploaded = 0  # archived bytes that were copied to remote storage
+        self.remote = remote or MemoryTarget()  # the archive's remote storage, if the run has one
+        self.failing_remote = 0.0  # the share of calls to remote storage that fail
+        self.remote_rng = random.Random(0)  # draws the failing calls
         # Draws the leaderships that begin a new history; None: none does.
         self.history_rng: random.Random | None = None
         self.on_name: Callable[[Process, str, str], object] = lambda *_: None  # as in `Gate`
@@ -242,7 +242,7 @@ class Process:
             offload=self._offload,
             aside=self._offload,
             check_pages=self._check_pages,
-            open_home=lambda _: SimTarget(self.home, gate, self.home_rng, self.failing_home),
+            open_remote=lambda _: SimTarget(self.remote, gate, self.remote_rng, self.failing_remote),
             histories=histories,
             machine_memory=lambda: (0, self.machine_bytes),
         )
@@ -282,8 +282,8 @@ class Process:
                 self.archived += parts.archiver.counters.events_archived
                 self.merges += parts.archiver.counters.merges
                 self.dropped += parts.archiver.counters.events_dropped
-                if parts.archiver.keeper is not None:
-                    self.homed += parts.archiver.keeper.sent_bytes
+                if parts.archiver.uploader is not None:
+                    self.uploaded += parts.archiver.uploader.sent_bytes
             self.spilled += parts.spilling.spilled_units + parts.spilling.spilled_alerts
             # Partitions reserve much address space, which a run with many lives would use up. They go with
             # the next life: the call in which the process dies may still look at them on its way out.
@@ -469,5 +469,5 @@ class Process:
 
 def work_of(processes: Iterable[Process]) -> Counter[str]:
     """Return how much background work some stores have done in all their lives."""
-    names = ("recycled_bytes", "installed", "archived", "merges", "spilled", "dropped", "homed")
+    names = ("recycled_bytes", "installed", "archived", "merges", "spilled", "dropped", "uploaded")
     return sum((Counter({name: getattr(one, name) for name in names}) for one in processes), Counter[str]())

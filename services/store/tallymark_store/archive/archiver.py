@@ -27,10 +27,10 @@ from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.archive.partition_archive import Counters, PartitionArchive, Shared
 from tallymark_store.archive.pinned_files import PinnedFiles
 from tallymark_store.archive.reader import ReaderMemory
-from tallymark_store.archive.remote_storage import Home
+from tallymark_store.archive.remote_storage import RemoteStorage
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
-from tallymark_store.archive.uploader import HomeKeeper, has_had_objects
+from tallymark_store.archive.uploader import Uploader, has_had_objects
 from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.poll_interval import Pace
 from tallymark_store.engine.ports import Offload
@@ -56,16 +56,16 @@ class Archiver:
         lag_bytes_max: so much log may wait to be archived while the store is busy; 0: archiving never waits.
         report: told, in sentences, what needs attention.
         offload: runs functions that take long, or wait for the disk.
-        home: where files go that are never merged any more; None: they stay here.
-        cache_bytes: so much of the files at home may be here as well.
-        home_offload: runs functions that wait for the home; None: `offload` does.
+        remote: where files go that are never merged any more; None: they stay here.
+        cache_bytes: so much of the files in remote storage may be here as well.
+        remote_offload: runs functions that wait for remote storage; None: `offload` does.
 
     Attributes:
         counters: what was done since the start.
         archives: which archive each partition has.
         files: the archives' files on this disk.
         snapshots: how archives take part in snapshots.
-        keeper: looks after the files at home; None where there is no home.
+        uploader: looks after the files in remote storage; None where there is no remote storage.
     """
 
     def __init__(
@@ -80,9 +80,9 @@ class Archiver:
         lag_bytes_max: int = 0,
         report: Callable[[str], None],
         offload: Offload = asyncio.to_thread,
-        home: Home | None = None,
+        remote: RemoteStorage | None = None,
         cache_bytes: int = 0,
-        home_offload: Offload | None = None,
+        remote_offload: Offload | None = None,
     ) -> None:
         self._store = store
         self._disk = disk
@@ -106,14 +106,14 @@ class Archiver:
             self.reader_memory,
             self.counters,
         )
-        self.archives = Archives(shared, disk, has_home=home is not None, report=report)
-        home_threads = Threads(home_offload or offload)
-        self.files = LocalFiles(self.archives, home, cache_bytes, home_threads)
+        self.archives = Archives(shared, disk, has_remote=remote is not None, report=report)
+        remote_threads = Threads(remote_offload or offload)
+        self.files = LocalFiles(self.archives, remote, cache_bytes, remote_threads)
         self.snapshots = SnapshotArchives(self.archives, self.files, shared, report)
-        self.keeper = (
+        self.uploader = (
             None
-            if home is None
-            else HomeKeeper(self.archives, self.files, pinned, home, disk, home_threads, report)
+            if remote is None
+            else Uploader(self.archives, self.files, pinned, remote, disk, remote_threads, report)
         )
 
     async def run(self) -> None:
@@ -171,15 +171,17 @@ class Archiver:
             places.append("archive")
         else:
             listed = {manifests.NAME, manifests.LACKS, *(file.local_name for file in before.files)}
-            if names - listed or any(not file.at_home for file in due):
+            if names - listed or any(not file.is_remote for file in due):
                 places.append("archive")
-        if self.keeper is None:
-            if any(file.at_home for file in due) or await self._offload(has_had_objects, self._disk, number):
+        if self.uploader is None:
+            if any(file.is_remote for file in due) or await self._offload(
+                has_had_objects, self._disk, number
+            ):
                 places.append("archive's former remote storage: set archive_url again")
-        elif any(file.at_home for file in due) or not self.keeper.is_tidy(number, before):
+        elif any(file.is_remote for file in due) or not self.uploader.is_tidy(number, before):
             places.append(
                 "archive's remote storage"
-                + (f", which is failing: {self.keeper.problem}" if self.keeper.problem else "")
+                + (f", which is failing: {self.uploader.problem}" if self.uploader.problem else "")
             )
         return places
 
@@ -248,8 +250,8 @@ class Archiver:
     async def _rewrite_file(self, archive: PartitionArchive, *, is_forced: bool) -> None:
         """Blank one file, drop its old events, or merge files once: more of it would hold up other partitions."""
         archive.update_rules(at_once=is_forced)
-        unblanked = next((file for file in archive.unblanked() if not file.at_home), None)
-        file = unblanked or archive.retention.next_file(archive.manifest.files, at_home=False)
+        unblanked = next((file for file in archive.unblanked() if not file.is_remote), None)
+        file = unblanked or archive.retention.next_file(archive.manifest.files, is_remote=False)
         if file is None or not archive.is_current:
             await self._merge_next(archive)
             return

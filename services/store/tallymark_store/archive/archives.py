@@ -36,7 +36,7 @@ class Archives(Mapping[int, PartitionArchive]):
     Args:
         shared: what they have in common.
         disk: the folder that holds a folder for each partition.
-        has_home: whether files may be at the archive's home.
+        has_remote: whether files may be in remote storage.
         report: told, in sentences, what needs attention.
 
     Attributes:
@@ -46,7 +46,9 @@ class Archives(Mapping[int, PartitionArchive]):
         abandoned: partitions without a copy here, of which an earlier copy may have left an archive.
     """
 
-    def __init__(self, shared: Shared, disk: Disk, *, has_home: bool, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, shared: Shared, disk: Disk, *, has_remote: bool, report: Callable[[str], None]
+    ) -> None:
         self.lock = asyncio.Lock()
         self.receiving: set[int] = set()
         self.awaited: set[int] = set()
@@ -54,7 +56,7 @@ class Archives(Mapping[int, PartitionArchive]):
         self._shared = shared
         self._store = shared.store
         self._disk = disk
-        self._has_home = has_home
+        self._has_remote = has_remote
         self._report = report
         self._open: dict[int, PartitionArchive] = {}
         self._refused: dict[int, _Refusal] = {}
@@ -196,7 +198,7 @@ class Archives(Mapping[int, PartitionArchive]):
         shared, disk = self._shared, self.folder(number)
         try:
             found: Manifest | None = await shared.threads.run(
-                manifests.load, disk, shared.pinned.names(number), self._has_home
+                manifests.load, disk, shared.pinned.names(number), self._has_remote
             )
         except ArchiveError as error:
             await self.begin_anew(number, str(error))

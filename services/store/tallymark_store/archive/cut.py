@@ -172,7 +172,7 @@ class PartWriter:
         assert written.rows == self._rows, "every row that was chosen is in the file"
         return msgspec.structs.replace(
             self._file,
-            at_home=False,
+            is_remote=False,
             rows=written.rows,
             bytes=written.size,
             crc32c=written.crc32c,

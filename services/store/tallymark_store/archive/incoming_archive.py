@@ -193,7 +193,7 @@ def assemble(
     for file in offered.files:
         if file.start_offset >= offset:
             break
-        file = msgspec.structs.replace(file, at_home=False)  # the sender's home is another one
+        file = msgspec.structs.replace(file, is_remote=False)  # the sender's home is another one
         files += _offered_part(disk, offered.partition, file, offset, check)
     lost: list[FileRange] = []
     for part in () if own is None else own_parts(own, offered, offset):
@@ -230,7 +230,7 @@ def _offered_part(
 def _own_part(disk: Disk, partition: int, part: FileRange, check: Callable[[], None]) -> list[ArchiveFile]:
     """Return a part of this copy's archive as a file; nothing where it has no event. Raises ArchiveError."""
     file, first, last = part
-    if part.is_whole and file.at_home:
+    if part.is_whole and file.is_remote:
         return [file]
     if not is_sound(disk, file.local_name, file):
         raise ArchiveError(f"the archive's file {file.name} is damaged")
@@ -285,7 +285,7 @@ def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = fro
         raise ArchiveError(f"the received archive ends at offset {manifest.end_offset}")
     for listed in manifest.files:
         staged = staged_name(listed.name)
-        if not listed.at_home or staged in names:
+        if not listed.is_remote or staged in names:
             manifests.check_size(disk, staged if staged in names else listed.name, listed)
     for listed in manifest.files:
         if staged_name(listed.name) in names:

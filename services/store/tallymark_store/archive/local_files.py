@@ -1,7 +1,7 @@
 """Gives readers archive files on the local disk, fetching them from remote storage when needed.
 
-A fetched file stays in a cache (`home_cache`). When the cache exceeds its limit, files are evicted, but each
-only after a fresh check that it still exists in remote storage.
+A fetched file stays in a cache (`remote_cache`). When the cache exceeds its limit, files are evicted, but
+each only after a fresh check that it still exists in remote storage.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from tallymark_framing.shields import shield
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive.archives import Archives
-from tallymark_store.archive.remote_cache import Cached, HomeCache, Key
-from tallymark_store.archive.remote_storage import Home, HomeError, objects_of
+from tallymark_store.archive.remote_cache import Cached, Key, RemoteCache
+from tallymark_store.archive.remote_storage import RemoteStorage, RemoteStorageError, objects_of
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
@@ -29,20 +29,22 @@ class LocalFiles:
 
     Args:
         archives: whose files they are.
-        home: where files are that this disk lacks; None: the archives have no home.
-        cache_bytes: so much of the files at home may be here as well.
-        threads: run whatever waits for the home.
+        remote: where files are that this disk lacks; None: there is no remote storage.
+        cache_bytes: so much of the files in remote storage may be here as well.
+        threads: run whatever waits for remote storage.
 
     Attributes:
-        cache: which files of the home are here as well.
+        cache: which files of remote storage are here as well.
         fetched_bytes: since the start.
     """
 
-    def __init__(self, archives: Archives, home: Home | None, cache_bytes: int, threads: Threads) -> None:
-        self.cache = HomeCache(cache_bytes)
+    def __init__(
+        self, archives: Archives, remote: RemoteStorage | None, cache_bytes: int, threads: Threads
+    ) -> None:
+        self.cache = RemoteCache(cache_bytes)
         self.fetched_bytes = 0
         self._archives = archives
-        self._home = home
+        self._remote = remote
         self._threads = threads
         self._fetches: dict[Key, asyncio.Task[None]] = {}
         self._evictions: dict[Key, asyncio.Event] = {}  # files that a thread is removing; set afterwards
@@ -53,11 +55,11 @@ class LocalFiles:
         """Keep a file of a partition's archive on this disk for the time of a block, which gets its local name.
 
         Raises:
-            UnavailableError: the file is at the archive's home, and can't be fetched at present.
+            UnavailableError: the file is in remote storage, and can't be fetched at present.
         """
         archive = self._archives.get(number)
         listed = (None if archive is None else archive.listed(file)) or file
-        if not listed.at_home or self._home is None:
+        if not listed.is_remote or self._remote is None:
             yield listed.local_name
             return
         key = Key(number, listed.local_name)
@@ -71,16 +73,16 @@ class LocalFiles:
             self.cache.unpin(key)
 
     def damaged(self, number: int, why: str, reader: object = None, file: ArchiveFile | None = None) -> bool:
-        """Handle damage that a query has found: fetch the file again where it is at home, else stop using the archive.
+        """Handle damage that a query has found: fetch the file again where it is in remote storage, else stop using the archive.
 
         Returns False where the query may begin again: the file is fetched, or `reader` belongs to an earlier
         archive.
         """
         archive = self._archives.get(number)
         is_present = archive is not None and (reader is None or archive.reader is reader)
-        if archive is not None and is_present and file is not None and self._home is not None:
+        if archive is not None and is_present and file is not None and self._remote is not None:
             listed = archive.listed(file)
-            if listed is not None and listed.at_home:
+            if listed is not None and listed.is_remote:
                 self.drop(number, listed)
                 return False
         return self._archives.damaged(number, why, reader)
@@ -106,7 +108,7 @@ class LocalFiles:
             task.add_done_callback(lambda done: self._end_fetch(key, done))
         try:
             await shield(task)
-        except (HomeError, DiskError) as error:
+        except (RemoteStorageError, DiskError) as error:
             raise UnavailableError(
                 f"partition {key.partition}: the required raw events are in the archive's remote storage, "
                 "which can't be "
@@ -124,25 +126,27 @@ class LocalFiles:
             self.cache.forget(key)
 
     async def _fetch(self, key: Key, cached: Cached) -> None:
-        assert self._home is not None, "only a file at home is fetched"
+        assert self._remote is not None, "only a file in remote storage is fetched"
         if key not in self.cache:
             self.cache.add(key, cached)  # before it is here, so that other fetches leave room for it
-            with contextlib.suppress(HomeError):  # the fetch will tell whether the home can be reached
+            with contextlib.suppress(
+                RemoteStorageError
+            ):  # the fetch will tell whether remote storage can be reached
                 await self.make_room()
         await self._wait_evicted(key)
         disk = self._archives.folder(key.partition)
         self.fetched_bytes += await self._threads.run(
-            self._home.fetch, disk, cached.folder, cached.file, self._threads.check
+            self._remote.fetch, disk, cached.folder, cached.file, self._threads.check
         )
         self.cache.add(key, cached)  # it may have been dropped meanwhile, and is here again
 
     # ------------------------------------------------------------ removing
 
     async def make_room(self) -> None:
-        """Remove the files that the cache has no room for, if they are at home.
+        """Remove the files that the cache has no room for, if they are in remote storage.
 
         Raises:
-            HomeError: the home can't be reached, or lacks a file.
+            RemoteStorageError: remote storage can't be reached, or lacks a file.
             DiskError: the disk refused.
         """
         for number, archive in self._archives.items():
@@ -152,7 +156,7 @@ class LocalFiles:
         for key, cached in self.cache.surplus():
             found = self._archives.get(key.partition)
             is_needed = found is None or found.listed(cached.file) is not None
-            if is_needed and not await self._is_at_home(cached):
+            if is_needed and not await self._is_uploaded(cached):
                 missing = cached.file.object_name
             elif not self.cache.is_pinned(key) and key in self.cache:  # still
                 await self.evict(key.partition, cached.file)
@@ -160,15 +164,15 @@ class LocalFiles:
             key = self._dropped.pop()
             await self._threads.run(remove_if_there, self._archives.folder(key.partition), key.name)
         if missing:
-            raise HomeError(f"{missing} is missing from remote storage; the local copy is kept")
+            raise RemoteStorageError(f"{missing} is missing from remote storage; the local copy is kept")
 
-    async def _is_at_home(self, cached: Cached) -> bool:
-        assert self._home is not None, "only files at home are cached"
-        return bool(await self._threads.run(self._home.has, cached.folder, cached.file))
+    async def _is_uploaded(self, cached: Cached) -> bool:
+        assert self._remote is not None, "only files in remote storage are cached"
+        return bool(await self._threads.run(self._remote.has, cached.folder, cached.file))
 
     async def evict(self, number: int, file: ArchiveFile) -> None:
         """Remove a cached file; the next reader fetches it. Raises DiskError."""
-        assert file.at_home, "no other place has the file"
+        assert file.is_remote, "no other place has the file"
         key = Key(number, file.local_name)
         self.cache.forget(key)
         if key in self._evictions:
@@ -188,7 +192,7 @@ class LocalFiles:
 
     def drop(self, number: int, file: ArchiveFile) -> None:
         """Take a damaged cached file away from readers at once; the next reader fetches it."""
-        assert file.at_home, "no other place has the file"
+        assert file.is_remote, "no other place has the file"
         self.cache.forget(Key(number, file.local_name))
         archive = self._archives.get(number)
         if archive is not None:

@@ -5,7 +5,7 @@ A partition's archive folder holds::
     MANIFEST.json                        the list of files, and the offset up to which they are complete
     events-<from>-<to>.parquet           accepted events with offsets in [from, to)
     events-<from>-<to>-r<n>.parquet      the same, after the n-th rewrite that dropped or redacted events
-    home-events-...                      cached files from remote storage (`home`)
+    home-events-...                      cached files from remote storage (`remote`)
     in-...                               an archive that is arriving with a snapshot (`incoming_archive`)
 
 First the files are written and synced, and the folder is synced. Then the manifest is written under a
@@ -175,9 +175,9 @@ def file_name(start_offset: int, end_offset: int, rewritten: int = 0) -> str:
 
 
 def all_here(manifest: Manifest) -> Manifest:
-    """Return a manifest for a receiver who gets all files: none of them is at a home."""
+    """Return a manifest for a receiver who gets all files: none of them is at remote storage."""
     return msgspec.structs.replace(
-        manifest, files=tuple(msgspec.structs.replace(file, at_home=False) for file in manifest.files)
+        manifest, files=tuple(msgspec.structs.replace(file, is_remote=False) for file in manifest.files)
     )
 
 
@@ -192,7 +192,9 @@ def extended(manifest: Manifest, log_start: int) -> Manifest:
 
 def versioned(manifest: Manifest) -> Manifest:
     """Return a manifest with the format version that it has to be written with."""
-    is_whole = not manifest.gaps and not manifest.dropped and not any(file.at_home for file in manifest.files)
+    is_whole = (
+        not manifest.gaps and not manifest.dropped and not any(file.is_remote for file in manifest.files)
+    )
     version = FORMAT_VERSION if is_whole else LACKS_VERSION
     return msgspec.structs.replace(manifest, format_version=version)
 
@@ -265,7 +267,7 @@ def _problem(manifest: Manifest) -> str:
     return ""
 
 
-def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_home: bool = False) -> Manifest | None:
+def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_remote: bool = False) -> Manifest | None:
     """Return the manifest in a folder, and remove files without meaning; None where there is no manifest.
 
     Files with `pinned` names stay, because somebody reads them.
@@ -287,9 +289,9 @@ def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_home: bool = Fals
     _remove_others(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
     names = set(disk.list())
     for listed in manifest.files:
-        if not listed.at_home:
+        if not listed.is_remote:
             check_size(disk, listed.name, listed)
-        elif not has_home and listed.local_name not in names:
+        elif not has_remote and listed.local_name not in names:
             raise ArchiveError(
                 f"the archive's file {listed.name} is in remote storage, but archive_url is not set"
             )
@@ -355,8 +357,8 @@ def write_lacks(disk: Disk, lacks: Lacks) -> None:
 def discard(disk: Disk) -> None:
     """Remove an archive: first its manifest, so that no crash leaves a manifest that lists missing files.
 
-    Incoming files stay, as they belong to the next copy, and so do cached files, which the home's keeper
-    removes.
+    Incoming files stay, as they belong to the next copy, and so do cached files, which the remote storage's
+    keeper removes.
     """
     if NAME in disk.list():
         disk.remove(NAME)

@@ -103,7 +103,7 @@ def final_files(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = 
     """
     alone = {run.first for run in _runs(files, gaps) if run.has_ended and run.end - run.first == 1}
     return [
-        file for place, file in enumerate(files) if place in alone or (is_full(file) and not file.at_home)
+        file for place, file in enumerate(files) if place in alone or (is_full(file) and not file.is_remote)
     ]
 
 
@@ -120,7 +120,7 @@ def _runs(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list
     months = np.maximum.accumulate(times.astype("datetime64[M]").astype(np.int64)).tolist()
     # Two files with the same next gap have no gap between them.
     keys = [
-        None if file.at_home or is_full(file) else (month, bisect.bisect_right(gaps, (file.start_offset,)))
+        None if file.is_remote or is_full(file) else (month, bisect.bisect_right(gaps, (file.start_offset,)))
         for file, month in zip(files, months, strict=True)
     ]
     runs, first = [], 0

@@ -217,7 +217,7 @@ class PartitionArchive:
         self.retention.set_rules(retention.rules(fold.schemas, wall_ns, fold.rules.horizons))
 
     def has_room_to_fetch(self, file: ArchiveFile) -> bool:
-        """Whether it makes sense to fetch a file from the archive's home, to drop events from it."""
+        """Whether it makes sense to fetch a file from the archive's remote storage, to drop events from it."""
         if not self.retention.is_cramped(file):
             return True
         try:
@@ -302,8 +302,8 @@ class PartitionArchive:
 
     # ------------------------------------------------------------ the manifest
 
-    async def list_at_home(self, file: ArchiveFile) -> ArchiveFile | None:
-        """Note in the manifest that a file is at the archive's home, and give the local one the name of a cached file.
+    async def list_as_remote(self, file: ArchiveFile) -> ArchiveFile | None:
+        """Note in the manifest that a file is in remote storage, and give the local one the name of a cached file.
 
         Returns the manifest's new entry; None where the archive doesn't have the file any more, or somebody
         reads it.
@@ -311,13 +311,13 @@ class PartitionArchive:
         shared, listed = self._shared, self.listed(file)
         if listed is None or file.name in shared.pinned.names(self.manifest.partition):
             return None
-        at_home = msgspec.structs.replace(listed, at_home=True)
-        files = tuple(at_home if other is listed else other for other in self.manifest.files)
+        uploaded = msgspec.structs.replace(listed, is_remote=True)
+        files = tuple(uploaded if other is listed else other for other in self.manifest.files)
         reader = object()
         shared.pinned.pin(reader, self.manifest.partition, [listed])  # until the file has its new name
         try:
             await self.publish(msgspec.structs.replace(self.manifest, files=files))
-            await shared.threads.run(self.disk.rename, listed.name, at_home.local_name)
+            await shared.threads.run(self.disk.rename, listed.name, uploaded.local_name)
         finally:
             shared.pinned.unpin(reader)
         return self.listed(file)

@@ -41,7 +41,7 @@ INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # of statistics: some 10 KB a file 
 FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
 # Scans keep row groups of this size decoded: most of their time goes to Parquet's set-up of each column.
 _DECODED_GROUP_BYTES_MAX: Final = 256 * 1024
-USES_MAX: Final = 4_096  # of files at the archive's home, until the keeper asks for them
+USES_MAX: Final = 4_096  # of files in remote storage, until the keeper asks for them
 _BOUNDS_MAX: Final = 4_096  # results of `time_bounds` that are kept
 _CHUNK_BYTES: Final = 850  # of memory that a parsed footer takes for a column of a row group
 _KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
@@ -157,9 +157,9 @@ class ArchiveReader:
         self._disk = disk
         self._generation = Generation()
         self._time_bounds: tuple[Manifest | None, _TimeBounds] = None, {}
-        # By name, the files at home as the present manifest lists them; an earlier view may list such a file
-        # as a local one.
-        self._at_home: dict[str, ArchiveFile] = {}
+        # By name, the files in remote storage as the present manifest lists them; an earlier view may list
+        # such a file as a local one.
+        self._remote_files: dict[str, ArchiveFile] = {}
         self._used: collections.deque[str] = collections.deque(maxlen=USES_MAX)
         memory = memory or ReaderMemory()
         self._mapped: SharedCache[MappedFile] = SharedCache(memory.files)
@@ -187,7 +187,7 @@ class ArchiveReader:
         for listed in files:
             found = self._mapped.get(listed.name)
             if found is None:
-                if listed.at_home:
+                if listed.is_remote:
                     continue  # a query that needs it has it fetched
                 # It doesn't go into the cache: a file that is about to go must not push out files in use.
                 found = self._remap(listed, self._generation)
@@ -197,13 +197,13 @@ class ArchiveReader:
         """Begin the generation of another manifest, and forget the files that it doesn't list."""
         self._generation.next = Generation()
         self._generation = self._generation.next
-        self._at_home = {listed.name: listed for listed in manifest.files if listed.at_home}
+        self._remote_files = {listed.name: listed for listed in manifest.files if listed.is_remote}
         kept = {listed.name for listed in manifest.files}
         for shelf in (self._mapped, self._indexes, self._footers, self._decoded):
             shelf.drop_others(kept)  # erased events leave memory with their files
 
     def take_used(self) -> list[str]:
-        """Return the local names of the files at home that were read since the last call, in this order."""
+        """Return the local names of the files in remote storage that were read since the last call, in this order."""
         return [self._used.popleft() for _ in range(len(self._used))]
 
     # ------------------------------------------------------------ in any thread
@@ -216,11 +216,11 @@ class ArchiveReader:
         """Return a file, mapped, for a view of a generation.
 
         Raises:
-            FileAwayError: the file is at the archive's home only.
+            FileAwayError: the file is in remote storage only.
             ArchiveDamagedError, UnavailableError: as `keep`.
         """
-        now = self._at_home.get(listed.name, listed)
-        if now.at_home:
+        now = self._remote_files.get(listed.name, listed)
+        if now.is_remote:
             self._used.append(now.local_name)
         found = self._mapped.get(listed.name)
         if found is None:
@@ -241,8 +241,8 @@ class ArchiveReader:
             found = generation.find(listed.name)
             if found is not None:
                 return found
-            now = self._at_home.get(listed.name, listed)
-            if now.at_home:
+            now = self._remote_files.get(listed.name, listed)
+            if now.is_remote:
                 raise FileAwayError(
                     f"partition {self.partition}: the archive's file {listed.name} is in remote storage: try "
                     "again",
@@ -262,10 +262,10 @@ class ArchiveReader:
         try:
             return self._disk.open(listed.local_name)
         except FileMissingError:
-            at_home = self._at_home.get(listed.name)
-            if at_home is None or listed.at_home:
+            remote = self._remote_files.get(listed.name)
+            if remote is None or listed.is_remote:
                 raise
-            return self._disk.open(at_home.local_name)
+            return self._disk.open(remote.local_name)
 
     def damaged(self, listed: ArchiveFile, why: str) -> ArchiveDamagedError:
         """Return the error for a damaged file."""

@@ -22,7 +22,7 @@ class Cached(NamedTuple):
     file: ArchiveFile
 
 
-class HomeCache:
+class RemoteCache:
     """Locally cached remote files, in the order of their last use.
 
     Args:

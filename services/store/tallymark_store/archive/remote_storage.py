@@ -1,4 +1,4 @@
-"""An archive's remote storage (`Home`): a folder or an object store for files that will never be merged again.
+"""An archive's remote storage (`RemoteStorage`): a folder or an object store for files that will never be merged again.
 
 Remote objects are immutable. Only the manifest, on the local disk, determines which files an archive
 contains. Each replica has its own remote folder, and an object's name includes its checksum, so writers never
@@ -6,7 +6,7 @@ collide and uploads are idempotent::
 
     URL/p-0003/<replica id>/events-<from>-<to>-<checksum>.parquet
 
-`home_keeper` decides which files are uploaded, and `local_files` fetches them.
+`uploader` decides which files are uploaded, and `local_files` fetches them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PART: Final = ".part"  # at the end of the name of a file that is being fetched
 FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # left on the disk by fetched files, because the log comes first
 
 
-class HomeError(Exception):
+class RemoteStorageError(Exception):
     """Remote storage is unreachable, or an object is damaged; the message says how."""
 
 
@@ -36,7 +36,7 @@ def _reached(what: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError, InvalidRequestError) as error:  # pyarrow raises ValueError
-        raise HomeError(f"{what}: {error}") from error
+        raise RemoteStorageError(f"{what}: {error}") from error
 
 
 def objects_of(partition: int, copy_id: str) -> str:
@@ -44,11 +44,13 @@ def objects_of(partition: int, copy_id: str) -> str:
     return f"p-{partition:04d}/{copy_id}"
 
 
-class Home:
-    """The objects in the archive's remote storage. Call all methods in threads; they raise `HomeError`.
+class RemoteStorage:
+    """The objects in the archive's remote storage.
+
+    Call all methods in threads; they raise `RemoteStorageError`.
 
     Args:
-        open_target: connects when that is first needed, so that a store also starts without its home.
+        open_target: connects when that is first needed, so that a store also starts without remote storage.
     """
 
     def __init__(self, open_target: Callable[[], Target]) -> None:
@@ -61,7 +63,7 @@ class Home:
         return self._target
 
     def has(self, folder: str, file: ArchiveFile) -> bool:
-        """Whether the home has a file at this moment, in its full size."""
+        """Whether remote storage has a file at this moment, in its full size."""
         with _reached(f"can't check for {file.object_name}"):
             return self._reach().size(f"{folder}/{file.object_name}") == file.bytes
 
@@ -76,7 +78,7 @@ class Home:
             self._reach().delete(f"{folder}/{name}")
 
     def send(self, disk: Disk, folder: str, file: ArchiveFile, check: Callable[[], None]) -> None:
-        """Copy a local file to the home, and verify every byte there.
+        """Copy a local file to remote storage, and verify every byte there.
 
         Raises:
             ArchiveError: the local file is damaged.
@@ -104,7 +106,7 @@ class Home:
         finally:
             source.close()
         if not self._is_sound(path, file, check):
-            raise HomeError(f"{file.object_name} doesn't match the local file after the upload")
+            raise RemoteStorageError(f"{file.object_name} doesn't match the local file after the upload")
 
     def _is_sound(self, path: str, file: ArchiveFile, check: Callable[[], None]) -> bool:
         size = crc = 0
@@ -116,7 +118,7 @@ class Home:
         return (size, crc) == (file.bytes, file.crc32c)
 
     def fetch(self, disk: Disk, folder: str, file: ArchiveFile, check: Callable[[], None]) -> int:
-        """Copy a file from the home to this disk, durably, under its cached name; return how many bytes were copied.
+        """Copy a file from remote storage to this disk, durably, under its cached name; return how many bytes were copied.
 
         Raises:
             DiskError: the disk refused.
@@ -128,7 +130,7 @@ class Home:
             if size == file.bytes:
                 return 0  # fetched before the last start
         if disk.free_bytes() < file.bytes + FREE_BYTES_MIN:
-            raise HomeError(f"not enough disk space to fetch the {file.bytes} bytes of {file.name}")
+            raise RemoteStorageError(f"not enough disk space to fetch the {file.bytes} bytes of {file.name}")
         part = file.local_name + PART
         written = disk.create(part)
         position = crc = 0
@@ -140,7 +142,7 @@ class Home:
                     position += len(data)
                     crc = google_crc32c.extend(crc, data)
             if (position, crc) != (file.bytes, file.crc32c):
-                raise HomeError(f"{file.object_name} doesn't match the file that was uploaded")
+                raise RemoteStorageError(f"{file.object_name} doesn't match the file that was uploaded")
             written.sync()
         except BaseException:
             written.close()

@@ -29,8 +29,8 @@ class RetentionPlan:
         if rules != self.rules:
             self.rules, self._clean, self._cramped = rules, set(), set()
 
-    def next_file(self, files: Sequence[ArchiveFile], *, at_home: bool) -> ArchiveFile | None:
-        """Return a file, at the archive's home or not, that may hold events to be dropped; None for none.
+    def next_file(self, files: Sequence[ArchiveFile], *, is_remote: bool) -> ArchiveFile | None:
+        """Return a file, in remote storage or not, that may hold events to be dropped; None for none.
 
         Files that the disk had no room for come last, the smallest one first.
         """
@@ -38,7 +38,7 @@ class RetentionPlan:
             return None
         cramped = []
         for file in files:
-            if file.name in self._clean or file.at_home != at_home:
+            if file.name in self._clean or file.is_remote != is_remote:
                 continue
             if file.name in self._cramped:
                 cramped.append(file)

@@ -69,7 +69,7 @@ class SnapshotArchives:
             self._pinned.pin(reader, number, files)
         try:
             for file in files:
-                if not file.at_home:  # such a file is verified when it is fetched
+                if not file.is_remote:  # such a file is verified when it is fetched
                     await self._threads.run(verify, archive.disk, file)
         except ArchiveError as error:
             self.give_back(reader)
@@ -134,7 +134,7 @@ class SnapshotArchives:
         own = await self._threads.run(incoming_archive.own_archive, disk, number, copy_id)
         async with contextlib.AsyncExitStack() as stack:
             for part in () if own is None else incoming_archive.own_parts(own, manifest, offset):
-                if part.file.at_home and not part.is_whole:
+                if part.file.is_remote and not part.is_whole:
                     await stack.enter_async_context(self._files.at_hand(number, part.file))
             made = await self._threads.run(
                 incoming_archive.assemble, disk, manifest, copy_id, offset, self._threads.check

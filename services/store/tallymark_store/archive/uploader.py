@@ -26,27 +26,27 @@ from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableE
 from tallymark_store.archive.partition_archive import PartitionArchive
 from tallymark_store.archive.pinned_files import PinnedFiles
 from tallymark_store.archive.remote_cache import Cached, Key
-from tallymark_store.archive.remote_storage import PART, Home, HomeError, objects_of
+from tallymark_store.archive.remote_storage import PART, RemoteStorage, RemoteStorageError, objects_of
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import CACHED, ArchiveFile
 
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 5.0  # between two looks, when there was nothing to do
-LOOKED_FOR: Final = 3  # earlier files, of which the home must have one before another is sent
+LOOKED_FOR: Final = 3  # earlier files, of which remote storage must have one before another is sent
 COPIES: Final = "HOMES.json"  # lists the copies of this store that may have objects at home
 
 
-class HomeKeeper:
+class Uploader:
     """Manages the files of a store's archives in remote storage.
 
     Args:
         archives: whose files they are.
         files: the same on this disk.
         pinned: files that somebody reads.
-        home: where final files go.
+        remote: where final files go.
         disk: the folder of all archives.
-        threads: run whatever waits for the home.
+        threads: run whatever waits for remote storage.
         report: told, in sentences, what needs attention.
 
     Attributes:
@@ -60,7 +60,7 @@ class HomeKeeper:
         archives: Archives,
         files: LocalFiles,
         pinned: PinnedFiles,
-        home: Home,
+        remote: RemoteStorage,
         disk: Disk,
         threads: Threads,
         report: Callable[[str], None],
@@ -70,7 +70,7 @@ class HomeKeeper:
         self._archives = archives
         self._files = files
         self._pinned = pinned
-        self._home = home
+        self._remote = remote
         self._disk = disk
         self._threads = threads
         self._report = report
@@ -78,7 +78,7 @@ class HomeKeeper:
         # Names that files would have at home, which can't be read here:
         self._unreadable: set[str] = set()  # failed once, and are tried again
         self._damaged: set[str] = set()  # stay here, while others are sent
-        # By partition, the copy and its files at home, beside which both places have nothing else.
+        # By partition, the copy and its files in remote storage, beside which both places have nothing else.
         self._tidied: dict[int, tuple[str, frozenset[str]]] = {}
 
     @property
@@ -87,7 +87,7 @@ class HomeKeeper:
         return sum(file.bytes for archive in self._archives.values() for file in _to_send(archive.manifest))
 
     def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
-        """Return whether the home is known to have no objects of a partition's copies here but those that a manifest lists."""
+        """Return whether remote storage is known to have no objects of a partition's copies here but those that a manifest lists."""
         if self._copies is None:
             return False
         copies = {copy_id for partition, copy_id in self._copies if partition == number}
@@ -95,7 +95,7 @@ class HomeKeeper:
             return True
         if manifest is None or copies != {manifest.copy_id}:
             return False
-        names = frozenset(file.object_name for file in manifest.files if file.at_home)
+        names = frozenset(file.object_name for file in manifest.files if file.is_remote)
         return self._tidied.get(number) == (manifest.copy_id, names)
 
     async def run(self) -> None:
@@ -117,7 +117,7 @@ class HomeKeeper:
         for number in sorted(self._archives):
             try:
                 done += await self._tend_partition(number)
-            except (HomeError, DiskError, ArchiveError, UnavailableError) as error:
+            except (RemoteStorageError, DiskError, ArchiveError, UnavailableError) as error:
                 problems.append(f"partition {number}: {error}")
             except Exception as error:  # files would gather here in silence
                 _log.exception(
@@ -127,7 +127,7 @@ class HomeKeeper:
         try:
             await self._files.make_room()
             await self._forget_copies()
-        except (HomeError, DiskError, ArchiveError) as error:
+        except (RemoteStorageError, DiskError, ArchiveError) as error:
             problems.append(str(error))
         self.failures += bool(problems)
         self._report_change("; ".join(problems))
@@ -160,20 +160,20 @@ class HomeKeeper:
         return await self._sweep(archive)
 
     async def _send(self, archive: PartitionArchive, file: ArchiveFile, objects: str) -> int:
-        """Copy a file to the home, and note in the manifest that it is there; return 0 where that isn't possible now."""
+        """Copy a file to remote storage, and note in the manifest that it is there; return 0 where that isn't possible now."""
         number = archive.manifest.partition
         self._tidied.pop(number, None)  # the object may be of no use by the time it is there
         await self._note_copy(number, archive.manifest.copy_id)
         await self._check_place(number)
         try:
-            await self._threads.run(self._home.send, archive.disk, objects, file, self._threads.check)
+            await self._threads.run(self._remote.send, archive.disk, objects, file, self._threads.check)
         except ArchiveError as error:
             self._found_damage(archive, file, error)
             return 1  # there may be others
         self.sent_bytes += file.bytes
         async with self._archives.lock:
             is_settled = self._archives.settled(number) is archive
-            listed = await archive.list_at_home(file) if is_settled else None
+            listed = await archive.list_as_remote(file) if is_settled else None
         if listed is None:
             return 0
         self._files.cache.add(Key(number, listed.local_name), Cached(objects, listed))
@@ -194,42 +194,44 @@ class HomeKeeper:
             return
         self._damaged.add(name)
         self.failures += 1
-        self._report(f"partition {number}: {error}; it stays here, and others go to the archive's home")
+        self._report(
+            f"partition {number}: {error}; it stays here, and others go to the archive's remote storage"
+        )
 
     def _last_sent(self, number: int) -> list[Cached]:
-        """Return the last files at home of a partition's copy."""
+        """Return the last files in remote storage of a partition's copy."""
         archive = self._archives.current(number)
         if archive is None:
             return []
         objects = objects_of(number, archive.manifest.copy_id)
-        return [Cached(objects, file) for file in archive.manifest.files if file.at_home][-LOOKED_FOR:]
+        return [Cached(objects, file) for file in archive.manifest.files if file.is_remote][-LOOKED_FOR:]
 
     async def _check_place(self, number: int) -> None:
-        """See that the home is the place that earlier files went to, and no empty folder where a mount is missing.
+        """See thin remote storage is the place that earlier files went to, and no empty folder where a mount is missing.
 
-        For a partition without files at home, those of other partitions count.
+        For a partition without files in remote storage, those of other partitions count.
 
         Raises:
-            HomeError: none of the files is there.
+            RemoteStorageError: none of the files is there.
         """
         others = (cached for other in self._archives for cached in self._last_sent(other))
         sent = self._last_sent(number) or list(others)
         for folder, file in sent:
-            if await self._threads.run(self._home.has, folder, file):
+            if await self._threads.run(self._remote.has, folder, file):
                 return
         if sent:
-            raise HomeError(
+            raise RemoteStorageError(
                 "previously uploaded files are missing: is archive_url the same location, and is it mounted?"
             )
 
     async def _tidy(self, archive: PartitionArchive, objects: str) -> None:
         """Find the cached files of a partition, and remove files and objects that its manifest doesn't list."""
         number, copy_id = archive.manifest.partition, archive.manifest.copy_id
-        files = [file for file in archive.manifest.files if file.at_home]
+        files = [file for file in archive.manifest.files if file.is_remote]
         names = frozenset(file.object_name for file in files)
         if self._tidied.get(number) == (copy_id, names):
             return
-        pinned = [file for file in self._pinned.of(number) if file.at_home]
+        pinned = [file for file in self._pinned.of(number) if file.is_remote]
         local = {file.local_name: file for file in (*files, *pinned)}
         is_done = not pinned
         for name in await self._threads.run(archive.disk.list):
@@ -245,19 +247,19 @@ class HomeKeeper:
                 await self._threads.run(remove_if_there, archive.disk, name)
         if (number, copy_id) in await self._known_copies():
             kept = names | {file.object_name for file in pinned}
-            there = await self._threads.run(self._home.names, objects)
+            there = await self._threads.run(self._remote.names, objects)
             is_done = is_done and names.issubset(there)  # else this may be an empty folder without its mount
             for name in there:
                 if name not in kept:
-                    await self._threads.run(self._home.delete, objects, name)
+                    await self._threads.run(self._remote.delete, objects, name)
         if is_done:
             self._tidied[number] = copy_id, names
 
     async def _sweep(self, archive: PartitionArchive) -> int:
-        """Blank a file at home, or drop its events whose time is over; return how many files were looked into."""
+        """Blank a file in remote storage, or drop its events whose time is over; return how many files were looked into."""
         number = archive.manifest.partition
-        unblanked = next((file for file in archive.unblanked() if file.at_home), None)
-        file = unblanked or archive.retention.next_file(archive.manifest.files, at_home=True)
+        unblanked = next((file for file in archive.unblanked() if file.is_remote), None)
+        file = unblanked or archive.retention.next_file(archive.manifest.files, is_remote=True)
         if file is None or not archive.has_room_to_fetch(file):
             return 0
         async with (
@@ -302,14 +304,14 @@ class HomeKeeper:
                 await self._files.evict(number, file)
             if number not in self._archives:
                 await self._threads.run(_remove_cached, disk)  # no other part of the store looks after them
-            for name in await self._threads.run(self._home.names, objects):
-                await self._threads.run(self._home.delete, objects, name)
+            for name in await self._threads.run(self._remote.names, objects):
+                await self._threads.run(self._remote.delete, objects, name)
             known.discard((number, copy_id))
             await self._threads.run(_write_copies, self._disk, set(known))
 
 
 def has_had_objects(disk: Disk, number: int) -> bool:
-    """Return whether a copy of a partition has sent files to a home, given the folder of all archives."""
+    """Return whether a copy of a partition has sent files to remote storage, given the folder of all archives."""
     return any(partition == number for partition, _ in _read_copies(disk))
 
 

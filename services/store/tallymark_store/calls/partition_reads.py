@@ -124,7 +124,8 @@ class PartitionReads:
             NotFoundError: there is no such metric.
             InvalidRequestError: the metric can't be read so.
             DamagedError: data that the answer needs is damaged.
-            UnavailableError: the copy was discarded, or a file can't be fetched from the archive's home.
+            UnavailableError: the copy was discarded, or a file can't be fetched from the archive's remote
+                storage.
         """
         found = await self._compute(partition, call)
         if isinstance(call, StoreTotals):
@@ -323,7 +324,7 @@ class PartitionReads:
                 )
                 if is_present and partition.index.log_start > 0:
                     raise
-            read = plan()  # the log, a newer archive or the archive's home has the events
+            read = plan()  # the log, a newer archive or the archive's remote storage has the events
         return await self._in_steps(partition, read)
 
     async def _in_steps(self, partition: Partition, read: SteppedRead[Answer]) -> Answer:

@@ -34,4 +34,4 @@ def archive_bytes(archiver: Archiver | None) -> int:
     if archiver is None:
         return 0
     files = (file for _, archive in archiver.archives.items() for file in archive.manifest.files)
-    return archiver.files.cache.bytes + sum(file.bytes for file in files if not file.at_home)
+    return archiver.files.cache.bytes + sum(file.bytes for file in files if not file.is_remote)

@@ -92,7 +92,7 @@ class FileVerifier:
         ]
         archiver = self._archiving.archiver
         if archiver is not None and (archive := archiver.archives.settled(partition.partition)) is not None:
-            files = [file for file in archive.manifest.files if not file.at_home]
+            files = [file for file in archive.manifest.files if not file.is_remote]
             checks += [partial(self._verify_archived, archiver, partition.partition, file) for file in files]
         return checks
 

@@ -64,7 +64,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     threads: ThreadsFactory = WalThreads  # write and sync the log
     offload: Offload = asyncio.to_thread  # runs functions that wait for the disk
     # Runs functions that read totals while the fold waits for them (`partition.freezing`), or that wait for
-    # the archive's home; None: in threads of their own.
+    # the archive's remote storage; None: in threads of their own.
     aside: Offload | None = None
     check_pages: PageCheck = check_loaded  # decides whether the loop may read pages of mapped files
     pause_reading: Callable[[bool], None] = lambda _: None  # True: clients must wait; False: no longer
@@ -73,7 +73,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     lease_coordinator: Callable[[], Coordinator] | None = None
     mark: str = ""  # this node's; see `catalog.Node`
     secrets: Callable[[], Sequence[str]] = tuple  # returns the cluster secrets, the one that encrypts first
-    open_home: Callable[[str], Target] = open_target  # reaches the archive's home, by its URL
+    open_remote: Callable[[str], Target] = open_target  # reaches the archive's remote storage, by its URL
     histories: Callable[..., Histories] = Histories  # makes the object that tells where a history begins
     recovery_threads: int = 1  # load partitions side by side
     hosts_coordinator: bool = False  # whether the coordinator's state lies in the same data directory

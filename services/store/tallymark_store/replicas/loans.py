@@ -244,7 +244,7 @@ class Loans:
                 the log.
             DiskError: it can't be read.
             DamagedError: as in `check`.
-            UnavailableError: it is at the archive's home, which doesn't answer.
+            UnavailableError: it is in remote storage, which doesn't answer.
         """
         data: bytes
         if file.content is not None:

@@ -148,7 +148,7 @@ class Transfer:
             self.offer.files,
             self.offer.archive,
         ):
-            self.heard_ns = now_ns  # the next piece may have to come from the archive's home first
+            self.heard_ns = now_ns  # the next piece may have to come from the archive's remote storage first
         if self.is_here or offer.snapshot == self.offer.snapshot:
             return False
         return offer.epoch > self.offer.epoch or now_ns - self.heard_ns > self._config.lease_ns

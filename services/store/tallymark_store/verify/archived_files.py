@@ -59,7 +59,7 @@ class ArchiveFiles:
 
     Attributes:
         manifest: None where there is none, or it can't be read.
-        away: names of files that are at the archive's home only.
+        away: names of files that are in remote storage only.
         is_sound: whether nothing was found.
     """
 
@@ -103,7 +103,7 @@ class ArchiveFiles:
         self._cutoffs = {item.metric_uid: item.before_ns for item in self.manifest.dropped}
         listed = {manifests.NAME, *(file.local_name for file in self.manifest.files)}
         self.away = {
-            file.name for file in self.manifest.files if file.at_home and file.local_name not in names
+            file.name for file in self.manifest.files if file.is_remote and file.local_name not in names
         }
         if self.away:
             report.note(

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import random
 
-from tallymark_store.archive.remote_cache import Cached, HomeCache, Key
+from tallymark_store.archive.remote_cache import Cached, Key, RemoteCache
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 SIZES = (10, 20, 30, 40, 50)
 
 
 def cached(size: int) -> Cached:
-    return Cached("there", ArchiveFile(f"{size}", 0, 1, 1, size, 0, 0, 0, at_home=True))
+    return Cached("there", ArchiveFile(f"{size}", 0, 1, 1, size, 0, 0, 0, is_remote=True))
 
 
 def key(size: int) -> Key:
@@ -20,7 +20,7 @@ def key(size: int) -> Key:
 
 def test_the_least_recently_used_file_goes_first() -> None:
     """Only as many files go as have to, and no pinned one."""
-    cache = HomeCache(100)
+    cache = RemoteCache(100)
     for size in SIZES:
         cache.add(key(size), cached(size))
     assert cache.bytes == 150
@@ -40,7 +40,7 @@ def test_the_least_recently_used_file_goes_first() -> None:
 def test_the_cache_counts_the_bytes_of_its_files() -> None:
     """Files may be added twice, forgotten twice, and used when they are gone."""
     rng = random.Random(1)
-    cache = HomeCache(60)
+    cache = RemoteCache(60)
     there: set[int] = set()
     for _ in range(2_000):
         size = rng.choice(SIZES)

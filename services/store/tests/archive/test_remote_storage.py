@@ -1,4 +1,6 @@
-"""Final files go to the archive's home, and are fetched when they are read; no event is lost on the way."""
+"""Final files go to the archive's remote storage, and are fetched when they are read; no event is lost on the
+way.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +23,8 @@ from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import uploader as keeper_module
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.partition_archive import PartitionArchive
-from tallymark_store.archive.remote_storage import Home
-from tallymark_store.archive.uploader import HomeKeeper
+from tallymark_store.archive.remote_storage import RemoteStorage
+from tallymark_store.archive.uploader import Uploader
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.record_source import WalSource
@@ -78,15 +80,15 @@ class Wrong:
         return call
 
 
-def homed(world: World, target: Any, cache_bytes: int = 1) -> HomeKeeper:
-    """Start the archiver with a home."""
-    world.others |= {"home": Home(lambda: target), "cache_bytes": cache_bytes}
+def uploaded(world: World, target: Any, cache_bytes: int = 1) -> Uploader:
+    """Start the archiver with remote storage."""
+    world.others |= {"home": RemoteStorage(lambda: target), "cache_bytes": cache_bytes}
     world.start()
-    return keeper(world)
+    return uploader(world)
 
 
-def keeper(world: World) -> HomeKeeper:
-    found = world.archiver.keeper
+def uploader(world: World) -> Uploader:
+    found = world.archiver.uploader
     assert found is not None
     return found
 
@@ -94,7 +96,7 @@ def keeper(world: World) -> HomeKeeper:
 async def settle(world: World) -> None:
     for _ in range(8):
         await world.archiver.take_all()
-    while await keeper(world).tend():
+    while await uploader(world).tend():
         pass
 
 
@@ -105,13 +107,13 @@ async def filled(world: World, rounds: int) -> None:
 
 
 def own_manifest(world: World) -> Manifest:
-    found = manifests.load(world.folder(), has_home=True)
+    found = manifests.load(world.folder(), has_remote=True)
     assert found is not None
     return found
 
 
 def away(world: World) -> list[manifests.ArchiveFile]:
-    return [file for file in own_manifest(world).files if file.at_home]
+    return [file for file in own_manifest(world).files if file.is_remote]
 
 
 def cached(world: World) -> list[str]:
@@ -142,16 +144,16 @@ async def events(world: World) -> list[tuple[int, int, int]]:
         return [(event.offset, event.account_id, int(event.value)) for event in read.result().events]
 
 
-async def test_final_files_go_home_and_are_read_from_there() -> None:
+async def test_final_files_are_uploaded_and_are_read_from_there() -> None:
     """The disk has files that aren't final, and as many cached ones as there is room for; both places have
     only listed files.
     """
     world, target = World(), MemoryTarget()
-    homed(world, target)
+    uploaded(world, target)
     await filled(world, 12)
     files = away(world)
     assert len(files) >= 3
-    assert all(merge_policy.is_full(file) == file.at_home for file in own_manifest(world).files)
+    assert all(merge_policy.is_full(file) == file.is_remote for file in own_manifest(world).files)
     assert cached(world) == []
     assert not {file.name for file in files} & set(world.folder().list())
     assert target.names(FOLDER) == [file.object_name for file in files]
@@ -159,15 +161,15 @@ async def test_final_files_go_home_and_are_read_from_there() -> None:
     assert world.archiver.files.fetched_bytes == 0
     assert await events(world) == world.in_log()
     assert world.archiver.files.fetched_bytes == sum(file.bytes for file in files)
-    await keeper(world).tend()
+    await uploader(world).tend()
     assert cached(world) == []
     # A life later, with room for all: each is fetched once, and is there after another start.
-    homed(world, target, 10**9)
+    uploaded(world, target, 10**9)
     await world.archiver.archives.open_all()
     for _ in range(3):
         assert await events(world) == world.in_log()
     assert world.archiver.files.fetched_bytes == sum(file.bytes for file in files)
-    homed(world, MemoryTarget(), 10**9)
+    uploaded(world, MemoryTarget(), 10**9)
     await world.archiver.archives.open_all()
     assert await events(world) == world.in_log()
     assert world.reports == []
@@ -176,7 +178,7 @@ async def test_final_files_go_home_and_are_read_from_there() -> None:
 async def test_the_cache_keeps_what_was_read_last() -> None:
     """With room for one file, the last read file stays, though it isn't the newest."""
     world, target = World(), MemoryTarget()
-    homed(world, target, 10**9)
+    uploaded(world, target, 10**9)
     await filled(world, 12)
     files = away(world)
     assert cached(world) == [file.local_name for file in files]
@@ -184,15 +186,15 @@ async def test_the_cache_keeps_what_was_read_last() -> None:
     view = world.archiver.archives.view(0)
     assert view is not None
     view._reader.map(files[0], view._generation)
-    await keeper(world).tend()
+    await uploader(world).tend()
     assert cached(world) == [files[0].local_name]
     assert world.archiver.files.cache.bytes == files[0].bytes
 
 
-async def test_without_its_home_an_archive_is_not_taken_for_whole() -> None:
-    """A store without the setting of the home doesn't use the archive, and doesn't change it."""
+async def test_without_its_remote_storage_an_archive_is_not_taken_for_whole() -> None:
+    """A store without the setting of remote storage doesn't use the archive, and doesn't change it."""
     world = World()
-    homed(world, MemoryTarget())
+    uploaded(world, MemoryTarget())
     await filled(world, 6)
     world.driver.partitions[0].index.log_start = 1
     world.others.clear()
@@ -209,21 +211,21 @@ def rot(target: MemoryTarget) -> None:
         target.objects[name] = bytes([data[0] ^ 1]) + data[1:]
 
 
-async def test_objects_at_home_are_verified(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_objects_in_remote_storage_are_verified(monkeypatch: pytest.MonkeyPatch) -> None:
     """The manifest never lists a damaged object as being at home; reading an object that rots later is an
     error.
     """
     world, target = World(), MemoryTarget()
-    homed(world, target)
+    uploaded(world, target)
     commit = "tallymark_runtime.object_stores.targets._MemoryWriter.commit"
     with monkeypatch.context() as patch:
         patch.setattr(commit, lambda self: self._objects.update({self._name: bytes(len(self._data))}))
         await filled(world, 4)
-        assert "doesn't match the local file after the upload" in keeper(world).problem
+        assert "doesn't match the local file after the upload" in uploader(world).problem
         assert away(world) == []
     assert await events(world) == world.in_log()
     await filled(world, 6)
-    assert keeper(world).problem == ""
+    assert uploader(world).problem == ""
     assert len(world.reports) == 2  # that it failed, and that it does no more
     rot(target)
     with pytest.raises(UnavailableError, match="doesn't match the file that was uploaded") as caught:
@@ -235,9 +237,9 @@ async def test_objects_at_home_are_verified(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 async def test_a_cached_file_that_has_rotted_is_fetched_again() -> None:
-    """The archive stays in use, because the home has the file."""
+    """The archive stays in use, because remote storage has the file."""
     world, target = World(), MemoryTarget()
-    homed(world, target, 10**9)
+    uploaded(world, target, 10**9)
     await filled(world, 12)
     world.start()
     await world.archiver.archives.open_all()
@@ -260,13 +262,13 @@ async def with_final_files(world: World) -> list[manifests.ArchiveFile]:
 
 
 @pytest.mark.parametrize("is_dropped", [False, True])
-async def test_a_final_file_that_has_rotted_keeps_no_other_from_its_home(is_dropped: bool) -> None:
+async def test_a_final_file_that_has_rotted_keeps_no_other_from_its_remote_storage(is_dropped: bool) -> None:
     """A damaged file is never sent.
 
     If the log has its events, the archive is made again; otherwise a report names the file, and it stays.
     """
     world, target = World(), MemoryTarget()
-    homed(world, target)
+    uploaded(world, target)
     first, *others = await with_final_files(world)
     world.folder().flip_bit(first.name, 300)
     if is_dropped:
@@ -276,14 +278,14 @@ async def test_a_final_file_that_has_rotted_keeps_no_other_from_its_home(is_drop
     assert target.names(FOLDER) == [file.object_name for file in away(world)]
     assert len(world.reports) == 1
     assert f"{first.name} is damaged" in world.reports[0]
-    assert keeper(world).problem == ""
+    assert uploader(world).problem == ""
     if is_dropped:
         assert [file.name for file in away(world)] == [file.name for file in others]
-        assert keeper(world).waiting_bytes == first.bytes
+        assert uploader(world).waiting_bytes == first.bytes
         assert world.archiver.archives.problem(0) == ""
     else:
         assert "archiving from the beginning" in world.reports[0]
-        assert keeper(world).waiting_bytes == 0
+        assert uploader(world).waiting_bytes == 0
         assert await events(world) == world.in_log()
 
 
@@ -291,61 +293,61 @@ async def test_a_final_file_that_cannot_be_read_is_tried_twice() -> None:
     """Only a second failure counts as damage."""
     for failures in (1, 2):
         world, target = World(), MemoryTarget()
-        homed(world, target)
+        uploaded(world, target)
         first, *others = await with_final_files(world)
         world.driver.partitions[0].index.log_start = first.end_offset
         for _ in range(failures):
             world.folder().fail_next("read", name=first.name)
-        await keeper(world).tend()
-        assert "can't be read" in keeper(world).problem
+        await uploader(world).tend()
+        assert "can't be read" in uploader(world).problem
         await settle(world)
-        assert keeper(world).problem == ""
+        assert uploader(world).problem == ""
         assert len(away(world)) == len(others) + (failures == 1)
 
 
-async def test_a_home_without_the_earlier_files_gets_no_others() -> None:
+async def test_a_remote_storage_without_the_earlier_files_gets_no_others() -> None:
     """A mount may be missing: no file goes into the empty folder, and local files stay."""
     world, target = World(), MemoryTarget()
-    homed(world, target, 10**9)
+    uploaded(world, target, 10**9)
     await filled(world, 6)
     before = cached(world)
     assert before
     empty = MemoryTarget()
-    homed(world, empty)  # with no room for what is here
+    uploaded(world, empty)  # with no room for what is here
     await filled(world, 6)
-    assert "same location" in keeper(world).problem
+    assert "same location" in uploader(world).problem
     assert empty.objects == {}
     assert cached(world) == before
     assert await events(world) == world.in_log()
-    homed(world, target)
+    uploaded(world, target)
     await settle(world)
     assert cached(world) == []
     assert await events(world) == world.in_log()
 
 
-async def test_a_partition_knows_its_home_by_the_files_of_other_partitions() -> None:
+async def test_a_partition_knows_its_remote_storage_by_the_files_of_other_partitions() -> None:
     """The partition's first final file comes while a mount is missing, and doesn't go into the empty
     folder.
     """
     world, target, empty = World(partitions=2), MemoryTarget(), MemoryTarget()
-    homed(world, target)
+    uploaded(world, target)
     await filled(world, 6)
-    homed(world, empty)
+    uploaded(world, empty)
     for _ in range(6):
         world.send(9, 1)
         await settle(world)
-    assert "partition 1: previously uploaded files are missing" in keeper(world).problem
+    assert "partition 1: previously uploaded files are missing" in uploader(world).problem
     assert empty.objects == {}
-    homed(world, target)
+    uploaded(world, target)
     await settle(world)
-    files = manifests.load(world.folder(1), has_home=True).files  # type: ignore[union-attr]
-    assert target.names("p-0001/first") == [file.object_name for file in files if file.at_home] != []
+    files = manifests.load(world.folder(1), has_remote=True).files  # type: ignore[union-attr]
+    assert target.names("p-0001/first") == [file.object_name for file in files if file.is_remote] != []
 
 
 async def test_one_missing_object_of_another_partition_stops_nothing() -> None:
-    """One of the last files at home is enough to know the place."""
+    """One of the last files in remote storage is enough to know the place."""
     world, target = World(partitions=2), MemoryTarget()
-    homed(world, target)
+    uploaded(world, target)
     await filled(world, 12)
     *_, newest = sorted(target.names("p-0000/first"))
     assert len(target.names("p-0000/first")) > 1
@@ -361,7 +363,7 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
     one.
     """
     world, target = World(), MemoryTarget()
-    homed(world, target, 10**9)
+    uploaded(world, target, 10**9)
     for _ in range(3):
         world.send(9)
         await world.archiver.take_all()
@@ -387,7 +389,7 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
         patch.setattr(MemoryDisk, "remove", remove)
         with pytest.raises(DiskError):
             await world.archiver.take_all()
-    await keeper(world).tend()
+    await uploader(world).tend()
     assert {file.name for file in own_manifest(world).files} <= set(world.folder().list())
     await settle(world)
     assert await events(world) == world.in_log()
@@ -395,26 +397,26 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
     assert world.reports == []
 
 
-async def test_a_home_that_fails_holds_up_nothing() -> None:
+async def test_a_remote_storage_that_fails_holds_up_nothing() -> None:
     """At any failed call, archiving and reads of local files go on, and files are sent later."""
     for calls in range(0, 40, 3):
         world, target = World(), MemoryTarget()
-        homed(world, Wrong(target, calls))
+        uploaded(world, Wrong(target, calls))
         for _ in range(6):
             world.send(9)
             await world.archiver.take_all()
-            await keeper(world).tend()
+            await uploader(world).tend()
         for _ in range(4):
             await world.archiver.take_all()
         assert own_manifest(world).end_offset == world.end
-        homed(world, target)
+        uploaded(world, target)
         await settle(world)
         assert await events(world) == world.in_log()
         assert target.names(FOLDER) == [file.object_name for file in away(world)]
 
 
 def dying(patch: pytest.MonkeyPatch, of: Wrong) -> None:
-    """Count changes of the disk as calls to the home."""
+    """Count changes of the disk as calls to remote storage."""
     for name in ("create", "rename", "remove", "sync_dir"):
         inner = getattr(MemoryDisk, name)
 
@@ -429,36 +431,36 @@ def dying(patch: pytest.MonkeyPatch, of: Wrong) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("before", "lose_all"), [(0, True), (1, True), (0, False)])
-async def test_a_crash_on_the_way_home(monkeypatch: pytest.MonkeyPatch, before: int, lose_all: bool) -> None:
-    """After a crash at any step, the home has all files that the manifest lists there, and both places have
-    no others.
+async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before: int, lose_all: bool) -> None:
+    """After a crash at any step, remote storage has all files that the manifest lists there, and both places
+    have no others.
     """
     steps, is_over = 0, False
     while not is_over:
         world, target = World(), MemoryTarget()
-        homed(world, target)
+        uploaded(world, target)
         await filled(world, 3 * before + 2)
         world.send(9)
         for _ in range(4):
             await world.archiver.take_all()
         assert len(away(world)) == before
         of = Wrong(target, steps, Death)
-        homed(world, of)
+        uploaded(world, of)
         await world.archiver.archives.open_all()
         with monkeypatch.context() as patch, contextlib.suppress(Death):
             dying(patch, of)
-            while await keeper(world).tend():
+            while await uploader(world).tend():
                 pass
             is_over = True
         world.driver.crash(lose_all=lose_all)
-        homed(world, target)
+        uploaded(world, target)
         await world.archiver.archives.open_all()
         assert await events(world) == world.in_log()
         await settle(world)
         assert await events(world) == world.in_log()
         assert len(away(world)) == before + 1
         assert target.names(FOLDER) == [file.object_name for file in away(world)]
-        await keeper(world).tend()
+        await uploader(world).tend()
         assert cached(world) == []
         assert world.reports == []
         steps += 1
@@ -468,13 +470,13 @@ async def test_a_crash_on_the_way_home(monkeypatch: pytest.MonkeyPatch, before: 
 async def test_a_discarded_copy_leaves_no_objects() -> None:
     """The objects of the next copy stay, though they have the same offsets."""
     world, target = World(), MemoryTarget()
-    homed(world, target, 10**9)
+    uploaded(world, target, 10**9)
     await filled(world, 6)
     before = target.names(FOLDER)
     assert before
     world.copies[0] = "second"
-    homed(world, target, 1)
-    await keeper(world).tend()  # its archive is still here: who knows whether it is needed
+    uploaded(world, target, 1)
+    await uploader(world).tend()  # its archive is still here: who knows whether it is needed
     assert target.names(FOLDER) == before
     await settle(world)
     assert target.names(FOLDER) == []
@@ -486,7 +488,7 @@ async def test_a_discarded_copy_leaves_no_objects() -> None:
 async def test_a_copy_that_moves_away_leaves_no_files_and_no_objects() -> None:
     """Cached files go, too."""
     world, target = World(partitions=2), MemoryTarget()
-    homed(world, target, 10**9)
+    uploaded(world, target, 10**9)
     for _ in range(6):
         world.send(9, 1)
         await filled(world, 1)
@@ -515,8 +517,8 @@ async def test_readers_of_a_file_share_one_fetch(monkeypatch: pytest.MonkeyPatch
             await gate.wait()
         return function(*args)
 
-    world.others["home_offload"] = offload
-    homed(world, target)
+    world.others["remote_offload"] = offload
+    uploaded(world, target)
     await filled(world, 8)
     first, second = away(world)[:2]
 
@@ -533,31 +535,31 @@ async def test_readers_of_a_file_share_one_fetch(monkeypatch: pytest.MonkeyPatch
     gate.set()
     assert await asyncio.gather(*readers[1:]) == [first.bytes] * 2
     assert world.archiver.files.fetched_bytes == first.bytes
-    await keeper(world).tend()
+    await uploader(world).tend()
     assert cached(world) == []
 
 
-async def test_files_at_home_are_written_again_when_events_are_dropped(
+async def test_files_in_remote_storage_are_written_again_when_events_are_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The keeper fetches them while nobody waits. The old object goes once a new manifest is in force."""
     target = FolderTarget(tmp_path / "home")
     monkeypatch.setattr(retention, "DAY_NS", 10**9 * DAY_NS)
     world = Kept()
-    homed(world, target)
+    uploaded(world, target)
     for day in range(12):
         world.send_day(day, 9)
         await settle(world)
     before = {file.object_name for file in away(world)}
     assert before
     monkeypatch.setattr(retention, "DAY_NS", DAY_NS)
-    homed(world, Wrong(target, 0))
+    uploaded(world, Wrong(target, 0))
     for _ in range(3):
         await world.archiver.take_all()  # they can't be had now
-        await keeper(world).tend()
-    assert keeper(world).problem
+        await uploader(world).tend()
+    assert uploader(world).problem
     assert world.archiver.counters.failures == 0
-    homed(world, target)
+    uploaded(world, target)
     await world.archiver.archives.open_all()
     async with world.archiver.files.at_hand(
         0, away(world)[0]
@@ -565,9 +567,9 @@ async def test_files_at_home_are_written_again_when_events_are_dropped(
         for _ in range(6):
             await settle(world)
         assert cached(world) == [name]
-    await keeper(world).tend()
+    await uploader(world).tend()
     assert cached(world) == []
-    assert keeper(world).problem == ""
+    assert uploader(world).problem == ""
     manifest = own_manifest(world)
     assert manifest.dropped[0].events == 4 * 9  # of days that are over
     after = {file.object_name for file in away(world)}
@@ -577,8 +579,10 @@ async def test_files_at_home_are_written_again_when_events_are_dropped(
     assert sum(file.rows for file in manifest.files) + manifest.dropped[0].events == len(listed)
 
 
-async def test_a_snapshot_brings_the_files_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The receiver gets the files' bytes, because its home is another folder."""
+async def test_a_snapshot_brings_the_files_in_remote_storage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The receiver gets the files' bytes, because remote storage is another folder."""
     monkeypatch.setattr(slices, "SLICE_EVENTS", 200)
     monkeypatch.setattr(keeper_module, "POLL_S", 0.01)
     monkeypatch.setattr(merge_policy, "BASE_ROWS", 300)
@@ -594,7 +598,7 @@ async def test_a_snapshot_brings_the_files_at_home(tmp_path: Path, monkeypatch: 
             for _ in range(4):
                 await archiver(cluster, other).take_all()
             await cluster.until(
-                lambda other=other: any(file.at_home for file in manifest_of(cluster, other).files)
+                lambda other=other: any(file.is_remote for file in manifest_of(cluster, other).files)
             )
         await cluster.start(name)
         await installed(cluster, name)

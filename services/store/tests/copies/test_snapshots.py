@@ -1,4 +1,6 @@
-"""Snapshots between real nodes, for copies that the leader's log no longer reaches, and crashes in between."""
+"""Snapshots between real nodes, for copies that the leader's log no longer reaches, and crashes in
+between.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +101,9 @@ async def settled(cluster: Cluster, *names: str) -> None:
 
 
 async def behind(cluster: Cluster) -> tuple[str, str, int]:
-    """Stop a member, and have the others' logs begin behind its end; return leader, member and next sequence."""
+    """Stop a member, and have the others' logs begin behind its end; return leader, member and next
+    sequence.
+    """
     if not cluster.nodes:
         await cluster.start()
     leader = await cluster.wait_leader()
@@ -850,7 +854,7 @@ async def test_snapshots_that_come_in_together_have_to_fit_together() -> None:
 
 
 def test_a_snapshot_is_waited_for_while_it_is_offered() -> None:
-    """The next piece may have to come from the archive's home first.
+    """The next piece may have to come from the archive's remote storage first.
 
     An offer of other bytes doesn't prolong the wait.
     """

@@ -251,7 +251,7 @@ def _files(folder: Path) -> list[Path]:
         for item in manifest["files"]:
             file = path.parent / item["name"]
             if not file.exists():
-                # As the archive's home has it.
+                # As the archive's remote storage has it.
                 file = path.parent / f"{file.stem}-{item['crc32c']:08x}{file.suffix}"
             if not file.exists():
                 raise FileNotFoundError(errno.ENOENT, "no such file", str(path.parent / item["name"]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-CACHED = "home-"  # the names of cached files begin so: the archive's home has them, too
+CACHED = "home-"  # the names of cached files begin so: the archive's remote storage has them, too
 SUFFIX = ".parquet"
 
 
@@ -21,7 +21,8 @@ class ArchiveFile(msgspec.Struct, frozen=True):
     max_time_ns: int
     tail_bytes: int = 0  # of the indexes and the footer behind the pages; 0: not known
     tail_crc32c: int = 0  # of these bytes
-    at_home: bool = False  # whether the archive's home has the file (`home`); this disk need not have it then
+    # Whether remote storage has the file. The local disk then has at most a cached copy.
+    is_remote: bool = msgspec.field(default=False, name="at_home")
     rewritten: int = (
         0  # how often the file was written again without dropped events, or without erased content
     )
@@ -37,13 +38,13 @@ class ArchiveFile(msgspec.Struct, frozen=True):
 
     @property
     def object_name(self) -> str:
-        """Return the name of the file's object at the archive's home. It contains the checksum."""
+        """Return the name of the file's object in remote storage. It contains the checksum."""
         return f"{self.name.removesuffix(SUFFIX)}-{self.crc32c:08x}{SUFFIX}"
 
     @property
     def local_name(self) -> str:
         """Return the name of the file on this disk. Cached files have names of their own."""
-        return CACHED + self.object_name if self.at_home else self.name
+        return CACHED + self.object_name if self.is_remote else self.name
 
     def has_bytes_of(self, other: ArchiveFile) -> bool:
         """Whether two entries mean the same bytes under the same name, whatever else they say."""

@@ -120,7 +120,7 @@ class ArchivedRows(Protocol):
 
         Raises:
             ArchiveDamagedError: a file is damaged.
-            FileAwayError: a file is at the archive's home only.
+            FileAwayError: a file is in remote storage only.
         """
         ...
 

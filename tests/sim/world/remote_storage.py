@@ -1,4 +1,4 @@
-"""The archives' home: one place for all processes. No process may delete another one's objects.
+"""The archives' remote storage: one place for all processes. No process may delete another one's objects.
 
 Each process reaches it through its own `SimTarget`, which fails now and then, and may end the process at any
 change, as its disk may. Committed objects stay, whatever happens to the process.
@@ -16,44 +16,44 @@ from .disk import Gate
 
 
 class SimTarget:
-    """One process life's access to the home.
+    """One process life's access to remote storage.
 
     Args:
-        home: the home's objects.
+        remote: the remote storage's objects.
         gate: the process's gate.
         rng: draws the failures.
         failing: the share of calls that fail.
     """
 
-    def __init__(self, home: MemoryTarget, gate: Gate, rng: random.Random, failing: float) -> None:
-        self._home = home
+    def __init__(self, remote: MemoryTarget, gate: Gate, rng: random.Random, failing: float) -> None:
+        self._remote = remote
         self._gate = gate
         self._rng = rng
         self._failing = failing
 
     def _call(self, function: Callable[..., Any], *args: Any, changes: bool = False) -> Any:
         if self._rng.random() < self._failing:
-            raise OSError("the archive's home doesn't answer")
+            raise OSError("the archive's remote storage doesn't answer")
         if changes:
             self._gate.pass_change()
         return function(*args)
 
     def size(self, name: str) -> int | None:
-        found: int | None = self._call(self._home.size, name)
+        found: int | None = self._call(self._remote.size, name)
         return found
 
     def create(self, name: str) -> Writer:
-        return _SimWriter(self, self._call(self._home.create, name))
+        return _SimWriter(self, self._call(self._remote.create, name))
 
     def read(self, name: str) -> Iterator[bytes]:
-        yield from self._call(self._home.read, name)
+        yield from self._call(self._remote.read, name)
 
     def names(self, folder: str) -> list[str]:
-        found: list[str] = self._call(self._home.names, folder)
+        found: list[str] = self._call(self._remote.names, folder)
         return found
 
     def delete(self, name: str) -> None:
-        self._call(self._home.delete, name, changes=True)
+        self._call(self._remote.delete, name, changes=True)
 
 
 class _SimWriter:

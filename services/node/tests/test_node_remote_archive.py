@@ -1,4 +1,4 @@
-"""A server whose archive has a home: reads, backups and `verify` work as with a local archive."""
+"""A server whose archive has remote storage: reads, backups and `verify` work as with a local archive."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAGE = Path(__file__).parents[3] / "docs/reference/archive.md"
 
 @pytest.fixture(autouse=True)
 def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make archive files final at a hundred rows, and move them to their home at once."""
+    """Make archive files final at a hundred rows, and move them to remote storage at once."""
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     monkeypatch.setattr(merge_policy, "BASE_ROWS", 20)
     monkeypatch.setattr(merge_policy, "ROWS_MAX", 180)
@@ -56,26 +56,28 @@ async def raw_events(client: AsyncClient, timeout: float | None = None) -> list[
     ]
 
 
-async def wait_home(node: dev.Node) -> int:
-    """Wait until all final files are at the home and the cache is empty; return the number of files there."""
+async def wait_uploaded(node: dev.Node) -> int:
+    """Wait until all final files are in remote storage and the cache is empty; return the number of files
+    there.
+    """
     archiver = node._store.archiver
     assert archiver is not None
-    assert archiver.keeper is not None
+    assert archiver.uploader is not None
     for _ in range(3_000):
         await archiver.take_all()
-        if not archiver.keeper.waiting_bytes and not archiver.files.cache.bytes:
+        if not archiver.uploader.waiting_bytes and not archiver.files.cache.bytes:
             listed = [file for archive in archiver.archives.values() for file in archive.manifest.files]
-            return sum(file.at_home for file in listed)
+            return sum(file.is_remote for file in listed)
         await asyncio.sleep(0.01)
-    raise AssertionError(f"it isn't at home: {archiver.keeper.problem}")
+    raise AssertionError(f"it isn't in remote storage: {archiver.uploader.problem}")
 
 
 async def filled(node: dev.Node, client: AsyncClient) -> int:
-    """Send events until three files are at the archive's home; return the number of events of each metric."""
+    """Send events until three files are in remote storage; return the number of events of each metric."""
     for schema in METRICS:
         await client.metrics.create(schema)
     sent = 0
-    while await wait_home(node) < 3:
+    while await wait_uploaded(node) < 3:
         await send(client, sent, 50)
         sent += 50
     await node._store.checkpointer.take()
@@ -83,7 +85,7 @@ async def filled(node: dev.Node, client: AsyncClient) -> int:
 
 
 @pytest.mark.long
-async def test_an_object_store_is_the_archives_home(tmp_path: Path, s3: str) -> None:
+async def test_an_object_store_is_the_remote_storage(tmp_path: Path, s3: str) -> None:
     """The server reads raw events from it, also after a restart.
 
     A backup has all of them and needs no object store.
@@ -97,7 +99,7 @@ async def test_an_object_store_is_the_archives_home(tmp_path: Path, s3: str) -> 
         assert await raw_events(client) == before
         await take(node, tmp_path / "target")
         expected = await totals(client)
-        await wait_home(node)
+        await wait_uploaded(node)
     result = CliRunner().invoke(cli, ["verify", "--data-dir", settings.data_dir, "--json"])
     found = json.loads(result.output)
     assert found["findings"] == []
@@ -112,22 +114,22 @@ async def test_an_object_store_is_the_archives_home(tmp_path: Path, s3: str) -> 
 
 
 @pytest.mark.long
-async def test_events_are_counted_while_the_archives_home_is_away(
+async def test_events_are_counted_while_the_remote_storage_is_away(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server stores and archives events meanwhile, and keeps new files on its disk.
 
-    Raw events at the home can't be read.
+    Raw events in remote storage can't be read.
     """
-    home, away = tmp_path / "home", tmp_path / "unmounted"
-    settings = settings_of(tmp_path, archive_url=f"file://{home}", archive_cache_bytes=0)
+    remote, away = tmp_path / "home", tmp_path / "unmounted"
+    settings = settings_of(tmp_path, archive_url=f"file://{remote}", archive_cache_bytes=0)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         sent = await filled(node, client)
         assert len(await raw_events(client)) == 2 * sent
-        count = read_by_duckdb(tmp_path, home, monkeypatch)
-        files = await wait_home(node)
-        home.rename(away)
-        home.mkdir()
+        count = read_by_duckdb(tmp_path, remote, monkeypatch)
+        files = await wait_uploaded(node)
+        remote.rename(away)
+        remote.mkdir()
         with pytest.raises(
             UnavailableError
         ):  # the reason depends on whether the last attempt was answered in time
@@ -137,7 +139,7 @@ async def test_events_are_counted_while_the_archives_home_is_away(
             (number, file)
             for number, archive in archiver.archives.items()
             for file in archive.manifest.files
-            if file.at_home
+            if file.is_remote
         )
         with pytest.raises(
             UnavailableError, match="in the archive's remote storage, which can't be read now"
@@ -145,22 +147,22 @@ async def test_events_are_counted_while_the_archives_home_is_away(
             async with archiver.files.at_hand(number, file):
                 pass
         assert caught.value.retriable
-        while not node._store.archiver.keeper.waiting_bytes:
+        while not node._store.archiver.uploader.waiting_bytes:
             await send(client, sent, 50)
             sent += 50
             await node._store.archiver.take_all()
         assert (await client.query(1, "sum", current_month())).value.count == sum(
             i % 7 == 1 for i in range(sent)
         )
-        assert list(home.iterdir()) == []
-        home.rmdir()
-        away.rename(home)
-        assert await wait_home(node) > files
+        assert list(remote.iterdir()) == []
+        remote.rmdir()
+        away.rename(remote)
+        assert await wait_uploaded(node) > files
         assert len(await raw_events(client)) == 2 * sent
-        assert read_by_duckdb(tmp_path, home, monkeypatch) > count
+        assert read_by_duckdb(tmp_path, remote, monkeypatch) > count
 
 
-def read_by_duckdb(data: Path, home: Path, monkeypatch: pytest.MonkeyPatch) -> int:
+def read_by_duckdb(data: Path, remote: Path, monkeypatch: pytest.MonkeyPatch) -> int:
     """Return how many events the SQL of docs/reference/archive.md finds."""
     monkeypatch.chdir(data)
     listed, view = (re.search(start + r".*?;\n", PAGE.read_text(), re.DOTALL) for start in (
@@ -169,7 +171,7 @@ def read_by_duckdb(data: Path, home: Path, monkeypatch: pytest.MonkeyPatch) -> i
     assert listed is not None
     assert view is not None
     connection = duckdb.connect()
-    connection.execute(listed[0].replace("s3://bucket/folder", str(home)))
+    connection.execute(listed[0].replace("s3://bucket/folder", str(remote)))
     connection.execute(view[0])
     ((count,),) = connection.execute("SELECT count(*) FROM events").fetchall()
     return int(count)

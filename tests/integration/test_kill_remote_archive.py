@@ -1,5 +1,5 @@
-"""A real server is killed at each step of copying its archive to its home, and all raw events can still be
-read.
+"""A real server is killed at each step of copying its archive to remote storage, and all raw events can still
+be read.
 """
 
 import asyncio
@@ -16,25 +16,25 @@ from tallymark import AsyncClient, TallymarkError
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
-async def test_kill_while_files_go_home(server, tmp_path):
+async def test_kill_while_files_are_uploaded(server, tmp_path):
     """After a kill at any step each event is there once, and no more files than the manifests list."""
-    home = tmp_path / "home"
+    remote = tmp_path / "home"
     server.environment |= {
         "TALLYMARK_ARCHIVE": "on",
         "TALLYMARK_ARCHIVE_EVENTS": "20",
         "TALLYMARK_ARCHIVE_INTERVAL_SECONDS": "0.05",
-        "TALLYMARK_ARCHIVE_URL": f"file://{home}",
+        "TALLYMARK_ARCHIVE_URL": f"file://{remote}",
         "TALLYMARK_ARCHIVE_CACHE_BYTES": "1",
         "FINAL_ROWS": "90",
     }
     archive = server.data / "store" / "archive"
     moments = [
         (archive / "HOMES.json.new", 1),
-        (home / "p-*/*/.events-*", 0),
-        (home / "p-*/*/.events-*", 2),
-        (home / "p-*/*/events-*", 1),
-        (home / "p-*/*/events-*", 4),
-        (home / "p-*/*/events-*", 8),
+        (remote / "p-*/*/.events-*", 0),
+        (remote / "p-*/*/.events-*", 2),
+        (remote / "p-*/*/events-*", 1),
+        (remote / "p-*/*/events-*", 4),
+        (remote / "p-*/*/events-*", 8),
     ]
     fetching = str(archive / "p-*/home-*.part")
     async with Trial(server, 11).running() as trial:
@@ -45,9 +45,11 @@ async def test_kill_while_files_go_home(server, tmp_path):
         await trial.check(settled=True)
 
         def is_tidy() -> bool:
-            """Return whether the home has exactly the files of the manifests, and this disk none of them."""
-            there = {path.name for path in home.glob("p-*/*/*")}
-            listed = {name for path in archive.glob("p-*/MANIFEST.json") for name in names_at_home(path)}
+            """Return whether remote storage has exactly the files of the manifests, and this disk none of
+            them.
+            """
+            there = {path.name for path in remote.glob("p-*/*/*")}
+            listed = {name for path in archive.glob("p-*/MANIFEST.json") for name in remote_names(path)}
             return bool(there) and there == listed and not list(archive.glob("p-*/home-*"))
 
         assert await wait_until(is_tidy)
@@ -65,8 +67,8 @@ async def die_reading(server, pattern, steps):
             await asyncio.sleep(0)
 
 
-def names_at_home(manifest) -> list[str]:
+def remote_names(manifest) -> list[str]:
     """Return the objects that a manifest lists."""
     from tallymark_store.archive.manifest import decode
 
-    return [file.object_name for file in decode(manifest.read_bytes()).files if file.at_home]
+    return [file.object_name for file in decode(manifest.read_bytes()).files if file.is_remote]
