@@ -13,7 +13,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import ClusterInfo, ClusterStatus, PartitionInfo
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.system.randomness import new_random
-from tallymark_store.engine.store import WAY_OUT
+from tallymark_store.engine.store import DAMAGE_ADVICE
 
 _WAIT_S: Final = 30.0
 _CALL_S: Final = 60.0
@@ -44,4 +44,4 @@ async def wait_served(address: str) -> None:
 
 
 def _unserved(info: ClusterInfo) -> list[PartitionInfo]:
-    return [one for one in info.partitions if not one.leader and WAY_OUT not in one.error]
+    return [one for one in info.partitions if not one.leader and DAMAGE_ADVICE not in one.error]

@@ -42,15 +42,15 @@ from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spiller import Aging, Spilling
 from tallymark_store.config import StoreConfig, replica_config
+from tallymark_store.coordinator_listener import CoordinatorListener
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.corrections.work import Tools
-from tallymark_store.engine.poll_interval import Pace, steps_of
+from tallymark_store.dedicated_threads import DedicatedThreads
+from tallymark_store.engine.poll_interval import PollInterval, idle_factor
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Definitions, Store, StoreData
 from tallymark_store.fold.rules import NEVER
-from tallymark_store.partition.freeze import OwnThreads
-from tallymark_store.partition_news import PartitionNews
 from tallymark_store.replicas.backups import Backups
 from tallymark_store.replicas.hosted import HostedReplicas
 from tallymark_store.replicas.loans import Loans
@@ -59,7 +59,7 @@ from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.coordination import Coordination
 from tallymark_store.replication.key_requests import KeyRequests
 from tallymark_store.replication.leased_keys import LeasedKeys
-from tallymark_store.startup import Opened
+from tallymark_store.startup import OpenedData
 
 if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
@@ -72,15 +72,15 @@ class StoreParts(NamedTuple):
     """The parts of a store."""
 
     store: Store
-    news: PartitionNews
+    news: CoordinatorListener
     coordination: Coordination
     lease: LeaseKeeper
     leased_keys: LeasedKeys
     archiving: Archiving
     remote_threads: (
-        OwnThreads | None
+        DedicatedThreads | None
     )  # wait for the archive's remote storage; None: there is none, or a port has its threads
-    read_threads: OwnThreads | None  # make long answers; None: a port has its threads
+    read_threads: DedicatedThreads | None  # make long answers; None: a port has its threads
     manifests: Manifests
     copies: HostedReplicas
     placement: Placement
@@ -112,7 +112,7 @@ class Erasures(NamedTuple):
 def compose(
     config: StoreConfig,
     ports: Ports,
-    opened: Opened,
+    opened: OpenedData,
     definitions: Definitions,
     erasures: Erasures,
     *,
@@ -147,13 +147,13 @@ def compose(
         StoreData(identity, recovered.wal, recovered.partitions, opened.file, opened.histories),
         definitions,
         ports,
-        msgspec.structs.replace(replica_config(config), lone_ticks=steps_of(partition_count)),
+        msgspec.structs.replace(replica_config(config), lone_ticks=idle_factor(partition_count)),
         keys=requests,
         checkpoints=manifests,
         snapshots=lambda: snapshots,
         stopped=failed,
     )
-    news = PartitionNews(store, requests, node_id=config.node_id)
+    news = CoordinatorListener(store, requests, node_id=config.node_id)
     coordination = Coordination(
         ports.coordinator, node_id=config.node_id, partition_count=partition_count, news=news
     )
@@ -190,8 +190,8 @@ def compose(
         news=news,
     )
     remote_threads = None
-    if config.archive_url and ports.aside is None:
-        remote_threads = OwnThreads(_REMOTE_THREADS, "archive-home")
+    if config.archive_url and ports.dedicated_offload is None:
+        remote_threads = DedicatedThreads(_REMOTE_THREADS, "archive-home")
     # After an erasure or a move a store archives, whatever the setting says: its log lacks the archived
     # events.
     has_erased = bool(erasures.requested) or any(one.fold.erased.end for one in recovered.partitions.values())
@@ -254,7 +254,7 @@ def compose(
         budget_bytes=memory_budget.cells_of(config.memory_bytes),
         alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
         token=opened.token,
-        on_damage=store.refuse,
+        on_damage=store.report_damage,
         aging=Aging(config.ages, clock, checkpointer.note_shrunk),
         offload=offload,
         reserve_bytes=config.wal.segment_bytes,
@@ -282,14 +282,14 @@ def compose(
         report=ports.report,
         offload=offload,
     )
-    read_threads = None if ports.aside is not None else OwnThreads(_READ_THREADS, "reads")
+    read_threads = None if ports.dedicated_offload is not None else DedicatedThreads(_READ_THREADS, "reads")
     reads = PartitionReads(
         store,
         definitions.metrics,
         clock,
         archiving=archiving,
         offload=offload,
-        aside=read_threads or ports.aside or offload,
+        aside=read_threads or ports.dedicated_offload or offload,
     )
     read_calls = ReadCalls(store, reads, definitions.metrics, clock, lease)
     tools = Tools(store, reads, offload, ports.rng)
@@ -363,7 +363,11 @@ def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
 
 
 def _make_archiver(
-    config: StoreConfig, ports: Ports, opened: Opened, store: Store, remote_threads: OwnThreads | None
+    config: StoreConfig,
+    ports: Ports,
+    opened: OpenedData,
+    store: Store,
+    remote_threads: DedicatedThreads | None,
 ) -> Archiver:
     # Late: a store without an archive needs none of it, and it takes long to import.
     from tallymark_store.archive.archiver import Archiver
@@ -382,12 +386,12 @@ def _make_archiver(
         offload=ports.offload,
         remote=RemoteStorage(lambda: ports.open_remote(url)) if url else None,
         cache_bytes=config.archive_cache_bytes,
-        remote_offload=remote_threads or ports.aside,
+        remote_offload=remote_threads or ports.dedicated_offload,
     )
 
 
 def running_work(
-    config: StoreConfig, ports: Ports, opened: Opened, parts: StoreParts
+    config: StoreConfig, ports: Ports, opened: OpenedData, parts: StoreParts
 ) -> list[Coroutine[Any, Any, None]]:
     """Return what a store does for as long as it runs, beside requests: one coroutine for each task."""
     store, archiver = parts.store, parts.archiver
@@ -401,7 +405,7 @@ def running_work(
         parts.placement.run(),
         parts.checkpointer.run(),
         parts.checkpointer.merger.run(),
-        parts.spilling.run(Pace(store)),
+        parts.spilling.run(PollInterval(store)),
         parts.copies.tidy(),
         parts.verifier.run(),
         parts.capacity.watch_disk(),

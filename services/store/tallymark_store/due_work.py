@@ -18,7 +18,7 @@ async def catch_up(parts: StoreParts) -> int:
     Return when more are due. Raises TallymarkError.
     """
     store, now_ns = parts.store, parts.store.clock.now_ns()
-    while store.bookkeeper.write_due():
+    while store.ledger_keeper.write_due():
         pass
     for partition in store.partitions.values():
         await parts.recounts.catch_up(partition, partition.judged.ledger.stale())

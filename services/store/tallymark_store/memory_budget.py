@@ -104,7 +104,7 @@ def unspillable_of(setting: int) -> int | None:
     return None if memory is None else max(memory, UNSPILLABLE_LEAST_BYTES)
 
 
-def room_of(memory_bytes: int, limit_bytes: int | None, unshared_bytes: int) -> int:
+def spillable_bytes(memory_bytes: int, limit_bytes: int | None, unshared_bytes: int) -> int:
     """Return the bytes that the shares divide.
 
     Args:

@@ -21,12 +21,12 @@ from tallymark_store.calls.threshold_watch import is_watched
 from tallymark_store.composition import Erasures, StoreParts, compose, running_work
 from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.keeper import CopyKeeper
+from tallymark_store.engine.derived_metrics import DerivedMetrics
 from tallymark_store.engine.ports import Ports
-from tallymark_store.engine.second_metrics import SecondMetrics
 from tallymark_store.engine.store import Definitions, Store
 from tallymark_store.hand_over import hand_over
 from tallymark_store.replication.background import Background
-from tallymark_store.startup import Opened, check_revision, open_data
+from tallymark_store.startup import OpenedData, check_revision, open_data
 
 _START_S: Final = 30.0  # a store that has the only copies leads them by then, or does not start
 
@@ -52,11 +52,11 @@ class StoreNode:
         self._has_erasure = asyncio.Event()
         self._is_watching = False
         self._has_started = False
-        self._second_metrics = SecondMetrics()
+        self._derived_metrics = DerivedMetrics()
         self.parts: StoreParts | None = None
         self._config = config
         self._ports = ports
-        self._opened: Opened | None = None
+        self._opened: OpenedData | None = None
         self._copy_keeper: CopyKeeper | None = None
         self._background = Background()
 
@@ -72,7 +72,7 @@ class StoreNode:
             self._background.spawn(parts.threshold_watch.run())
 
     def _on_sources(self) -> None:
-        self._second_metrics.use(self.sources.of_metrics())
+        self._derived_metrics.use(self.sources.of_metrics())
 
     def _on_features(self) -> None:
         if (
@@ -120,7 +120,7 @@ class StoreNode:
         await asyncio.gather(
             self.catalog.start(), self.sources.start(), self.features.start(), self.erasures.start()
         )
-        definitions = Definitions(self.catalog, self.sources, self.features, self._second_metrics)
+        definitions = Definitions(self.catalog, self.sources, self.features, self._derived_metrics)
         parts = self.parts = compose(
             config,
             ports,

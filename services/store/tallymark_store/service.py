@@ -37,9 +37,9 @@ from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, Serv
 from tallymark_runtime.system.clock import Clock
 from tallymark_store import memory_budget
 from tallymark_store.config import StoreConfig
+from tallymark_store.dedicated_threads import DedicatedThreads
 from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode
-from tallymark_store.partition.freeze import OwnThreads
 from tallymark_store.replication.links import Peers
 from tallymark_store.wal import WalThreads
 
@@ -86,7 +86,7 @@ class StoreService(HandlerBase):
         self._gateways: dict[ServerConnection, None] = {}  # connections on which appends came, in order
         self._is_paused = False
         self.peers = Peers(config.node_id, lambda node_id: self._nodes.address("store", node_id), rng)
-        self._threads = OwnThreads((os.cpu_count() or 1) + THREADS_MORE, "store")
+        self._threads = DedicatedThreads((os.cpu_count() or 1) + THREADS_MORE, "store")
         ports = Ports(
             disk=disk,
             coordinator=coordinator,

@@ -32,10 +32,10 @@ from tallymark_store.coordinator_copy.keeper import LOST
 from tallymark_store.coordinator_copy.logs import logged_in
 from tallymark_store.coordinator_copy.outdated import mark_if_outdated, mark_outdated
 from tallymark_store.coordinator_copy.recovery import StoreRecovery
+from tallymark_store.coordinator_listener import seen_revision
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ports import Ports
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition_news import seen_revision
 from tallymark_store.replicas.hosted import checkpointed_memberships
 from tallymark_store.replication.coordination import founding_of
 from tallymark_store.replication.driver import Identity
@@ -47,7 +47,7 @@ from tallymark_store.restore_detection import begin_life
 from tallymark_store.wal import Wal, kept_room
 
 
-class Opened(NamedTuple):
+class OpenedData(NamedTuple):
     """An open data directory, and what the coordinator says of it."""
 
     cluster: Cluster
@@ -68,7 +68,7 @@ class Opened(NamedTuple):
         return int.from_bytes(hashlib.blake2b(self.salt.to_bytes(8), digest_size=8).digest())
 
 
-async def open_data(config: StoreConfig, ports: Ports) -> Opened:
+async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
     """Open a store's data directory. Close its `resources` at the end.
 
     Raises:
@@ -124,7 +124,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
         outdated = await begin_life(
             config.node_id, ports.coordinator, file, recovered, foundings, histories, ports.report
         )
-        return Opened(
+        return OpenedData(
             cluster,
             identity,
             disk,

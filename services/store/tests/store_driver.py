@@ -152,7 +152,7 @@ class Driver:
         self.wal.append(RecordMeta(number, kind, 1, offset, 1, append_ns, append_ns, append_ns), [payload])
         nothing = np.zeros(0, np.uint8), np.zeros(0, np.int64)
         item = FoldItem(offset + 1, offset, append_ns, *nothing, None, change)
-        partition.judged.take_control(item)
+        partition.judged.apply_control(item)
         self.backlogs[number].add(item)
         return offset
 

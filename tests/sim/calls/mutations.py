@@ -106,7 +106,7 @@ def _mix_receipts_up() -> list[Patch]:
 
 def _post_again_after_takeover() -> list[Patch]:
     """Have only the leader that writes a record of postings know that they are posted."""
-    original = JudgedState.take_logged, JudgedState.take_run
+    original = JudgedState.apply_logged, JudgedState.apply_run
 
     def forgetful(method: Any) -> Any:
         def take(self: Any, *arguments: Any) -> None:

@@ -11,7 +11,7 @@ from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.fold import erased_values
 from tallymark_store.fold.erased_accounts import NOBODY
-from tallymark_store.partition import late_events
+from tallymark_store.partition import erased_events
 from tallymark_store.partition.partition import Partition
 
 from ..calls.simulation import Options
@@ -19,13 +19,13 @@ from ..mutation import Mutation, Patch
 
 
 def _log_late_events() -> list[Patch]:
-    original = late_events.withheld
+    original = erased_events.withheld
 
     def withheld(erased: Any, payload: Any, columns: Any) -> Any:
         found = original(erased, payload, columns)
         return found and found._replace(payload=payload, columns=columns)
 
-    return [(late_events, "withheld", withheld)]
+    return [(erased_events, "withheld", withheld)]
 
 
 def _forget_at_takeover() -> list[Patch]:

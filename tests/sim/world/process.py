@@ -240,7 +240,7 @@ class Process:
             report=self._report,
             threads=self._threads,
             offload=self._offload,
-            aside=self._offload,
+            dedicated_offload=self._offload,
             check_pages=self._check_pages,
             open_remote=lambda _: SimTarget(self.remote, gate, self.remote_rng, self.failing_remote),
             histories=histories,

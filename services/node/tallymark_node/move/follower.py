@@ -26,8 +26,8 @@ from tallymark_protocol.messages import BackupFile
 from tallymark_runtime.disk import Disk, RealDisk
 from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.partition.folder import folder
-from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.replicas.packed_records import unpack_records
 from tallymark_store.replication.ports import Member
 from tallymark_store.split.partition_split import PartitionSplit, RecordEnd
@@ -224,4 +224,4 @@ async def _in_thread(step: Callable[..., Any], *arguments: Any) -> Any:
 
     A caller that is cancelled waits for its end: the next step may remove its files.
     """
-    return await to_the_end(asyncio.to_thread(step, *arguments))
+    return await wait_despite_cancel(asyncio.to_thread(step, *arguments))

@@ -31,8 +31,8 @@ from tallymark_store.archive.remote_storage import RemoteStorage
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
 from tallymark_store.archive.uploader import Uploader, has_had_objects
-from tallymark_store.engine.disk_room import DiskReserve
-from tallymark_store.engine.poll_interval import Pace
+from tallymark_store.engine.disk_reserve import DiskReserve
+from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 
@@ -118,7 +118,7 @@ class Archiver:
 
     async def run(self) -> None:
         """Archive for ever, whenever something is due."""
-        counters, pace = self.counters, Pace(self._store)
+        counters, pace = self.counters, PollInterval(self._store)
         rested = REST_POLLS  # looks in a row at which nothing was due
         while True:
             await pace.pause(POLL_S, counters.took_ns.count)

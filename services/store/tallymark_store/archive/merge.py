@@ -33,7 +33,7 @@ from tallymark_store.archive.parquet_files import (
     offsets_metadata,
     open_file,
 )
-from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
+from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 _WAITING_MAX: Final = 64  # pieces of a row group that wait; further ones are joined

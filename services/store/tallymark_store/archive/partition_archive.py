@@ -26,7 +26,7 @@ from tallymark_store.archive.reader import ArchiveReader, ReaderMemory
 from tallymark_store.archive.retention_plan import RetentionPlan
 from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.archive.threads import Threads
-from tallymark_store.engine.disk_room import DiskReserve
+from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
@@ -141,7 +141,7 @@ class PartitionArchive:
             )
         except DamagedError as error:
             if self.is_current and shared.store.partitions.get(number) is partition:
-                shared.store.refuse(partition, error)
+                shared.store.report_damage(partition, error)
             return False
         shared.store.wal.segments.release_before(planned.cursor.segment)
         if not self.is_current:

@@ -34,7 +34,7 @@ from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable
 from tallymark_store.archive.merge import verify
 from tallymark_store.archive.name_column import AccountTexts
 from tallymark_store.archive.parquet_files import open_file
-from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
+from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.ports import Offload
-from tallymark_store.partition.freeze import to_the_end
 
 
 class StoreClosingError(UnavailableError):
@@ -32,7 +32,7 @@ class Threads:
         Raises:
             StoreClosingError: another call was cancelled.
         """
-        return await to_the_end(self._offload(function, *args), self._close)
+        return await wait_despite_cancel(self._offload(function, *args), self._close)
 
     def _close(self) -> None:
         self._is_closing = True

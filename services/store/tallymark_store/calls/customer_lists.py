@@ -76,7 +76,7 @@ class CustomerLists:
             while unknown := selection.still_unknown(rows, unknown):
                 await self._give_way()
                 some, unknown = unknown[:_COMPLETED_A_TURN], unknown[_COMPLETED_A_TURN:]
-                await self._store.bookkeeper.wait_exact(partition, [(one.account, place) for one in some])
+                await self._store.ledger_keeper.wait_exact(partition, [(one.account, place) for one in some])
                 now_ns = self._now_ns(partition, epoch)
                 estimator = estimates.of(partition, place) if selection.needs_pace else None
                 for one in some:

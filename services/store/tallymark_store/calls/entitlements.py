@@ -228,7 +228,7 @@ class EntitlementCalls:
             record = with_waiting_changes(partition.judged.ledger, change, zone, now_ns)
             self._changes.append(partition, record, entry, now_ns)
             if partition.judged.ledger.features:
-                store.bookkeeper.post(partition)
+                store.ledger_keeper.post(partition)
 
     def _billing(self, partition: Partition, account: int, at_ns: int | None = None) -> BillingResult:
         months = partition.judged.ledger.billings.months_of(account)
@@ -363,7 +363,7 @@ class EntitlementCalls:
         places = {code: await self._place_of(partition, code) for code in codes}
         for place in places.values():
             await self._store.estimates.wait_readable(partition, place, [account])
-        await self._store.bookkeeper.wait_exact(partition, [(account, place) for place in places.values()])
+        await self._store.ledger_keeper.wait_exact(partition, [(account, place) for place in places.values()])
         now_ns, estimates = self._now_ns(partition), self._store.estimates
         return {
             code: entitlement_result(partition, account, place, now_ns, estimates.of(partition, place))

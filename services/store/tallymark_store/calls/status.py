@@ -157,7 +157,7 @@ class StatusCalls:
                     await self._offload(functools.partial(replay, store.wal, counted, upto))
             except DamagedError as error:
                 store.folding.check_kept(partition)
-                store.refuse(partition, error)  # nobody else reads the log below the checkpoint
+                store.report_damage(partition, error)  # nobody else reads the log below the checkpoint
                 raise
             finally:
                 # Whatever the recount has found or met: where the copy was discarded, it was another log's.

@@ -25,7 +25,7 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, Un
 from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, Withdrawn
 from tallymark_store.engine.own_appends import append_own
 from tallymark_store.engine.store import Store
-from tallymark_store.partition import judge, withdrawn
+from tallymark_store.partition import judge, withdrawn_takes
 from tallymark_store.partition.dedup import NEW, REPEAT
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, exceptions_of
@@ -139,10 +139,12 @@ class WithdrawalCalls:
                 continue
             record = self._record(partition, event)
             place = event - record.meta.base_offset
-            counting = self._store.second_metrics.counting
-            twins = withdrawn.with_twins(record.data, record.columns, record.verdicts, place, counting)
+            counting = self._store.derived_metrics.counting
+            twins = withdrawn_takes.with_derived_events(
+                record.data, record.columns, record.verdicts, place, counting
+            )
             copies += [
-                withdrawn.copy_of(record.meta, record.data, record.columns, twin, schemas, code_of)
+                withdrawn_takes.copy_of(record.meta, record.data, record.columns, twin, schemas, code_of)
                 for twin in twins
             ]
         return copies, sorted(missing), is_needed

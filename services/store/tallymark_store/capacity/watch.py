@@ -23,7 +23,7 @@ from tallymark_store.capacity.known_accounts import find_accounts
 from tallymark_store.capacity.memory_use import UNSPILLABLE, MemoryUse, count_memory
 from tallymark_store.capacity.samples import Sample, Samples, load_samples, save_samples
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.poll_interval import Pace, steps_of
+from tallymark_store.engine.poll_interval import PollInterval, idle_factor
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
@@ -103,7 +103,7 @@ class CapacityWatch:
 
     async def watch_memory(self) -> None:
         """Keep the budgets and the restrictions current, for ever."""
-        store, pace = self._store, Pace(self._store)
+        store, pace = self._store, PollInterval(self._store)
         counted_ns, counted_end, counted_with = 0, 0, None
         while True:
             await pace.pause(MEMORY_POLL_S, 0)
@@ -111,7 +111,7 @@ class CapacityWatch:
             end = sum(one.applied for one in partitions)
             terms = self.limit_bytes, [one.epoch for one in partitions]
             # Far from the limit, even many events can't reach it. Spilling frees memory without any event.
-            is_late = now_ns - counted_ns >= _COUNT_NS * steps_of(len(partitions))
+            is_late = now_ns - counted_ns >= _COUNT_NS * idle_factor(len(partitions))
             if (
                 is_late
                 or terms != counted_with
@@ -159,7 +159,7 @@ class CapacityWatch:
             self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
         if self._memory_bytes is not None:
             limit = self._memory_bytes if self._samples.has_fitted else self._limits().in_force
-            self._use_room(memory_budget.room_of(self._memory_bytes, limit, use.unshared_bytes))
+            self._use_room(memory_budget.spillable_bytes(self._memory_bytes, limit, use.unshared_bytes))
         self.refused = rules.refused_at(use, self._limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the one, and saves the other

@@ -23,7 +23,7 @@ from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.partition_checkpoint import PartitionCheckpoints
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.schedule import Standing, due, spacing_ns
-from tallymark_store.engine.poll_interval import Pace
+from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
@@ -132,7 +132,7 @@ class Checkpointer:
 
     async def run(self) -> None:
         """Take checkpoints for ever, whenever one is due."""
-        pace = Pace(self._store)
+        pace = PollInterval(self._store)
         while True:
             await pace.pause(POLL_S, self.count)
             await self._manifests.measure()

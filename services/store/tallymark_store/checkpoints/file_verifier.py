@@ -119,7 +119,7 @@ class FileVerifier:
                 is_in_use = self._served(number) is partition and name in self._listed(number)
                 if is_in_use and (damage := damage_in_use(partition, error)) is not None:
                     if self._store.can_restore(partition):
-                        self._store.refuse(partition, damage)
+                        self._store.report_damage(partition, damage)
                     else:
                         self._store.note_damaged_file(partition, name, damage.message)
             return 0
@@ -142,7 +142,7 @@ class FileVerifier:
                 if partition.index.log_start == 0:
                     archiver.archives.damaged(number, str(error))
                 elif self._store.can_restore(partition):
-                    self._store.refuse(partition, DamagedError(message, partition=number))
+                    self._store.report_damage(partition, DamagedError(message, partition=number))
                 else:
                     self._store.note_damaged_file(partition, file.name, message)
         return file.bytes

@@ -50,7 +50,7 @@ class IdDamage:
                 and self._store.partitions.get(partition.partition) is partition
                 and (damage := damage_in_use(partition, found)) is not None
             ):
-                self._store.refuse(partition, damage)
+                self._store.report_damage(partition, damage)
 
     async def _damage(
         self, partition: Partition, disk: Disk, entry: Entry, error: checkpoint.CheckpointError | DiskError

@@ -29,7 +29,7 @@ from tallymark_store.checkpoints.id_files import (
 )
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
+from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.dedup.id_file import IdMerge

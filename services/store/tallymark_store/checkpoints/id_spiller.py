@@ -59,7 +59,7 @@ class IdSpilling:
         # Sweeping gives back the memory of ids that have left the window, were renewed, or are in files only.
         floor = partition.committed_floor()
         if dedup.spilled_end > before or floor > dedup.keep_offset or dedup.has_renewals:
-            at_once, pause_s = dedup.shards_a_turn(), dedup.pause_s()
+            at_once, pause_s = dedup.shards_per_iteration(), dedup.pause_s()
             for _ in range(0, SHARD_COUNT, at_once):
                 dedup.sweep(floor, at_once, manifest.offset)
                 await asyncio.sleep(pause_s)

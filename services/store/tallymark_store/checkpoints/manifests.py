@@ -16,9 +16,9 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.folder import folder
-from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition
 
 
@@ -216,7 +216,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             DiskError: the disk refuses.
         """
         async with self.lock:
-            await to_the_end(self._offload(checkpoint.withdraw, self.folder(number)))
+            await wait_despite_cancel(self._offload(checkpoint.withdraw, self.folder(number)))
 
     def discard(self, number: int) -> None:
         """Remove a partition's checkpoint and all files beside it: the copy is discarded.

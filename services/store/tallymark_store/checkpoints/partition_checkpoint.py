@@ -163,9 +163,9 @@ class PartitionCheckpoints:
                 disk = self._manifests.folder(number)
                 files = await self._offload(write_months, disk, number, state.manifest.offset, flush)
             except DamagedError as error:
-                self._store.refuse(partition, error)
+                self._store.report_damage(partition, error)
                 raise
-            await partition.hold.wait()
+            await partition.totals_lock.wait()
             state.fold.month_records.end_flush(flush, files)
         names = [file.name for file in listed(files)]
         return state._replace(manifest=checkpoint.with_month_files(state.manifest, names))
@@ -174,7 +174,7 @@ class PartitionCheckpoints:
         """Return the remembered ids of events in [since, offset)."""
         parts = []
         dedup = partition.judged.dedup
-        at_once, pause_s = dedup.shards_a_turn(), dedup.pause_s()
+        at_once, pause_s = dedup.shards_per_iteration(), dedup.pause_s()
         for shard in range(0, SHARD_COUNT, at_once):
             parts.append(dedup.entries(shard, since, offset, shards=at_once).view(np.uint64))
             await asyncio.sleep(pause_s)
@@ -212,7 +212,9 @@ class PartitionCheckpoints:
         except checkpoint.CheckpointError as error:
             number = partition.partition
             if partition.judged.dedup.spilled_end > state.id_floor:
-                self._store.refuse(partition, DamagedError(f"partition {number}: {error}", partition=number))
+                self._store.report_damage(
+                    partition, DamagedError(f"partition {number}: {error}", partition=number)
+                )
                 return None
             # The damage was found while files were joined, and memory has all ids that are still needed.
             _log.warning("rewriting all event ids of partition %d: %s", number, error)

@@ -29,7 +29,7 @@ from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.loader import restore
 from tallymark_store.checkpoints.wal_start import load_wal_start
 from tallymark_store.engine.logged_runs import replay
-from tallymark_store.engine.store import WAY_OUT
+from tallymark_store.engine.store import DAMAGE_ADVICE
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError, Recovery, Wal, WalConfig, open_wal
@@ -205,11 +205,11 @@ def _recover_partition(
     except DamagedError as error:
         if not isinstance(error, _UnreadableError):  # else the next start tries again
             wal.mark_damaged(number)
-        partition.error = _error(f"{error.message}; {WAY_OUT}")
+        partition.error = _error(f"{error.message}; {DAMAGE_ADVICE}")
         report(partition.error.message)
     except RemoteProtocolError as error:
         # The bytes are as they were written, and make no sense: a later version wrote them, or a defect did.
-        partition.error = _error(f"partition {number} cannot be read back: {error.message}; {WAY_OUT}")
+        partition.error = _error(f"partition {number} cannot be read back: {error.message}; {DAMAGE_ADVICE}")
         report(partition.error.message)
     partition.high_watermark = partition.applied
     return partition, manifest, replayed
@@ -230,11 +230,12 @@ def _damage_error(number: int, recovery: Recovery) -> WireError:
     damage = recovery.damages.get(number)
     if damage is None:
         return _error(
-            f"partition {number} may have been in a part of the log that cannot be read any more; {WAY_OUT}"
+            f"partition {number} may have been in a part of the log that cannot be read any more; "
+            f"{DAMAGE_ADVICE}"
         )
     return _error(
         f"partition {number} is damaged from offset {damage.offset} on: {damage.file} at byte "
-        f"{damage.position}: {damage.sentence}; {WAY_OUT}"
+        f"{damage.position}: {damage.sentence}; {DAMAGE_ADVICE}"
     )
 
 

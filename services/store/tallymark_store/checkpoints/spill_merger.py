@@ -133,7 +133,7 @@ class SpillMerger:
         for key, files in state.spilled.by_month().items():
             if cell_months.is_old(key, cut) and (old := settling(files)):
                 await self._join_cells(partition, old)
-        await partition.hold.wait()
+        await partition.totals_lock.wait()
         alerts.files.remove_below(alerts.first)
         for month in _by_month(alerts.files.files):
             is_small = month[-1].end - month[0].start <= MERGED_ALERTS_MAX
@@ -151,7 +151,7 @@ class SpillMerger:
             if not cell_floors.may_have_dropped(key, floors):
                 continue
             dropped = await self._offload(cell_floors.count_dropped, number, files, floors)
-            await partition.hold.wait()
+            await partition.totals_lock.wait()
             self._writer.check(partition)
             if not dropped.kept_records:
                 state.replace_files(files)

@@ -15,13 +15,13 @@ from tallymark_store.checkpoints.checkpoint import alerts_name, cells_name
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
-from tallymark_store.engine.disk_room import DiskReserve
+from tallymark_store.dedicated_threads import wait_despite_cancel
+from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.files.alert_files import AlertFile
 from tallymark_store.fold.files.cell_files import SpilledFile, merged_records
 from tallymark_store.partition.folder import folder
-from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -109,20 +109,22 @@ class SpillWriter:
             scratch = await self._offload(disk.create, name)
             bins, written, unwanted = RecordBins(scratch), [], [name]
             try:
-                await to_the_end(self._offload(fill, disk, name, bins))
+                await wait_despite_cancel(self._offload(fill, disk, name, bins))
                 for key in bins.numbers:
                     new, count = self._name(cells_name), bins.count(key)
                     stack.enter_context(self._pins.pinned(number, [new]))
                     unwanted.append(new)
                     what = bins.pieces(key), count, count, self._room
-                    written.append(await to_the_end(self._offload(write_cells, disk, new, number, *what)))
+                    written.append(
+                        await wait_despite_cancel(self._offload(write_cells, disk, new, number, *what))
+                    )
                 del unwanted[1:]
             except DamagedError:
                 self.check(partition)
                 raise
             finally:
                 await self._offload(_discard, disk, scratch, unwanted)
-            await partition.hold.wait()
+            await partition.totals_lock.wait()
             self.check(partition)
             yield written
 
@@ -147,7 +149,7 @@ class SpillWriter:
             try:
                 disk = self._disk.at(folder(number))
                 file: F = await self._offload(write, disk, name, number, *what, self._room)
-                await partition.hold.wait()
+                await partition.totals_lock.wait()
                 self.check(partition)
             except DamagedError:
                 # Files are also missing because the copy began anew meanwhile: that is no damage, least of

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from tallymark_runtime.disk import ByteArray, Disk, File
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints.checkpoint import CheckpointError, open_file
-from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
+from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.fold.files import alert_files, cell_files
 from tallymark_store.fold.files.alert_files import AlertFile
 from tallymark_store.fold.files.cell_files import (

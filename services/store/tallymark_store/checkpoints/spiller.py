@@ -36,7 +36,7 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spill_merger import SpillMerger
 from tallymark_store.checkpoints.spill_writer import SpillWriter
-from tallymark_store.engine.poll_interval import Pace
+from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold, cold_groups, rules
 from tallymark_store.fold.files import cell_months
@@ -122,7 +122,7 @@ class Spilling:
         self._waits = 0  # turns that have left them where they are
         self._is_short = False  # whether a partition has too many files for more
 
-    async def run(self, pace: Pace) -> None:
+    async def run(self, pace: PollInterval) -> None:
         """Keep within the budget for ever."""
         while True:
             await pace.pause(POLL_S, self.spilled_units + self.spilled_alerts + self.merger.count)
@@ -218,7 +218,7 @@ class Spilling:
             if file.is_warm != cell_months.is_old(file.month, cut):
                 continue
             changed = await self._offload(file.cooled if file.is_warm else file.warm_up)
-            await partition.hold.wait()
+            await partition.totals_lock.wait()
             self._writer.check(partition)
             fold.state.replace_files([file], changed or file)
 
@@ -319,10 +319,10 @@ class Spilling:
         fold = partition.fold
         # Rankings wait until the whole piece has left memory: if each came in between, memory would shrink
         # slice by slice.
-        async with partition.hold.taken():
+        async with partition.totals_lock.exclusive():
             first = 0
             while first < piece.unit_count:
-                await partition.hold.wait()  # for an erasure's scan
+                await partition.totals_lock.wait()  # for an erasure's scan
                 self._writer.check(partition)
                 end = piece.end_of_slice(first, SLICE_RECORDS)
                 self.spilled_units += cold_groups.evict(fold, piece, first, end)

@@ -54,24 +54,24 @@ class LedgerRecounts:
         # By partition, of its last complete shedding: the leadership's generation, the last UTC month, and
         # the time.
         self._shed: dict[int, tuple[int, int, int]] = {}
-        self._store.bookkeeper.catch_up = self.catch_up
+        self._store.ledger_keeper.catch_up = self.catch_up
 
     async def run(self) -> None:
         """Make a pass whenever a recount is due, until the store stops."""
         store, loop = self._store, asyncio.get_running_loop()
         while True:
-            await store.bookkeeper.recounts_due.wait()
-            store.bookkeeper.recounts_due.clear()
+            await store.ledger_keeper.recounts_due.wait()
+            store.ledger_keeper.recounts_due.clear()
             began_s = loop.time()
             for number, partition in sorted(store.partitions.items()):
                 try:
                     if partition.epoch and partition.error is None:
                         await self._recount_undamaged(
-                            partition, store.bookkeeper.not_just_recounted(partition.judged.ledger.stale())
+                            partition, store.ledger_keeper.not_just_recounted(partition.judged.ledger.stale())
                         )
                 except TallymarkError as error:  # no room, no leadership, or damage
                     _log.info("partition %d: recounts are delayed: %s", number, error)
-                    store.bookkeeper.recounts_due.set()
+                    store.ledger_keeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
     async def _recount_undamaged(self, partition: Partition, chains: Sequence[Chain]) -> None:
@@ -124,7 +124,7 @@ class LedgerRecounts:
                 if await self._in_turns(
                     partition, chains[first : first + _SHED_A_TURN], last_month=last_month
                 ):
-                    store.bookkeeper.recounts_due.set()
+                    store.ledger_keeper.recounts_due.set()
                 if not (first + _SHED_A_TURN) % _SHED_A_COMMIT:
                     await self._wait_folded(partition, generation)
             self._shed[number] = generation, last_month, now_ns
@@ -153,8 +153,8 @@ class LedgerRecounts:
         last_month: int = NO_MONTH,
     ) -> Recounted:
         if chains:
-            self._store.bookkeeper.check_leading(partition)
-        return self._store.bookkeeper.recount(
+            self._store.ledger_keeper.check_leading(partition)
+        return self._store.ledger_keeper.recount(
             partition,
             chains,
             measured,

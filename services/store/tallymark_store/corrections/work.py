@@ -394,7 +394,7 @@ class Work:
         if refunds := partition.judged.refunds:
             records.append_correction(partition, _following(step, refunds=refunds))
         if partition.judged.ledger.features:
-            self._store.bookkeeper.post(partition)
+            self._store.ledger_keeper.post(partition)
 
     def _step(
         self,

@@ -1,8 +1,9 @@
 """Long polling for alert records: a waiting call receives new records as soon as the fold writes them.
 
-A call waits until there is something to return. `Tail` rechecks a waiting call only when one of the call's
-partitions has records that the call hasn't seen, or when this store stops leading that partition. There is no
-periodic check. Waiting calls cost the fold time only in the partitions that they name, once per log record.
+A call waits until there is something to return. `AlertTail` rechecks a waiting call only when one of the
+call's partitions has records that the call hasn't seen, or when this store stops leading that partition.
+There is no periodic check. Waiting calls cost the fold time only in the partitions that they name, once per
+log record.
 
 Every alert record in a response is committed, because only committed records are folded. That also holds at a
 deposed leader that doesn't yet know it is deposed. Its response may lack the newest records; the caller then
@@ -55,7 +56,7 @@ class _WaitingCall:
             self.news.set_result(None)
 
 
-class Tail:
+class AlertTail:
     """Answers `StoreTail` for one store. Use it on one event loop; close it at the end.
 
     Args:
@@ -199,7 +200,7 @@ class Tail:
             self._turn += 1
             first = self._turn % len(led)
             led = led[first:] + led[:first]
-            shares = share_out([news.length for news in led], call.limit)
+            shares = divide_limit([news.length for news in led], call.limit)
             parts += [news.part(share) for news, share in zip(led, shares, strict=True) if share]
         return TailResult(parts, refused)
 
@@ -238,7 +239,7 @@ def _news(partition: Partition, position: int) -> _News:
     return _News(partition, position, positions.position(number), number, end - number)
 
 
-def share_out(counts: list[int], limit: int) -> list[int]:
+def divide_limit(counts: list[int], limit: int) -> list[int]:
     """Divide a limit among partitions with so many records each, as evenly as possible; the first ones get the rest.
 
     The shares sum to the limit, or to the sum of the counts if that is less. No share is above its count.

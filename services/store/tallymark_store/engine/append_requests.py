@@ -67,7 +67,7 @@ class CheckedPayload(NamedTuple):
     data: Bytes
     columns: Ints
     metrics: PayloadMetrics
-    second: list[tuple[int, str]]  # see `SecondMetrics.of`
+    second: list[tuple[int, str]]  # see `DerivedMetrics.of`
 
 
 def may_be_fresh(request: AppendRequest, placed: CheckedPayload) -> bool:

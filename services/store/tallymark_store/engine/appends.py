@@ -58,7 +58,7 @@ from tallymark_store.engine.parked_appends import ParkedAppends
 from tallymark_store.fold.rules import V4_FEATURES, version_for
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import IdFileError
-from tallymark_store.partition.derived_events import count_again
+from tallymark_store.partition.derived_events import add_derived_events
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, LoggedVerdicts, Prepared, as_array, as_columns
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
@@ -113,7 +113,7 @@ class Appends:
         self._moving = store.moving
         self._clock = store.clock
         self._catalog = store.catalog
-        self._second_metrics = store.second_metrics
+        self._derived_metrics = store.derived_metrics
         self._loop = asyncio.get_running_loop()
         self._turn = turn_of(self._loop)
         self._running: set[asyncio.Task[None]] = set()
@@ -184,7 +184,7 @@ class Appends:
             request.kind == _EVENTS
             and isinstance(payload, bytes)
             and is_current
-            and not self._second_metrics.are_possible
+            and not self._derived_metrics.are_possible
             and PAYLOAD_HEADER_BYTES <= len(payload) <= limits.FRESH_BYTES_MAX
             and self._judge(request, partition, None, 0, check)
         ):
@@ -201,7 +201,7 @@ class Appends:
         elif (
             request.kind == _TAKES
             and (stale := stale_chains(ledger, schemas, *placed[:2], placed.metrics.slots))
-            and not self._store.bookkeeper.recount_briefly(partition, stale)
+            and not self._store.ledger_keeper.recount_briefly(partition, stale)
         ):
             self.run(self._after_recounts(request, partition, placed))
         else:
@@ -212,7 +212,7 @@ class Appends:
         status = core.validate_payload(data, len(data), 0, len(data), columns)
         if status != OK:
             raise explain(status, "payload")
-        second = self._second_metrics.of(data, columns) if self._second_metrics.are_possible else []
+        second = self._derived_metrics.of(data, columns) if self._derived_metrics.are_possible else []
         return CheckedPayload(data, columns, partition.judged.schemas.metrics_of(data, columns), second)
 
     def leading(self, number: int) -> Partition:
@@ -291,13 +291,13 @@ class Appends:
             raise
         except BaseException as error:
             # Whatever it was, the log does not hold these events: their ids must not stand for anything.
-            judge.back_out(
+            judge.roll_back(
                 partition, base, partition.judged.found.array if placed is None else placed.columns
             )
             if isinstance(error, IdFileError):
                 # Without it nobody can say which events are new: others have to, if there are others.
                 damage = DamagedError(f"partition {number}: {error}", partition=number)
-                self._store.refuse(partition, damage)
+                self._store.report_damage(partition, damage)
                 raise damage from error
             raise
         if item is not None:
@@ -310,7 +310,7 @@ class Appends:
                 self.sync_soon()
             if partition.judged.ledger.features and partition.judged.ledger.has_work and not at_ns:
                 # The answer waits for the overage and the alerts, so whoever has it can read them.
-                self._store.bookkeeper.post(partition, base)
+                self._store.ledger_keeper.post(partition, base)
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
         count_judged(self._store.counters, prepared, n)
         outcomes = prepared.answer.chunks
@@ -360,7 +360,7 @@ class Appends:
             # The record's payload, not the request's: the judge leaves out what events of erased accounts
             # say.
             data, columns = as_array(prepared.item.data), as_columns(prepared.item.columns)
-            return count_again(partition, prepared, data, columns, placed.second)
+            return add_derived_events(partition, prepared, data, columns, placed.second)
         return prepared
 
     async def _answer_with(
@@ -561,7 +561,7 @@ class Appends:
         try:
             found = self._wal.read(number, offset)
         except DamagedError as error:
-            self._store.refuse(self._store.partitions[number], error)
+            self._store.report_damage(self._store.partitions[number], error)
             raise
         assert found is not None, "the producer windows know only what the log holds"
         meta, body = found
@@ -579,7 +579,7 @@ class Appends:
                 records.refresh_schemas(self.leading(partition.partition))
             codes = [
                 *metric_codes(placed.data, placed.columns),
-                *(c for _, c in self._second_metrics.of(placed.data, placed.columns)),
+                *(c for _, c in self._derived_metrics.of(placed.data, placed.columns)),
             ]
             if request.kind == _TAKES or any(kind_of(code) is MetricKind.GRANTS for code in codes):
                 await self._learn_features(partition.partition)
@@ -607,7 +607,7 @@ class Appends:
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas
             chains = chains_of(ledger, schemas, *placed[:2], placed.metrics.slots)
-            await self._store.bookkeeper.wait_exact(partition, chains, may_rest=False)
+            await self._store.ledger_keeper.wait_exact(partition, chains, may_rest=False)
             self._append(request, is_resolved=True)
         except Exception as error:
             self._refuse(request, error)

@@ -72,7 +72,7 @@ class ControlRecords:
         meta = RecordMeta(number, kind, epoch, offset, 1, append_ns, append_ns, append_ns)
         self._store.wal.append(meta, [payload])
         item = FoldItem(offset + 1, offset, append_ns, _NO_EVENTS, _NO_COLUMNS, None, change)
-        partition.judged.take_control(item)
+        partition.judged.apply_control(item)
         self._store.folding.add(partition, item, may_alert=kind is RecordKind.THRESHOLDS)
         self._store.appends.written(number)
 
@@ -96,7 +96,7 @@ class ControlRecords:
         record = self._with_counting_parts(partition, record)
         self._write(partition, RecordKind.SCHEMA, partition.epoch, encode_record(record), record)
         if partition.judged.ledger.urgent:  # a load was applied or reverted
-            self._store.bookkeeper.post(partition)
+            self._store.ledger_keeper.post(partition)
 
     def _with_counting_parts(self, partition: Partition, record: MetricRecord) -> MetricRecord:
         """Return a metric's record with the ranges of time in which its parts count in a partition.
@@ -163,7 +163,7 @@ class ControlRecords:
     def append_feature(self, partition: Partition, record: FeatureRecord) -> None:
         """Write a feature: events behind the record use it up."""
         self._write(partition, RecordKind.FEATURE, partition.epoch, encode_feature(record), record)
-        self._store.bookkeeper.watch()
+        self._store.ledger_keeper.watch()
 
     def append_ledger_change(self, partition: Partition, change: LedgerChange, at_ns: int = 0) -> None:
         """Write a change of the ledger that no event makes.

@@ -36,9 +36,9 @@ from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import read_run
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.erased_values import WouldScanError
-from tallymark_store.partition.freeze import HOLDS_MAX
 from tallymark_store.partition.partition import Partition, joined_digest
 from tallymark_store.partition.prepared import FoldItem, Ints
+from tallymark_store.partition.totals_lock import LOCKED_PARTITIONS_MAX
 from tallymark_store.wal import DamagedError, Wal
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.pages import PageCheck, check_loaded
@@ -74,7 +74,8 @@ class Folding:
         on_folded: called with a partition after each fold of its records.
         watched: numbers of partitions whose alerts a subscriber waits for. Records that may raise one are
             folded first.
-        aside: runs functions that read held totals, HOLDS_MAX at once, in threads that do nothing else.
+        totals_offload: runs functions that read held totals, HOLDS_MAX at once, in threads that do nothing
+            else.
         check_pages: decides whether the loop may read spilled cells.
         offload: runs what waits for the disk.
 
@@ -94,7 +95,7 @@ class Folding:
         on_failed: Callable[[BaseException], None],
         on_folded: Callable[[Partition], None] = lambda _: None,
         watched: Collection[int] = (),
-        aside: Callable[..., Awaitable[Any]] = asyncio.to_thread,
+        totals_offload: Callable[..., Awaitable[Any]] = asyncio.to_thread,
         check_pages: PageCheck = check_loaded,
         offload: Callable[..., Awaitable[Any]] = asyncio.to_thread,
     ) -> None:
@@ -108,13 +109,13 @@ class Folding:
         self._on_failed = on_failed
         self._on_folded = on_folded
         self._watched = watched
-        self._aside = aside
+        self._totals_offload = totals_offload
         self._check_pages: PageCheck | None = check_pages
         self._offload = offload
         self._loads: dict[
             Partition, tuple[asyncio.Task[None], asyncio.Event]
         ] = {}  # with the event of its end
-        self._slots = asyncio.Semaphore(HOLDS_MAX)
+        self._slots = asyncio.Semaphore(LOCKED_PARTITIONS_MAX)
         self._loop = asyncio.get_running_loop()
         self._due = False
         self._timer: asyncio.TimerHandle | None = None  # of the next slice
@@ -328,7 +329,7 @@ class Folding:
     async def _load(self, partition: Partition, end: int, error: WouldWaitError) -> None:
         try:
             running = self._offload(error.wait)
-            await (partition.hold.run(running) if isinstance(error, WouldScanError) else running)
+            await (partition.totals_lock.run(running) if isinstance(error, WouldScanError) else running)
         finally:
             partition.loaded_end = end  # after a failure, too: the fold then waits for the disk itself
 
@@ -377,7 +378,7 @@ class Folding:
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
         while partition.applied < target:
             if partition.fold.state.held or partition.is_loading:
-                await (self._loads[partition][1] if partition.is_loading else partition.hold).wait()
+                await (self._loads[partition][1] if partition.is_loading else partition.totals_lock).wait()
                 self.check_kept(partition)
                 # Fold now, before the totals are held again.
                 deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
@@ -417,7 +418,7 @@ class Folding:
             DamagedError: a record on the way there, or a file of totals that it needs, is damaged.
             UnavailableError: the copy was discarded before the block began, or while the thread ran.
         """
-        async with partition.hold.taken():
+        async with partition.totals_lock.exclusive():
             # First without a thread, as that may take long where a copy is far behind; with the thread, the
             # rest.
             await self._fold_first(partition, fold_s)
@@ -435,7 +436,7 @@ class Folding:
 
     async def _run_held(self, partition: Partition, function: Callable[[], T]) -> T:
         try:
-            found: T = await partition.hold.run(self._aside(function))
+            found: T = await partition.totals_lock.run(self._totals_offload(function))
         finally:
             self.soon()
         self.check_kept(partition)

@@ -166,7 +166,7 @@ class Histories:
                     if partition.fold.rules.history == self._name:
                         self.waiting.discard(number)
                         break
-                await store.wait_news()
+                await store.wait_progress()
         try:
             await store.offload(self._disk.remove, NAME)
             await store.offload(self._disk.sync_dir)

@@ -30,7 +30,7 @@ from tallymark_store.ledger.storage.pending_events import event_rows, metric_key
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.posting_records import posting_record
+from tallymark_store.partition.pending_event_records import posting_record
 from tallymark_store.partition.prepared import Prepared
 from tallymark_store.wal import RecordKind, RecordMeta
 

@@ -15,12 +15,12 @@ PARTITIONS_A_STEP: Final = 8  # a pause has a step for each so many partitions
 EVENTS_A_PAUSE: Final = 1_000  # so many events end a pause; fewer can't fill memory or disk
 
 
-def steps_of(partition_count: int) -> int:
+def idle_factor(partition_count: int) -> int:
     """Return by how many times a quiet store's pauses are longer than a busy store's."""
     return max(partition_count // PARTITIONS_A_STEP, 1)
 
 
-class Pace:
+class PollInterval:
     """The intervals between the polls of one loop."""
 
     def __init__(self, store: Store) -> None:
@@ -36,7 +36,7 @@ class Pace:
             work: a count that rises with the loop's work. A look that has done work may have left more.
         """
         store = self._store
-        for _ in range(steps_of(len(store.partitions))):
+        for _ in range(idle_factor(len(store.partitions))):
             await asyncio.sleep(step_s)
             if work != self._work or store.wal.full or store.events_folded - self._events >= EVENTS_A_PAUSE:
                 break

@@ -65,7 +65,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     offload: Offload = asyncio.to_thread  # runs functions that wait for the disk
     # Runs functions that read totals while the fold waits for them (`partition.freezing`), or that wait for
     # the archive's remote storage; None: in threads of their own.
-    aside: Offload | None = None
+    dedicated_offload: Offload | None = None
     check_pages: PageCheck = check_loaded  # decides whether the loop may read pages of mapped files
     pause_reading: Callable[[bool], None] = lambda _: None  # True: clients must wait; False: no longer
     # Makes a connection for the lease alone, which a thread then renews; None: the event loop renews the

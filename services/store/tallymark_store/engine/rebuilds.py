@@ -19,9 +19,9 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 from tallymark_protocol.errors import ErrorCode, WireError
+from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.files.cell_files import TotalsDamagedError
-from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 STEP: Final = 4_000_000  # offsets that a thread folds at a time: a stop of the store waits for one such step
 
 
-class Refolding:
+class TotalsRebuilds:
     """Counts the totals of a store's partitions again, where that mends them.
 
     Args:
@@ -89,7 +89,7 @@ class Refolding:
             return  # the log has failed, or the copy was discarded
         partition.error = None
         if damage is not None:
-            self._store.refuse(partition, damage)
+            self._store.report_damage(partition, damage)
             return
         _log.warning("partition %d: its totals were recounted, and it is available again", number)
         self._store.tail.changed(number)
@@ -108,10 +108,10 @@ class Refolding:
             # A read that was under way may still fold a record or two.
             if counted.applied < partition.applied:
                 upto = min(counted.applied + STEP, partition.applied)
-                await to_the_end(self._offload(replay, wal, counted, upto))
+                await wait_despite_cancel(self._offload(replay, wal, counted, upto))
                 continue
-            async with partition.hold.taken():
-                await partition.hold.wait()  # for an erasure's scan
+            async with partition.totals_lock.exclusive():
+                await partition.totals_lock.wait()  # for an erasure's scan
                 if counted.applied == partition.applied:
                     partition.fold = counted.fold
                     partition.needs_log = True

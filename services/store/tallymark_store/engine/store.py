@@ -18,22 +18,23 @@ from typing import NamedTuple, Protocol
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError, WireError, to_wire
 from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
-from tallymark_store.engine.alert_tail import Tail
+from tallymark_store.dedicated_threads import DedicatedThreads
+from tallymark_store.engine.alert_tail import AlertTail
 from tallymark_store.engine.appends import Appends
 from tallymark_store.engine.control_records import ControlRecords
+from tallymark_store.engine.derived_metrics import DerivedMetrics
 from tallymark_store.engine.estimates import Estimates
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
 from tallymark_store.engine.pace_watch import PaceWatch
 from tallymark_store.engine.ports import Ports
-from tallymark_store.engine.rebuilds import Refolding
-from tallymark_store.engine.second_metrics import SecondMetrics
+from tallymark_store.engine.rebuilds import TotalsRebuilds
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.files.month_files import MonthFileDamagedError
 from tallymark_store.fold.rules import V2_HISTORIES, RaiseVersion
-from tallymark_store.partition.freeze import HOLDS_MAX, OwnThreads
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.totals_lock import LOCKED_PARTITIONS_MAX
 from tallymark_store.replication.driver import Identity, Replicating, SnapshotPort
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.key_requests import KeyRequests
@@ -45,10 +46,10 @@ from tallymark_store.wal import DamagedError, Position, Wal
 _log = logging.getLogger(__name__)
 
 CLOCKS_S = 0.02  # how often it is looked whether all members' clocks are known
-FILE_WAY_OUT = (
+DAMAGED_FILE_ADVICE = (
     "stop the server, and replace the file with the object in your backup whose name ends in the same way"
 )
-WAY_OUT = (
+DAMAGE_ADVICE = (
     "the files on disk were left unchanged. A partition with replicas on other stores recovers from them "
     "automatically; if this is "
     "the only replica, restore the whole data directory from a backup. Until then the partition is "
@@ -84,7 +85,7 @@ class Definitions(NamedTuple):
     metrics: MetricCatalog
     sources: SourceCatalog
     features: FeatureCatalog
-    second_metrics: SecondMetrics  # follows from the sources
+    derived_metrics: DerivedMetrics  # follows from the sources
 
 
 class Store:
@@ -118,7 +119,7 @@ class Store:
         self.partitions = partitions = data.partitions
         self.catalog = definitions.metrics
         self.features = definitions.features
-        self.second_metrics = definitions.second_metrics
+        self.derived_metrics = definitions.derived_metrics
         self.clock = clock = ports.clock
         self.stopped = stopped
         self.moving = ports.moving
@@ -138,7 +139,7 @@ class Store:
         self.waiters: list[asyncio.Future[None]] = []  # for the next sync or commit
         self.appends = Appends(self, ports.threads)
         self.control_records = ControlRecords(self)
-        self.bookkeeper = LedgerKeeper(self)
+        self.ledger_keeper = LedgerKeeper(self)
         self.replicating = Replicating(
             wal,
             partitions,
@@ -154,25 +155,31 @@ class Store:
             new_copy_id=ports.new_id,
         )
         self.replicas = self.replicating.replicas  # by partition; those with a copy here
-        self._hold_threads = OwnThreads(HOLDS_MAX, "totals")
+        self._hold_threads = DedicatedThreads(LOCKED_PARTITIONS_MAX, "totals")
         # It is made below.
-        self.tail = Tail(self.serving, lambda partition: self.folding.alerts_soon(partition), ports.offload)  # noqa: PLW0108
+        self.tail = AlertTail(
+            self.serving,
+            lambda partition: self.folding.alerts_soon(partition),  # noqa: PLW0108
+            ports.offload,
+        )
         self.folding = Folding(
             wal,
             partitions,
             clock,
             pause_reading=ports.pause_reading,
-            on_damage=self.refuse,
+            on_damage=self.report_damage,
             on_failed=self.log_failed,
             on_folded=self.tail.folded,
             watched=self.tail.watching,
-            aside=self._hold_threads if ports.aside is None else ports.aside,
+            totals_offload=self._hold_threads if ports.dedicated_offload is None else ports.dedicated_offload,
             check_pages=ports.check_pages,
             offload=ports.offload,
         )
         self.estimates = Estimates(self.folding, clock, ports.check_pages, ports.offload)
-        self.pace_watch = PaceWatch(self.bookkeeper.led, self.bookkeeper.write_alerts, self.estimates, clock)
-        self.refolding = Refolding(self, checkpoints.withdraw, ports.offload)
+        self.pace_watch = PaceWatch(
+            self.ledger_keeper.led, self.ledger_keeper.write_alerts, self.estimates, clock
+        )
+        self.rebuilds = TotalsRebuilds(self, checkpoints.withdraw, ports.offload)
 
     # ------------------------------------------------------------ requests
 
@@ -229,11 +236,11 @@ class Store:
             self.control_records.append_rules(partition, change)
         partition.history_due = False
 
-    def refuse(self, partition: Partition, error: DamagedError) -> None:
+    def report_damage(self, partition: Partition, error: DamagedError) -> None:
         """Refuse a partition in which a read has found damage; its copy counts for nothing, also after a restart.
 
         The exception is an only copy with damaged totals: its log has them, and they are counted again
-        (`refolding`). Without that log, a damaged month file fails only the calls that need it.
+        (`rebuilds`). Without that log, a damaged month file fails only the calls that need it.
         """
         if isinstance(error, MonthFileDamagedError) and not self.can_restore(partition):
             self.note_damaged_file(partition, error.file_name, error.message)
@@ -241,7 +248,7 @@ class Store:
         _log.error("%s", error.message)
         if self.partitions.get(partition.partition) is not partition:
             return  # the damaged copy was discarded meanwhile, and the new one has none of its bytes
-        if self.refolding.begin(partition, error):
+        if self.rebuilds.begin(partition, error):
             self.tail.changed(partition.partition)
             return
         replica = self.replicas.get(partition.partition)
@@ -261,7 +268,7 @@ class Store:
     def note_damaged_file(self, partition: Partition, name: str, message: str) -> None:
         """Tell the operator of a damaged file that only a backup has. The partition goes on serving."""
         if name not in partition.damaged_files:
-            partition.damaged_files[name] = f"{message}; {FILE_WAY_OUT}"
+            partition.damaged_files[name] = f"{message}; {DAMAGED_FILE_ADVICE}"
             _log.error("%s", partition.damaged_files[name])
 
     def damage_error(self, number: int, error: WireError) -> WireError:
@@ -269,7 +276,7 @@ class Store:
         replica = self.replicas.get(number)
         if replica is None or len(replica.membership.members) > 1:
             return WireError(int(ErrorCode.NOT_LEADER), True, error.message, error.details)
-        message = error.message if WAY_OUT in error.message else f"{error.message}; {WAY_OUT}"
+        message = error.message if DAMAGE_ADVICE in error.message else f"{error.message}; {DAMAGE_ADVICE}"
         return WireError(error.code, False, message, error.details)
 
     def on_metric_change(self, record: MetricRecord) -> None:
@@ -349,9 +356,9 @@ class Store:
         except (BackpressureError, UnavailableError) as error:
             _log.warning("partition %d: writing its new history is delayed: %s", number, error)
         if partition.judged.ledger.features:
-            self.bookkeeper.watch()
+            self.ledger_keeper.watch()
             if not partition.history_due and self.replicas[number].accepts_appends:
-                self.bookkeeper.post(partition)
+                self.ledger_keeper.post(partition)
         self.notify()
 
     def raise_rules(self, partition: Partition) -> None:
@@ -406,13 +413,13 @@ class Store:
         self.folding.soon()
 
     def notify(self) -> None:
-        """Wake the coroutines in `wait_news`."""
+        """Wake the coroutines in `wait_progress`."""
         waiting, self.waiters = self.waiters, []
         for future in waiting:
             if not future.done():
                 future.set_result(None)
 
-    async def wait_news(self) -> None:
+    async def wait_progress(self) -> None:
         """Wait for the next sync, commit, or change of a leadership.
 
         Raises:
@@ -428,7 +435,7 @@ class Store:
         """Wait until everything of the log below `position` is durable."""
         while not self.wal.is_synced(position):
             self.appends.threads.wake()
-            await self.wait_news()
+            await self.wait_progress()
 
     def generation(self, number: int) -> int:
         """Return a number that rises whenever a leadership of this store, or a copy, ends: its uncommitted records may go."""
@@ -451,7 +458,7 @@ class Store:
         self._check_generation(number, generation)
         while partition.high_watermark < offset:
             self.appends.threads.wake()
-            await self.wait_news()
+            await self.wait_progress()
             self._check_generation(number, generation)
 
     async def wait_durable(self, partition: Partition, offset: int) -> None:
@@ -468,7 +475,7 @@ class Store:
             if replica is None or replica.durable_end >= offset:
                 return
             self.appends.threads.wake()
-            await self.wait_news()
+            await self.wait_progress()
 
     def _check_generation(self, number: int, generation: int) -> None:
         if self.generation(number) != generation:
@@ -499,16 +506,16 @@ class Store:
     def halt(self) -> None:
         """Stop at once, as in a crash: write, send and answer nothing more."""
         self._halted = True
-        self.bookkeeper.close()
-        self.refolding.halt()
+        self.ledger_keeper.close()
+        self.rebuilds.halt()
         self.folding.close()
         self.appends.halt()
         self.replicating.close()
 
     async def close(self) -> None:
         """Sync the log's buffer, mark the log, and stop."""
-        self.bookkeeper.close()
-        await self.refolding.close()
+        self.ledger_keeper.close()
+        await self.rebuilds.close()
         self.tail.close()
         await self.appends.close(self.offload)
         self.replicating.close()

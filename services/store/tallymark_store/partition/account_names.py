@@ -167,12 +167,12 @@ class AccountNames:
 
     # ------------------------------------------------------------ changes
 
-    def take(self, change: NamesChange, offset: int) -> None:
+    def apply(self, change: NamesChange, offset: int) -> None:
         """Take in the change of the record at `offset`, which is behind all earlier ones."""
         self._ahead.append((offset, change))
         self._overlay.update(self._effects(change))
 
-    def settle(self, end_offset: int) -> None:
+    def advance(self, end_offset: int) -> None:
         """Move changes into the table: the records below an offset are committed and folded."""
         if not self._ahead or self._ahead[0][0] >= end_offset:
             return
@@ -187,7 +187,7 @@ class AccountNames:
         if len(self._recent) > max(_RECENT_MIN, len(self._table.numbers) // _RECENT_SHARE):
             self.table()
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Drop the changes of all records that are not folded."""
         self._ahead.clear()
         self._overlay.clear()

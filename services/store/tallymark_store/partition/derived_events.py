@@ -57,7 +57,7 @@ _WIDTHS: Final = {  # of the columns from accounts to properties
 }
 
 
-def count_again(
+def add_derived_events(
     partition: Partition, prepared: Prepared, payload: Bytes, columns: Ints, second: Sequence[tuple[int, str]]
 ) -> Prepared:
     """Add to a judged record the accepted events that count for second metrics.

@@ -48,7 +48,13 @@ from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_store.fold.metrics.schemas import PayloadMetrics, SchemaArrays
-from tallymark_store.partition import inherited_chunks, late_events, repeats, sealed_changes, together
+from tallymark_store.partition import (
+    atomic_chunks,
+    erased_events,
+    inherited_chunks,
+    retried_chunks,
+    sealed_changes,
+)
 from tallymark_store.partition.corrected_voids import refuse_corrected
 from tallymark_store.partition.dedup import LOOK_UP_ONLY, NEW, NOTHING_EXPIRED_NS, chunk_entries
 from tallymark_store.partition.prepared import (
@@ -175,7 +181,7 @@ def _may_have_late(partition: Partition, payload: bytes) -> bool:
     data, columns = as_array(payload), np.empty(COLUMNS, dtype=np.int64)
     if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
         return True
-    return late_events.may_have_late(partition.judged.erased, data, columns)
+    return erased_events.may_have_late(partition.judged.erased, data, columns)
 
 
 def prepare(
@@ -196,7 +202,7 @@ def prepare(
     """Judge a validated payload, and make its record and its answer.
 
     Only the dedup index remembers something already (`DedupIndex.judge` inserts as it looks up). Call
-    `remember` once the record is in the log; `back_out` where it is not, or where this raises.
+    `remember` once the record is in the log; `roll_back` where it is not, or where this raises.
 
     Args:
         partition: led by this store, its state as of the log's end.
@@ -213,7 +219,7 @@ def prepare(
         check: gets the blocks of ids that would be read from files. If it raises, nothing is remembered.
     """
     erased = partition.judged.erased
-    late = late_events.withheld(erased, payload, columns) if erased.end else None
+    late = erased_events.withheld(erased, payload, columns) if erased.end else None
     if late is not None:
         payload, columns, checksum = late.payload, late.columns, late.checksum
     n = int(columns[C_EVENTS])
@@ -244,7 +250,7 @@ def prepare(
         verdicts[late.is_late] = _ACCOUNT_ERASED
     has_repeats = new != len(chunks)
     if has_repeats:
-        repeats.mark(verdicts, judged.verdicts, firsts - base, counts)
+        retried_chunks.mark(verdicts, judged.verdicts, firsts - base, counts)
     if metrics.has_voids:
         refuse_corrected(partition, payload, columns, slots, verdicts)
     originals, stored = NO_OFFSETS, 0
@@ -273,8 +279,8 @@ def prepare(
                 check=check,
             )
 
-        if standing_together := together.flagged(chunks, judged.verdicts):
-            together.refuse_incomplete(
+        if standing_together := atomic_chunks.flagged(chunks, judged.verdicts):
+            atomic_chunks.refuse_incomplete(
                 standing_together,
                 firsts - base,
                 counts,
@@ -293,7 +299,7 @@ def prepare(
     else:
         found = LoggedVerdicts(base, verdicts, originals)
         stored_counts = inherited_chunks.recognise(partition, chunks, counts, judged)
-        outcomes, rests_on = repeats.answer(
+        outcomes, rests_on = retried_chunks.answer(
             partition, index, judged, firsts, counts, stored_counts, found, read_verdicts
         )
         answer = answer_with_rooms(outcomes, base, rooms)
@@ -310,7 +316,7 @@ def prepare(
     return Prepared(
         answer=answer,
         commit_offset=base + n,
-        relies_on_commit=len(originals) > 0 or (has_repeats and repeats.rest_on_others(judged)),
+        relies_on_commit=len(originals) > 0 or (has_repeats and retried_chunks.rest_on_others(judged)),
         record=[pack_batch_prefix(checksum, n, logged, originals), payload],
         min_time_ns=low,
         max_time_ns=high,
@@ -359,7 +365,7 @@ def remember(partition: Partition, prepared: Prepared) -> None:
     if len(prepared.chunks):
         partition.judged.windows.insert_slots(prepared.chunks)
     if partition.judged.ledger.features:
-        partition.judged.take_usage(
+        partition.judged.apply_usage(
             as_array(item.data), as_columns(item.columns), item.verdicts, item.base_offset, item.append_ns
         )
     if item.verdicts is not None:
@@ -368,7 +374,7 @@ def remember(partition: Partition, prepared: Prepared) -> None:
             partition.judged.refusals.add(item.base_offset, prepared.refused)
 
 
-def back_out(partition: Partition, base: int, columns: Ints) -> None:
+def roll_back(partition: Partition, base: int, columns: Ints) -> None:
     """Forget what the judge remembered of a payload: its record did not get into the log, which still ends at `base`."""
     partition.judged.windows.truncate(base)
     if columns[C_ID_ENCODING] == PLAIN:  # else there is nothing, and to look for it would take long

@@ -2,7 +2,7 @@
 
 The state holds the event ids and chunks in the log (`dedup`), the outcomes of recent records, the metrics,
 the account names, the ledger (`ledger`) and the log's rules, all as of one offset. `judge.remember` and
-`take_control` apply the leader's own records. Other records are applied as they are read from the log.
+`apply_control` apply the leader's own records. Other records are applied as they are read from the log.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class JudgedState:
         """Return the append time for a record that changes grants or rates: no earlier event may be timed at the change."""
         return max(now_ns, self.last_append_ns + any(record.books for record in self.ledger.features))
 
-    def take_control(self, item: FoldItem) -> None:
+    def apply_control(self, item: FoldItem) -> None:
         """Take a control record of this leadership into the judge's state: it is in the log's buffer."""
         assert item.base_offset == self.end, "a leader judges at the log's end"
         if isinstance(item.control, MetricRecord):
@@ -129,7 +129,7 @@ class JudgedState:
         self.last_append_ns = item.append_ns
         self.end = item.end_offset
 
-    def take_logged(
+    def apply_logged(
         self, meta: RecordMeta, body: Bytes, view: BatchView | None, columns: Ints, index: PartitionIndex
     ) -> None:
         """Take in the record of the log at `end`; `view` is its event batch, placed by `columns`, or None."""
@@ -172,13 +172,13 @@ class JudgedState:
             self.refunds = self.ledger.apply_correction(change, offset, append_ns)
 
     def _take_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
-        self.names.take(change, offset)
+        self.names.apply(change, offset)
         if change.erased:
             self.erased = self.erased.plus(change.erased, offset)
             self.ledger.erase(change.erased, offset, append_ns)
             self.refusals.erase(offset, change.erased)
 
-    def take_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
+    def apply_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
         """Take in a run of event batches of the log, which begins at `end`."""
         self.windows.insert_slots(run.chunks())
         for number, (meta, columns) in enumerate(zip(metas, run.columns, strict=True)):
@@ -187,7 +187,7 @@ class JudgedState:
             if columns[C_ID_ENCODING] == PLAIN:
                 if verdicts is None:
                     verdicts = np.zeros(meta.count, dtype=np.uint8)
-                self._take_ids(run.data, columns, verdicts, originals, meta, index)
+                self._apply_ids(run.data, columns, verdicts, originals, meta, index)
             if self.ledger.features:
                 self._take_logged_usage(run.data, columns, run.verdicts(number), meta)
         self.last_append_ns = max(self.last_append_ns, run.append_ns)
@@ -202,7 +202,7 @@ class JudgedState:
         self.windows.insert(chunks[new], meta.base_offset + starts[new], meta.base_offset, meta.append_ns)
         self.outcomes.note(meta.base_offset, meta.append_ns, view.verdicts, view.originals)
         if columns[C_ID_ENCODING] == PLAIN:
-            self._take_ids(view.data, columns, verdicts, view.originals, meta, index)
+            self._apply_ids(view.data, columns, verdicts, view.originals, meta, index)
         if self.ledger.features:
             self._take_logged_usage(view.data, columns, view.verdicts, meta)
 
@@ -213,9 +213,9 @@ class JudgedState:
             refused := logged_refusals(self.ledger, data, columns, self.schemas, meta.append_ns, verdicts)
         ):
             self.refusals.add(meta.base_offset, refused)
-        self.take_usage(data, columns, verdicts, meta.base_offset, meta.append_ns)
+        self.apply_usage(data, columns, verdicts, meta.base_offset, meta.append_ns)
 
-    def take_usage(
+    def apply_usage(
         self, data: Bytes, columns: Ints, verdicts: Bytes | None, base_offset: int, append_ns: int
     ) -> None:
         """Have a batch's accepted events make grants, use them up, or give back.
@@ -225,7 +225,7 @@ class JudgedState:
         version = self.rules.version
         self.ledger.apply(data, columns, self.schemas, verdicts, base_offset, append_ns, version=version)
 
-    def _take_ids(
+    def _apply_ids(
         self,
         data: Bytes,
         columns: Ints,
@@ -285,27 +285,27 @@ class JudgedState:
             fingerprints[lost] = ~fingerprints[lost]
         self.dedup.renew_record(keys_lo, keys_hi, fingerprints, base + repeats, originals)
 
-    def settle(self, end_offset: int, append_ns: int) -> None:
+    def advance(self, end_offset: int, append_ns: int) -> None:
         """Let go of old chunks and outcomes: the records below an offset are committed and folded."""
         self._elapsed.note(append_ns)
         self.windows.advance(end_offset, append_ns, self._elapsed.before(limits.PRODUCER_RETENTION_NS))
         self.keeps_chunks |= self._elapsed.total_ns > limits.PRODUCER_RETENTION_NS
         self.outcomes.advance(end_offset, append_ns)
-        self.names.settle(end_offset)
-        self.refusals.settle(end_offset, append_ns)
+        self.names.advance(end_offset)
+        self.refusals.advance(end_offset, append_ns)
         if self.taken_out:
             self.taken_out = {step: out for step, out in self.taken_out.items() if step >= end_offset}
         self.ledger.commit(end_offset, append_ns)
 
-    def take_back(self, fold: Fold, index: PartitionIndex) -> None:
+    def roll_back(self, fold: Fold, index: PartitionIndex) -> None:
         """Go back to the offset of the fold."""
         applied = fold.applied
         if self.end > applied:
             self.dedup.truncate(applied)
             self.windows.truncate(applied)
             self.outcomes.truncate(applied)
-            self.names.take_back()
-            self.refusals.take_back()
+            self.names.roll_back()
+            self.refusals.roll_back()
             self.taken_out = {}
             self.ledger.roll_back(applied)
             # Metrics that only uncommitted records have brought are gone with these.

@@ -27,12 +27,12 @@ from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
 from tallymark_store.ledger.updates.review_flags import mark_ledger_change
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
-from tallymark_store.partition.freeze import TotalsHold
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
 from tallymark_store.partition.record_runs import Run
 from tallymark_store.partition.refusals import Refusals
 from tallymark_store.partition.restrictions import Restrictions
+from tallymark_store.partition.totals_lock import TotalsLock
 from tallymark_store.wal import PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import BatchView, parse_batch
 from tallymark_store.wal.pages import PageCheck
@@ -88,7 +88,7 @@ class Partition:
 
         # The fold's state, as of `applied`.
         self.fold = Fold(partition, hash_seed=salt)
-        self.hold = TotalsHold(self)
+        self.totals_lock = TotalsLock(self)
         # The newest checkpoint has rotted, or may have: another one is due, and until then the log is kept.
         self.needs_log = False
         # By name, what is wrong with the files that only a backup can replace.
@@ -161,7 +161,7 @@ class Partition:
         Committed records are judged again as they are folded; the others are the next leader's to keep or to
         discard.
         """
-        self.judged.take_back(self.fold, self.index)
+        self.judged.roll_back(self.fold, self.index)
         self.restrictions = None
         self.schemas_stale = False
         self.epoch = 0
@@ -217,7 +217,7 @@ class Partition:
         self.fold.advance(end_offset)
         if self.fold.billings.count != self.judged.ledger.billings.count:
             self.fold.billings.follow(self.judged.ledger.billings, end_offset)
-        self.judged.settle(end_offset, append_ns)
+        self.judged.advance(end_offset, append_ns)
 
     # ------------------------------------------------------------ records of the log
 
@@ -236,7 +236,7 @@ class Partition:
         assert meta.base_offset == self.applied, "records are folded in order"
         view = self._placed(meta, body, columns)
         if self.judged.end == meta.base_offset:
-            self.judged.take_logged(meta, body, view, columns, self.index)
+            self.judged.apply_logged(meta, body, view, columns, self.index)
         events = size = 0
         if view is not None:
             self.fold.apply(view.data, columns, view.verdicts, meta.base_offset, meta.append_ns, check)
@@ -269,13 +269,13 @@ class Partition:
             "a run is judged as a whole, or not at all"
         )
         if self.judged.end == base:
-            self.judged.take_run(run, [meta for meta, _ in records], self.index)
+            self.judged.apply_run(run, [meta for meta, _ in records], self.index)
         self._fold_run(run, check)
         return run.events, run.payload_bytes
 
     def judge_logged(self, meta: RecordMeta, body: Bytes, columns: Ints) -> None:
         """Take the record at `judged.end`, ahead of the fold, into the judge's state; see `apply_logged`."""
-        self.judged.take_logged(meta, body, self._placed(meta, body, columns), columns, self.index)
+        self.judged.apply_logged(meta, body, self._placed(meta, body, columns), columns, self.index)
 
     @staticmethod
     def _placed(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | None:

@@ -86,7 +86,7 @@ class Refusals:
         """Take the record at an offset, which erases some accounts."""
         self._pending.append(_Record(offset, (), frozenset(accounts)))
 
-    def settle(self, end_offset: int, append_ns: int) -> None:
+    def advance(self, end_offset: int, append_ns: int) -> None:
         """Count the records below an offset, which are folded. The last of them has `append_ns`."""
         if not self.since_ns:
             self.since_ns = append_ns
@@ -97,7 +97,7 @@ class Refusals:
             for key in [key for key in self._known if key[0] in erased] if erased else ():
                 del self._known[key]
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Forget the records that aren't folded."""
         self._pending.clear()
 

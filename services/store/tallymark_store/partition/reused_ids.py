@@ -44,11 +44,11 @@ from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
+from tallymark_store.partition.atomic_chunks import are_together
 from tallymark_store.partition.judge import chunk_words, counts_of, ids_of
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Words
 from tallymark_store.partition.remembered_ids import RememberedIds
-from tallymark_store.partition.together import are_together
 from tallymark_store.wal import PartitionIndex
 
 _DUPLICATE: Final = int(Reason.DUPLICATE)

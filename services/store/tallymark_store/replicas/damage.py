@@ -35,7 +35,7 @@ def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> N
     """
     if are_raw_events_lost(store, error):
         return
-    store.refuse(partition, error)
+    store.report_damage(partition, error)
     found = partition.error
     if found is not None and found.code in {ErrorCode.PARTITION_UNAVAILABLE, ErrorCode.NOT_LEADER}:
         raise UnavailableError(found.message, code=found.code, retriable=found.retriable) from error

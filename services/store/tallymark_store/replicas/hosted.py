@@ -19,8 +19,8 @@ from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.store import WAY_OUT, Store
-from tallymark_store.partition.freeze import to_the_end
+from tallymark_store.dedicated_threads import wait_despite_cancel
+from tallymark_store.engine.store import DAMAGE_ADVICE, Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.coordination import Coordination
@@ -115,7 +115,7 @@ class HostedReplicas:
             partition.error = store.damage_error(number, partition.error)
 
     def _refuse(self, partition: Partition, why: str) -> None:
-        message = f"partition {partition.partition}: {why}; {WAY_OUT}"
+        message = f"partition {partition.partition}: {why}; {DAMAGE_ADVICE}"
         partition.error = WireError(int(ErrorCode.PARTITION_DAMAGED), False, message)
         self._report(message)
 
@@ -269,7 +269,7 @@ class HostedReplicas:
         if states == file.states and has_newer_rules <= file.has_newer_rules:
             return True
         try:
-            await to_the_end(
+            await wait_despite_cancel(
                 self._store.offload(file.raise_watermarks(states, has_newer_rules=has_newer_rules))
             )
         except DiskError as error:

@@ -207,7 +207,7 @@ class Loans:
                 ) from None
             damage = damage_in_use(loan.partition, error)
             if damage is not None:
-                self._store.refuse(loan.partition, damage)
+                self._store.report_damage(loan.partition, damage)
                 raise damage from None
             raise DamagedError(f"partition {number}: {error}", partition=number) from None
 

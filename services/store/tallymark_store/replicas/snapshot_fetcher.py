@@ -20,7 +20,7 @@ from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as archives
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
-from tallymark_store.engine.disk_room import DiskReserve
+from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, TERMS

@@ -65,7 +65,7 @@ RETRY_S: Final = 0.2  # between attempts
 
 
 class RecordNews(Protocol):
-    """Hears of changed records: `partition_news.PartitionNews`."""
+    """Hears of changed records: `coordinator_listener.CoordinatorListener`."""
 
     def on_leader(self, partition: int, holder: str, epoch: int) -> None:
         """Take the node that holds the leader key since this epoch; "": the key is gone."""

@@ -38,7 +38,7 @@ CREATING_MAX: Final = 16
 
 
 class KeyNews(Protocol):
-    """Hears what becomes of the keys: `partition_news.PartitionNews`."""
+    """Hears what becomes of the keys: `coordinator_listener.CoordinatorListener`."""
 
     def seen(self, partition: int) -> int:
         """Return the highest epoch or metric uid in a partition's log."""

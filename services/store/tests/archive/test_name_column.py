@@ -29,9 +29,9 @@ ACME, ZOO, LONG = NAMED | 7, NAMED | 70, 2**64 - 1
 
 def known(registered: dict[int, str], forgotten: tuple[int, ...] = ()) -> AccountNames:
     names = AccountNames()
-    names.take(NamesChange([(number, name.encode()) for number, name in registered.items()]), 0)
-    names.take(NamesChange(forgotten=[*forgotten]), 1)
-    names.settle(2)
+    names.apply(NamesChange([(number, name.encode()) for number, name in registered.items()]), 0)
+    names.apply(NamesChange(forgotten=[*forgotten]), 1)
+    names.advance(2)
     return names
 
 

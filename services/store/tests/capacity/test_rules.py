@@ -68,8 +68,12 @@ def test_spillable_state_gives_way():
 
     In a store that has never fitted, it gives way only to the machine's limit.
     """
-    assert [memory_budget.room_of(800, 800, size) for size in (0, 300, 790)] == [800, 500, 100]
-    assert [memory_budget.room_of(800, limit, 1_500) for limit in (None, 4_000, 2_000)] == [800, 800, 500]
+    assert [memory_budget.spillable_bytes(800, 800, size) for size in (0, 300, 790)] == [800, 500, 100]
+    assert [memory_budget.spillable_bytes(800, limit, 1_500) for limit in (None, 4_000, 2_000)] == [
+        800,
+        800,
+        500,
+    ]
 
 
 def test_a_container_counts_all_its_processes(tmp_path):

@@ -19,7 +19,7 @@ from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 from tallymark_store.archive import merge_policy
 from tallymark_store.checkpoints import checkpoint, checkpointer, id_merger, log_recycler, writer
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.engine.disk_room import DiskReserve
+from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.node import StoreNode
 from tallymark_store.partition.folder import folder
 

@@ -486,7 +486,7 @@ async def test_damage_of_a_copy_that_is_gone_says_nothing_of_the_new_one(cluster
     store = next(iter(cluster.nodes.values())).store
     there = store.partitions[0]
     gone = Partition(0, dedup_window_ns=1, indexes=store.wal.partitions, salt=1)
-    store.refuse(gone, DamagedError("partition 0: gone", partition=0))
+    store.report_damage(gone, DamagedError("partition 0: gone", partition=0))
     assert store.partitions[0] is there
     assert there.error is None
     assert store.replicas[0].role is not Role.DAMAGED

@@ -16,7 +16,7 @@ from tallymark_protocol.errors import BackpressureError, ErrorCode, InvalidReque
 from tallymark_protocol.messages import StoreTail, TailResult
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema, PeriodType
 from tallymark_store.engine import fold_scheduler
-from tallymark_store.engine.alert_tail import WAITING_MAX, Tail, share_out
+from tallymark_store.engine.alert_tail import WAITING_MAX, AlertTail, divide_limit
 from tallymark_store.fold.alerts.alert_positions import POSITIONS_PER_S, AlertPositions
 from tallymark_store.fold.files.alert_files import AlertFiles
 from tallymark_store.partition.account_names import AccountNames
@@ -66,7 +66,7 @@ class World:
     def __init__(self, **counts: int) -> None:
         self.led = {int(name[1:]): Records(int(name[1:]), count) for name, count in counts.items()}
         self.folds: list[int] = []  # partitions that were asked to fold
-        self.tail = Tail(self.serving, self.fold)  # type: ignore[arg-type]
+        self.tail = AlertTail(self.serving, self.fold)  # type: ignore[arg-type]
 
     def fold(self, partition: Records) -> None:
         if partition.may_alert:
@@ -253,7 +253,7 @@ def test_shares_are_even_and_waste_nothing(counts: list[int], limit: int) -> Non
     """The shares sum to the limit or to all records; a partition with a smaller share than another got all of
     its records.
     """
-    shares = share_out(counts, limit)
+    shares = divide_limit(counts, limit)
     assert sum(shares) == min(limit, sum(counts))
     for share, count in zip(shares, counts, strict=True):
         assert 0 <= share <= count

@@ -97,9 +97,9 @@ def test_any_history_agrees_with_the_model(steps: list[tuple[str, object]]) -> N
             elif kind == "settle":
                 assert isinstance(given_, int)
                 folded = min(folded + given_, offset)
-                names.settle(folded)
+                names.advance(folded)
             elif kind == "demote":
-                names.take_back()
+                names.roll_back()
                 records = [entry for entry in records if entry[0] < folded]
                 offset = folded
             else:
@@ -108,10 +108,10 @@ def test_any_history_agrees_with_the_model(steps: list[tuple[str, object]]) -> N
                 assert names.digest() == digest
                 for at, later in records:
                     if at >= folded:
-                        names.take(later, at)
+                        names.apply(later, at)
             if change is not None and change != NamesChange():
                 records.append((offset, decode_names(encode_names(change))))
-                names.take(change, offset)
+                names.apply(change, offset)
                 offset += 1
         final, settled = Model(), Model()
         for at, change in records:
@@ -134,10 +134,10 @@ def test_a_million_names_take_little_memory() -> None:
     texts = [f"cus_{rng.getrandbits(80):020x}".encode() for _ in range(20_000)]
     for start in range(0, len(texts), 1_000):
         change = NamesChange([(rules.first_number(text), text) for text in texts[start : start + 1_000]])
-        names.take(change, start)
-        names.settle(start + 1)
-    names.take(NamesChange(forgotten=[rules.first_number(texts[7])]), 20_000)
-    names.settle(20_001)
+        names.apply(change, start)
+        names.advance(start + 1)
+    names.apply(NamesChange(forgotten=[rules.first_number(texts[7])]), 20_000)
+    names.advance(20_001)
     names.table()
     assert len(names) == 20_000
     assert names.memory_bytes < 60 * len(texts)
@@ -155,8 +155,8 @@ def test_a_record_of_a_later_release_is_refused(payload: bytes) -> None:
 def test_checkpoints_with_unsound_names_are_refused() -> None:
     """Offsets of texts that don't fit would give an account another one's name."""
     names = AccountNames()
-    names.take(NamesChange([(NUMBERS[0], b"acme"), (NUMBERS[1], b"zed")]), 0)
-    names.settle(1)
+    names.apply(NamesChange([(NUMBERS[0], b"acme"), (NUMBERS[1], b"zed")]), 0)
+    names.advance(1)
     parts = names.parts()
     for changed in ({"names.texts": b"acmeze"}, {"names.numbers": parts["names.numbers"][::-1]}):  # type: ignore[call-overload]
         with pytest.raises(ValueError, match="inconsistent"):

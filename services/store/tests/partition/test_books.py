@@ -49,7 +49,7 @@ from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
 from tallymark_store.ledger.storage.tables import number_of
 from tallymark_store.partition import judge
-from tallymark_store.partition.posting_records import posting_record
+from tallymark_store.partition.pending_event_records import posting_record
 from tallymark_store.wal import RecordKind
 
 from .. import plans_model as model

@@ -416,7 +416,7 @@ def test_a_batch_that_the_log_refused_leaves_no_trace() -> None:
     before = len(partition.judged.windows)
     prepared, columns = driver.prepare(0, payload_of(events, chunks), BASE)
     assert prepared.stored == 50
-    judge.back_out(partition, partition.log_end, columns)
+    judge.roll_back(partition, partition.log_end, columns)
     assert len(partition.judged.windows) == before
     driver.append(0, [event(2, "sum")] * 10, [(2, 0, BASE, 10, 1)], BASE)
     again = driver.append(0, events, chunks, BASE)
@@ -553,7 +553,7 @@ class Model:
         data = payload_of(events, chunks)
         if self.rng.random() < 0.1:  # the log is busy, and the batch is sent again
             _, columns = self.driver.prepare(number, data, self.now)
-            judge.back_out(partition, partition.log_end, columns)
+            judge.roll_back(partition, partition.log_end, columns)
         prepared = self.driver.append(number, events, chunks, self.now)
         assert outcomes(prepared, chunks) == expected
         assert prepared.stored == stored

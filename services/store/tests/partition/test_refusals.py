@@ -31,7 +31,7 @@ CAPS = [
 
 def refuse(refusals, account, time_ns, cap="", amount=1):
     refusals.add(0, [Refusal(account, 0, RefusalRow(time_ns, amount, 0, 0, False, cap))])
-    refusals.settle(1, time_ns)
+    refusals.advance(1, time_ns)
 
 
 def test_refusals_take_fixed_memory():

@@ -128,8 +128,8 @@ async def test_names_of_accounts_are_no_part_of_the_comparison() -> None:
     directory.send(40)
     directory.checkpoint()
     names = directory.driver.partitions[0].judged.names
-    names.take(NamesChange([(2**63 + 1, b"acme")]), 0)
-    names.settle(1)
+    names.apply(NamesChange([(2**63 + 1, b"acme")]), 0)
+    names.advance(1)
     await directory.archived()
     directory.stop()
     report = directory.verify()

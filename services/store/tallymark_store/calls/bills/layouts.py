@@ -145,7 +145,7 @@ def _feature_subject(
     place = ledger.place_of(feature.uid)
     zone = feature.zone if place < 0 else ledger.features[place].zone
     source = LineSource(overage.uid, feature.feature.code, int(overage.schema.agg_type), is_feature=True)
-    sealed_ns = store.bookkeeper.sealed_ns(partition, feature)
+    sealed_ns = store.ledger_keeper.sealed_ns(partition, feature)
     return Subject(source, overage, partial(month_of, zone=zone), zone, place, sealed_ns)
 
 

@@ -49,7 +49,7 @@ from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.ledger.updates.cap_corrections import capped_properties
-from tallymark_store.partition.withdrawn import undeclared_in
+from tallymark_store.partition.withdrawn_takes import undeclared_in
 
 _ATTEMPTS_MAX: Final = 8  # at an event that released SDKs or corrections change at the same time
 _RECORD_EVENTS_MAX: Final = (1 + limits.SOURCE_METRICS_MAX) * limits.APPEND_EVENTS_MAX
@@ -286,7 +286,7 @@ class Void:
         marks = reserved if amended is None else reserved | {AMENDED: "yes"}
         events = [self._copy(one, part, marks) for one, part in zip(subtracted, parts, strict=True)]
         if amended is not None:
-            counting = self._store.second_metrics.counting(event.metric_code)
+            counting = self._store.derived_metrics.counting(event.metric_code)
             events.insert(0, amended)
             events += [  # a former second metric gets no event by itself
                 msgspec.structs.replace(

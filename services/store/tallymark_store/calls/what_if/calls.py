@@ -155,7 +155,7 @@ class _Step:
     async def _compare(self, account: int, place: int) -> None:
         partition, ledger = self._partition, self._ledger
         if ledger.is_stale(account, place):
-            await self._store.bookkeeper.wait_exact(partition, [(account, place)])
+            await self._store.ledger_keeper.wait_exact(partition, [(account, place)])
             self._follow_definitions()
         if place not in ledger.versions.beginnings:
             return

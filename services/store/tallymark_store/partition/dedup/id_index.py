@@ -127,7 +127,7 @@ class DedupIndex:
         """Entries below this offset in the table count for nothing."""
         return max(self._keep_offset, self.spilled_end)
 
-    def shards_a_turn(self) -> int:
+    def shards_per_iteration(self) -> int:
         """Return how many shards may be read in one turn of the loop: one, unless all have next to nothing."""
         return min(max(SHARD_COUNT * IDS_A_TURN // max(len(self), 1), 1), SHARD_COUNT)
 

@@ -19,22 +19,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import AsyncIterator, Awaitable
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from tallymark_framing.shields import shield
+from tallymark_store.dedicated_threads import wait_despite_cancel
 
 if TYPE_CHECKING:
     from tallymark_store.partition.partition import Partition
 
 T = TypeVar("T")
 
-HOLDS_MAX: Final = 2  # of all partitions at once: each keeps a processor busy
+LOCKED_PARTITIONS_MAX: Final = 2  # of all partitions at once: each keeps a processor busy
 
 
-class TotalsHold:
+class TotalsLock:
     """The right to hold a partition's totals, for one function after the other."""
 
     def __init__(self, partition: Partition) -> None:
@@ -44,7 +42,7 @@ class TotalsHold:
         self._readers = 0  # threads that read the totals now
 
     @contextlib.asynccontextmanager
-    async def taken(self) -> AsyncIterator[None]:
+    async def exclusive(self) -> AsyncIterator[None]:
         """Keep other functions from holding the totals in the block. The fold goes on until `run`."""
         async with self._lock:
             yield
@@ -58,7 +56,7 @@ class TotalsHold:
         self._partition.fold.state.held = True
         self._released.clear()
         try:
-            return await to_the_end(running)
+            return await wait_despite_cancel(running)
         finally:
             self._readers -= 1
             if not self._readers:
@@ -69,33 +67,3 @@ class TotalsHold:
         """Wait until nobody holds the totals; nobody will for the rest of this turn of the loop."""
         while self._partition.fold.state.held:
             await self._released.wait()
-
-
-class OwnThreads:
-    """Threads for one purpose: up to `count` functions at once start without waiting."""
-
-    def __init__(self, count: int, name: str) -> None:
-        self._executor = ThreadPoolExecutor(count, name)
-
-    async def __call__(self, function: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        """Run a function in a thread."""
-        return await asyncio.get_running_loop().run_in_executor(
-            self._executor, partial(function, *args, **named)
-        )
-
-    def close(self) -> None:
-        """Let the threads end."""
-        self._executor.shutdown(wait=False)
-
-
-async def to_the_end(running: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
-    """Wait for a thread's work, also after a cancellation: nothing can stop the thread."""
-    task: asyncio.Future[T] = asyncio.ensure_future(running)
-    try:
-        return await shield(task)
-    except asyncio.CancelledError:
-        on_cancel()
-        while not task.done():
-            with contextlib.suppress(asyncio.CancelledError, Exception):
-                await shield(task)
-        raise

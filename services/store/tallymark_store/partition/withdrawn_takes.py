@@ -26,7 +26,7 @@ from tallymark_store.wal import RecordMeta
 REASON: Final = "the caller was told no, as no answer had come in time"
 
 
-def with_twins(
+def with_derived_events(
     data: Bytes, columns: Ints, verdicts: Bytes | None, event: int, counting: Callable[[str], list[str]]
 ) -> list[int]:
     """Return the places in a record of an accepted event, and of the same event for the metrics that count it as well.

@@ -32,7 +32,7 @@ def steps(monkeypatch):
 )
 async def test_work_events_or_a_full_log_end_a_pause(steps, partitions, work, events, is_full, wanted):
     store = SimpleNamespace(partitions=range(partitions), events_folded=0, wal=SimpleNamespace(full=False))
-    pace = poll_interval.Pace(store)
+    pace = poll_interval.PollInterval(store)
     await pace.pause(0.25, 0)
     assert steps == [0.25], "the first look comes soon"
     store.events_folded, store.wal.full = events, is_full

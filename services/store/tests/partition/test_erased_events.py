@@ -11,7 +11,7 @@ from tallymark_protocol.chunks.payload import COLUMNS, OK, validate_payload
 from tallymark_protocol.chunks.single_events import read_event
 from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_store.fold.erased_accounts import NOBODY
-from tallymark_store.partition.late_events import withheld
+from tallymark_store.partition.erased_events import withheld
 
 from ..payload_builder import event
 from ..store_driver import payload_of

@@ -12,7 +12,7 @@ from tallymark_store.partition.prepared import Bytes, Ints
 _REMEMBERED_MAX: Final = 1_024  # metric tables of payloads
 
 
-class SecondMetrics:
+class DerivedMetrics:
     """Determines which entries of a payload's metric table also count for a derived metric.
 
     Attributes:

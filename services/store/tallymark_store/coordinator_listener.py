@@ -20,7 +20,7 @@ from tallymark_store.replication.replica import Replica
 _log = logging.getLogger(__name__)
 
 
-class PartitionNews:
+class CoordinatorListener:
     """Tells a store's replicas of their leader keys and members.
 
     Args:

@@ -12,10 +12,11 @@ import pytest
 from tallymark_protocol.messages import PartitionStatus, StoreDigest, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.snapshots import restore_fold
 from tallymark_store.partition.folder import folder
-from tallymark_store.partition.freeze import HOLDS_MAX, to_the_end
+from tallymark_store.partition.totals_lock import LOCKED_PARTITIONS_MAX
 
 from ..cluster_driver import Cluster
 from ..payload_builder import event
@@ -85,7 +86,7 @@ async def test_writes_go_on_while_totals_are_held(cluster: Cluster, what: str) -
     before = await node.call(StoreDigest(partition=0, recount=True))
     assert isinstance(before, PartitionStatus)
     gate = Gate()
-    node.store.folding._aside = gate
+    node.store.folding._totals_offload = gate
     if what == "checkpoint":
         holding = asyncio.ensure_future(node.checkpointer.take())  # type: ignore[union-attr]
     else:
@@ -131,7 +132,7 @@ async def test_holds_come_one_after_the_other_and_the_fold_gets_on_between(clust
     node = cluster.nodes["a"]
     await cluster.append("a", sums(1), (1, 0))
     gate = Gate()
-    node.store.folding._aside = gate
+    node.store.folding._totals_offload = gate
     asked = [asyncio.ensure_future(node.call(ranking(cluster))) for _ in range(4)]
     await cluster.until(lambda: gate.waiting)
     assert gate.waiting == 1
@@ -147,7 +148,7 @@ async def test_a_read_waits_for_one_hold_only(cluster: Cluster) -> None:
     node = cluster.nodes["a"]
     await cluster.append("a", sums(1), (1, 0))
     gate = Gate()
-    node.store.folding._aside = gate
+    node.store.folding._totals_offload = gate
     order: list[str] = []
     first = asyncio.ensure_future(node.call(ranking(cluster)))
     await cluster.until(lambda: gate.waiting)
@@ -182,7 +183,7 @@ async def test_a_copy_that_is_far_behind_keeps_no_thread_busy(cluster: Cluster) 
     try:
         entering = asyncio.ensure_future(enter(folding.held(partition, fold_s=None)))
         await begun.wait()
-        assert folding._slots._value == HOLDS_MAX
+        assert folding._slots._value == LOCKED_PARTITIONS_MAX
         # A ranking with little time goes on with the records folded so far.
         assert await folding._fold_first(partition, 0.001) is None
     finally:
@@ -203,7 +204,7 @@ async def test_a_hold_waits_for_a_thread_without_holding(cluster: Cluster) -> No
     node = cluster.nodes["a"]
     await cluster.append("a", sums(1), (1, 0))
     folding = node.store.folding
-    for _ in range(HOLDS_MAX):
+    for _ in range(LOCKED_PARTITIONS_MAX):
         await folding._slots.acquire()
     asked = asyncio.ensure_future(node.call(ranking(cluster)))
     for _ in range(20):
@@ -223,7 +224,7 @@ async def test_totals_stay_held_until_the_thread_has_ended(cluster: Cluster) -> 
     partition = node.store.partitions[0]
     await cluster.append("a", sums(1), (1, 0))
     gate = Gate()
-    node.store.folding._aside = gate
+    node.store.folding._totals_offload = gate
     asked = asyncio.ensure_future(node.call(ranking(cluster)))
     await cluster.until(lambda: gate.waiting)
     asked.cancel()
@@ -254,7 +255,7 @@ async def test_nothing_goes_to_files_while_totals_are_held() -> None:
         await cluster.append("a", [event(account, "sum") for account in range(50)], (1, sequence))
     assert await cluster.count("a", 7) == 4
     gate = Gate()
-    node.store.folding._aside = gate
+    node.store.folding._totals_offload = gate
     holding = asyncio.ensure_future(node.call(ranking(cluster)))
     await cluster.until(lambda: gate.waiting)
     assert not partition.fold.state.spilled.files
@@ -283,9 +284,9 @@ async def test_the_error_of_a_thread_is_told_once() -> None:
         raise ValueError("no")
 
     with pytest.raises(ValueError, match="no"):
-        await to_the_end(fails())
+        await wait_despite_cancel(fails())
     seen: list[str] = []
-    task = asyncio.ensure_future(to_the_end(fails(), lambda: seen.append("cancelled")))
+    task = asyncio.ensure_future(wait_despite_cancel(fails(), lambda: seen.append("cancelled")))
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -1,0 +1,44 @@
+"""Thread pools that serve one purpose, and waiting for a thread despite a cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, TypeVar
+
+from tallymark_framing.shields import shield
+
+T = TypeVar("T")
+
+
+class DedicatedThreads:
+    """Threads for one purpose: up to `count` functions at once start without waiting."""
+
+    def __init__(self, count: int, name: str) -> None:
+        self._executor = ThreadPoolExecutor(count, name)
+
+    async def __call__(self, function: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        """Run a function in a thread."""
+        return await asyncio.get_running_loop().run_in_executor(
+            self._executor, partial(function, *args, **named)
+        )
+
+    def close(self) -> None:
+        """Let the threads end."""
+        self._executor.shutdown(wait=False)
+
+
+async def wait_despite_cancel(running: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
+    """Wait for a thread's work, also after a cancellation: nothing can stop the thread."""
+    task: asyncio.Future[T] = asyncio.ensure_future(running)
+    try:
+        return await shield(task)
+    except asyncio.CancelledError:
+        on_cancel()
+        while not task.done():
+            with contextlib.suppress(asyncio.CancelledError, Exception):
+                await shield(task)
+        raise
