@@ -41,7 +41,7 @@ static uint64_t judge_ids(const uint8_t *data, const tm_columns *columns, const 
 static uint64_t fold(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const uint8_t *verdicts, int64_t accepted) {
     int64_t n = columns->events, set_bytes = columns->at[COLUMN_ACCOUNT] - columns->property_bytes;
-    totals_room rooms = {2 * n, n, 2 * n, 2 * n, n, set_bytes * columns->metrics};
+    totals_capacity rooms = {2 * n, n, 2 * n, 2 * n, n, set_bytes * columns->metrics};
     uint64_t digests[2];
     for (uint64_t seed = 0; seed < 2; seed++) {
         totals state = new_totals(rooms, seed);
@@ -59,7 +59,7 @@ static uint64_t fold(const uint8_t *data, const tm_columns *columns, const int64
 static uint64_t run(const uint8_t *data, int64_t size) {
     tm_columns columns, placed;
     int64_t status = tm_validate_payload(data, size, 0, size, &columns);
-    int64_t place = tm_place_payload(data, size, 0, size, &placed);
+    int64_t place = tm_locate_columns(data, size, 0, size, &placed);
     if (status != OK) return join((uint64_t)status, (uint64_t)place);
     must(place == OK && memcmp(&columns, &placed, sizeof columns) == 0);
     int64_t n = columns.events;

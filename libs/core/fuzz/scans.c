@@ -18,38 +18,38 @@ static int32_t *new_index(int64_t entries, int64_t *size) {
 }
 
 static void grow_rows(tm_scan *scan) {
-    scan->rows = doubled(scan->rows, scan->row_room, sizeof *scan->rows);
-    scan->row_room *= 2;
-    scan->row_index = new_index(scan->row_room, &scan->row_index_size);
+    scan->rows = doubled(scan->rows, scan->row_capacity, sizeof *scan->rows);
+    scan->row_capacity *= 2;
+    scan->row_index = new_index(scan->row_capacity, &scan->row_index_size);
     tm_index_scan_rows(scan->rows, scan->state->rows, scan->row_index, scan->row_index_size);
 }
 
 static void grow_groups(tm_scan *scan) {
-    scan->groups = doubled(scan->groups, scan->group_room * WIDTH, sizeof *scan->groups);
-    scan->group_room *= 2;
-    scan->group_index = new_index(scan->group_room, &scan->group_index_size);
+    scan->groups = doubled(scan->groups, scan->group_capacity * WIDTH, sizeof *scan->groups);
+    scan->group_capacity *= 2;
+    scan->group_index = new_index(scan->group_capacity, &scan->group_index_size);
     tm_index_scan_groups(
         scan->groups, scan->state->groups, WIDTH, WIDTH, scan->group_index, scan->group_index_size);
 }
 
 static void grow_values(tm_scan *scan) {
-    scan->values = doubled(scan->values, scan->value_room, sizeof *scan->values);
-    scan->value_room *= 2;
+    scan->values = doubled(scan->values, scan->value_capacity, sizeof *scan->values);
+    scan->value_capacity *= 2;
     scan->pool = doubled(scan->pool, scan->pool_size, 1);
     scan->pool_size *= 2;
-    scan->value_index = new_index(scan->value_room, &scan->value_index_size);
+    scan->value_index = new_index(scan->value_capacity, &scan->value_index_size);
     tm_index_scan_values(
         scan->pool, scan->values, scan->state->values, scan->value_index, scan->value_index_size);
 }
 
 static void grow_uniques(tm_scan *scan) {
-    tm_scan_unique *larger = room(2 * scan->unique_room, sizeof *larger);
-    tm_move_scan_uniques(scan->uniques, scan->unique_room, larger, 2 * scan->unique_room);
+    tm_scan_unique *larger = room(2 * scan->unique_capacity, sizeof *larger);
+    tm_move_scan_uniques(scan->uniques, scan->unique_capacity, larger, 2 * scan->unique_capacity);
     scan->uniques = larger;
-    scan->unique_room *= 2;
+    scan->unique_capacity *= 2;
 }
 
-static void make_room(tm_scan *scan, int64_t status) {
+static void make_capacity(tm_scan *scan, int64_t status) {
     switch (status) {
         case SCAN_NEEDS_ROWS: grow_rows(scan); return;
         case SCAN_NEEDS_GROUPS: grow_groups(scan); return;
@@ -82,23 +82,23 @@ int64_t scan_record(const uint8_t *data, int64_t size, const tm_record *record, 
         .pool = room(TEXT_ROOM, 1),
         .pool_size = TEXT_ROOM,
         .values = room(2, sizeof(tm_scan_value)),
-        .value_room = 2,
+        .value_capacity = 2,
         .groups = room(WIDTH, sizeof(int64_t)),
         .group_width = WIDTH,
-        .group_room = 1,
+        .group_capacity = 1,
         .rows = room(1, sizeof(tm_scan_row)),
-        .row_room = 1,
+        .row_capacity = 1,
         .uniques = room(4, sizeof(tm_scan_unique)),
-        .unique_room = 4,
+        .unique_capacity = 4,
         .state = state,
     };
-    scan.value_index = new_index(scan.value_room, &scan.value_index_size);
-    scan.group_index = new_index(scan.group_room, &scan.group_index_size);
-    scan.row_index = new_index(scan.row_room, &scan.row_index_size);
+    scan.value_index = new_index(scan.value_capacity, &scan.value_index_size);
+    scan.group_index = new_index(scan.group_capacity, &scan.group_index_size);
+    scan.row_index = new_index(scan.row_capacity, &scan.row_index_size);
     uint8_t *match = room(metrics, 1);
     int64_t *memo = room(record->count + 1, sizeof *memo), status;
     while ((status = tm_scan_totals(&scan, data, size, record, 1, NULL, 0, match, memo)) != SCAN_DONE)
-        make_room(&scan, status);
+        make_capacity(&scan, status);
     int64_t counted = 0;
     for (int64_t row = 0; row < state->rows; row++) counted += scan.rows[row].count;
     *digest = join_bytes(*digest, scan.rows, state->rows * (int64_t)sizeof *scan.rows);

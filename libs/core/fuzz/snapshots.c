@@ -21,7 +21,7 @@ static bool is_number(int64_t number, int64_t size) {
 
 /* Take over the arrays, with room for one more event of each cell. */
 static totals restore(const uint8_t *data, figures saved) {
-    totals_room rooms = {.cells = 3 * saved.cells,
+    totals_capacity rooms = {.cells = 3 * saved.cells,
         .members = saved.members + saved.cells,
         .rows = saved.rows + 2 * saved.cells,
         .alerts = 2 * saved.cells,

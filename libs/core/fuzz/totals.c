@@ -88,7 +88,7 @@ static tm_dimensions new_dimensions(int64_t combinations, int64_t value_bytes, u
     return dimensions;
 }
 
-totals new_totals(totals_room rooms, uint64_t seed) {
+totals new_totals(totals_capacity rooms, uint64_t seed) {
     tm_counters *counters = room(1, sizeof *counters);
     return (totals){
         .schemas = fixed_schemas(),
@@ -96,7 +96,7 @@ totals new_totals(totals_room rooms, uint64_t seed) {
         .fold =
             {
                 .cells = room(rooms.cells, sizeof(tm_cell)),
-                .cell_room = rooms.cells,
+                .cell_capacity = rooms.cells,
                 .cell_index = new_index(64),
                 .members = room(rooms.members, sizeof(tm_member)),
                 .member_index = new_index(64),

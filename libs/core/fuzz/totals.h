@@ -22,10 +22,10 @@ typedef struct {
     int64_t alerts;
     int64_t combinations;
     int64_t value_bytes;
-} totals_room;
+} totals_capacity;
 
 tm_schemas fixed_schemas(void);
-totals new_totals(totals_room rooms, uint64_t seed);
+totals new_totals(totals_capacity rooms, uint64_t seed);
 
 /* Enlarge the indexes that the core has marked as full. */
 void make_room_in_indexes(totals *state);

@@ -23,7 +23,7 @@ static opened open_file(const uint8_t *data, int64_t count, int64_t records) {
     memset(filter, 0xFF, 64);
     tm_unit_file file = {
         blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN}, {INT64_MAX, INT64_MAX}, 0, 0, 0};
-    totals_room rooms = {.cells = records,
+    totals_capacity rooms = {.cells = records,
         .members = MEMBERS_A_RECORD * records,
         .rows = THRESHOLD_POSITIONS_MAX * records,
         .combinations = COMBINATIONS};
@@ -91,7 +91,7 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     opened from = open_file(data, count, (count - 1) * UNIT_BLOCK_RECORDS + last);
     from.state.fold.files = &from.file;
     from.state.fold.file_count = 1;
-    uint64_t digest = join((uint64_t)tm_unsound_block(&from.file, 0, count), merge(&from.file));
+    uint64_t digest = join((uint64_t)tm_find_damaged_block(&from.file, 0, count), merge(&from.file));
     digest = join(digest, copy(&from, &from.state.fold));
     return join(digest, bring_back(&from));
 }

@@ -377,13 +377,13 @@ class Use:
     BEYOND_HI: int
     WORDS: int
 
-class Book:
+class AlertState:
     LEFT: int
     PERIOD_START: int
     LEFT_LOW: int
     DUE_NS: int
     PERCENT: int
-    MARKS: int
+    THRESHOLDS_HASH: int
     WORDS: int
 
 class History:
@@ -413,7 +413,7 @@ class Grant:
     EVERY: int
     WORDS: int
 
-class Annex:
+class SideRow:
     OVERAGE_MAX: int
     PAST_NS: int
     PAST_AMOUNT: int
@@ -424,13 +424,13 @@ class Annex:
     PAST_BEYOND: int
     PAST_BEYOND_LO: int
     PAST_BEYOND_HI: int
-    BOOK: int
-    BOOK_LEFT: int
-    BOOK_PERIOD_START: int
-    BOOK_LEFT_LOW: int
-    BOOK_DUE_NS: int
-    BOOK_PERCENT: int
-    BOOK_MARKS: int
+    ALERTS: int
+    ALERTS_LEFT: int
+    ALERTS_PERIOD_START: int
+    ALERTS_LEFT_LOW: int
+    ALERTS_DUE_NS: int
+    ALERTS_PERCENT: int
+    ALERTS_THRESHOLDS_HASH: int
     HISTORY: int
     HISTORY_CHANGED_NS: int
     HISTORY_MEASURED_NS: int
@@ -458,29 +458,29 @@ class WholeGrant:
     GRANT_OFFSET: int
     GRANT_FEATURE: int
     GRANT_EVERY: int
-    ANNEX: int
-    ANNEX_OVERAGE_MAX: int
-    ANNEX_PAST_NS: int
-    ANNEX_PAST_AMOUNT: int
-    ANNEX_PAST: int
-    ANNEX_PAST_USED: int
-    ANNEX_PAST_USED_LO: int
-    ANNEX_PAST_USED_HI: int
-    ANNEX_PAST_BEYOND: int
-    ANNEX_PAST_BEYOND_LO: int
-    ANNEX_PAST_BEYOND_HI: int
-    ANNEX_BOOK: int
-    ANNEX_BOOK_LEFT: int
-    ANNEX_BOOK_PERIOD_START: int
-    ANNEX_BOOK_LEFT_LOW: int
-    ANNEX_BOOK_DUE_NS: int
-    ANNEX_BOOK_PERCENT: int
-    ANNEX_BOOK_MARKS: int
-    ANNEX_HISTORY: int
-    ANNEX_HISTORY_CHANGED_NS: int
-    ANNEX_HISTORY_MEASURED_NS: int
-    ANNEX_HISTORY_USAGE: int
-    ANNEX_TURNS_NS: int
+    SIDE_ROW: int
+    SIDE_ROW_OVERAGE_MAX: int
+    SIDE_ROW_PAST_NS: int
+    SIDE_ROW_PAST_AMOUNT: int
+    SIDE_ROW_PAST: int
+    SIDE_ROW_PAST_USED: int
+    SIDE_ROW_PAST_USED_LO: int
+    SIDE_ROW_PAST_USED_HI: int
+    SIDE_ROW_PAST_BEYOND: int
+    SIDE_ROW_PAST_BEYOND_LO: int
+    SIDE_ROW_PAST_BEYOND_HI: int
+    SIDE_ROW_ALERTS: int
+    SIDE_ROW_ALERTS_LEFT: int
+    SIDE_ROW_ALERTS_PERIOD_START: int
+    SIDE_ROW_ALERTS_LEFT_LOW: int
+    SIDE_ROW_ALERTS_DUE_NS: int
+    SIDE_ROW_ALERTS_PERCENT: int
+    SIDE_ROW_ALERTS_THRESHOLDS_HASH: int
+    SIDE_ROW_HISTORY: int
+    SIDE_ROW_HISTORY_CHANGED_NS: int
+    SIDE_ROW_HISTORY_MEASURED_NS: int
+    SIDE_ROW_HISTORY_USAGE: int
+    SIDE_ROW_TURNS_NS: int
     WORDS: int
 
 class GrantChange:
@@ -506,29 +506,29 @@ class GrantChange:
     BEFORE_GRANT_OFFSET: int
     BEFORE_GRANT_FEATURE: int
     BEFORE_GRANT_EVERY: int
-    BEFORE_ANNEX: int
-    BEFORE_ANNEX_OVERAGE_MAX: int
-    BEFORE_ANNEX_PAST_NS: int
-    BEFORE_ANNEX_PAST_AMOUNT: int
-    BEFORE_ANNEX_PAST: int
-    BEFORE_ANNEX_PAST_USED: int
-    BEFORE_ANNEX_PAST_USED_LO: int
-    BEFORE_ANNEX_PAST_USED_HI: int
-    BEFORE_ANNEX_PAST_BEYOND: int
-    BEFORE_ANNEX_PAST_BEYOND_LO: int
-    BEFORE_ANNEX_PAST_BEYOND_HI: int
-    BEFORE_ANNEX_BOOK: int
-    BEFORE_ANNEX_BOOK_LEFT: int
-    BEFORE_ANNEX_BOOK_PERIOD_START: int
-    BEFORE_ANNEX_BOOK_LEFT_LOW: int
-    BEFORE_ANNEX_BOOK_DUE_NS: int
-    BEFORE_ANNEX_BOOK_PERCENT: int
-    BEFORE_ANNEX_BOOK_MARKS: int
-    BEFORE_ANNEX_HISTORY: int
-    BEFORE_ANNEX_HISTORY_CHANGED_NS: int
-    BEFORE_ANNEX_HISTORY_MEASURED_NS: int
-    BEFORE_ANNEX_HISTORY_USAGE: int
-    BEFORE_ANNEX_TURNS_NS: int
+    BEFORE_SIDE_ROW: int
+    BEFORE_SIDE_ROW_OVERAGE_MAX: int
+    BEFORE_SIDE_ROW_PAST_NS: int
+    BEFORE_SIDE_ROW_PAST_AMOUNT: int
+    BEFORE_SIDE_ROW_PAST: int
+    BEFORE_SIDE_ROW_PAST_USED: int
+    BEFORE_SIDE_ROW_PAST_USED_LO: int
+    BEFORE_SIDE_ROW_PAST_USED_HI: int
+    BEFORE_SIDE_ROW_PAST_BEYOND: int
+    BEFORE_SIDE_ROW_PAST_BEYOND_LO: int
+    BEFORE_SIDE_ROW_PAST_BEYOND_HI: int
+    BEFORE_SIDE_ROW_ALERTS: int
+    BEFORE_SIDE_ROW_ALERTS_LEFT: int
+    BEFORE_SIDE_ROW_ALERTS_PERIOD_START: int
+    BEFORE_SIDE_ROW_ALERTS_LEFT_LOW: int
+    BEFORE_SIDE_ROW_ALERTS_DUE_NS: int
+    BEFORE_SIDE_ROW_ALERTS_PERCENT: int
+    BEFORE_SIDE_ROW_ALERTS_THRESHOLDS_HASH: int
+    BEFORE_SIDE_ROW_HISTORY: int
+    BEFORE_SIDE_ROW_HISTORY_CHANGED_NS: int
+    BEFORE_SIDE_ROW_HISTORY_MEASURED_NS: int
+    BEFORE_SIDE_ROW_HISTORY_USAGE: int
+    BEFORE_SIDE_ROW_TURNS_NS: int
     WORDS: int
 
 class Month:
@@ -607,7 +607,7 @@ class UsageChange:
     BEFORE_NEXT: int
     WORDS: int
 
-class Posting:
+class PendingEvent:
     OFFSET: int
     ACCOUNT: int
     TIME: int
@@ -627,15 +627,15 @@ class Draw:
     COUNTS: int
     KEY_START: int
     KEY_END: int
-    FIRST_PRICE: int
-    END_PRICE: int
+    FIRST_VALUE_RATE: int
+    END_VALUE_RATE: int
     SINCE_NS: int
     EARLIER: int
     SOURCE: int
     IS_STAGED: int
     WORDS: int
 
-class Price:
+class ValueRate:
     START: int
     END: int
     RATE: int
@@ -647,14 +647,14 @@ class Feature:
     WINDOW_START: int
     WINDOW_END: int
     UID: int
-    HAS_BOOKS: int
+    TRACKS_USAGE: int
     RULE: int
     PAST_NS: int
     OVERAGE_MAX: int
     MONTH: int
     MONTH_START: int
     MONTH_END: int
-    MARKS: int
+    THRESHOLDS_HASH: int
     PERCENTS: int
     BELOWS: int
     IS_RECOUNTED: int
@@ -663,7 +663,7 @@ class Feature:
     WITHHOLDS_NS: int
     WORDS: int
 
-class Term:
+class BoundaryRule:
     KIND: int
     PERIOD: int
     PERIOD_START: int
@@ -673,7 +673,7 @@ class Term:
     ZONE: int
     WORDS: int
 
-class FeatureTerms:
+class FeatureBoundaries:
     TERMS: int
     TERMS_START: int
     TERMS_END: int
@@ -681,7 +681,7 @@ class FeatureTerms:
     BEGINS_NS: int
     WORDS: int
 
-class Outline:
+class ChainBoundaries:
     TERMS: int
     TERMS_START: int
     TERMS_END: int
@@ -700,7 +700,7 @@ class LedgerCounters:
     CHANGES: int
     MONTHS: int
     MONTH_CHANGES: int
-    POSTINGS: int
+    PENDING_EVENTS: int
     NEED: int
     NEED_NS: int
     DUE_NS: int
@@ -708,9 +708,9 @@ class LedgerCounters:
     USAGE_CHANGES: int
     NEED_SOURCE: int
     HAS_STALE: int
-    HAS_TERMS: int
+    HAS_BOUNDARY_RULES: int
     NEEDS_TRANCHES: int
-    ANNEXES: int
+    SIDE_ROWS: int
     WORDS: int
 
 class ChangeHints:
@@ -1027,20 +1027,20 @@ class Scan:
     POOL: int
     POOL_SIZE: int
     VALUES: int
-    VALUE_ROOM: int
+    VALUE_CAPACITY: int
     VALUE_INDEX: int
     VALUE_INDEX_SIZE: int
     GROUPS: int
     GROUP_WIDTH: int
-    GROUP_ROOM: int
+    GROUP_CAPACITY: int
     GROUP_INDEX: int
     GROUP_INDEX_SIZE: int
     ROWS: int
-    ROW_ROOM: int
+    ROW_CAPACITY: int
     ROW_INDEX: int
     ROW_INDEX_SIZE: int
     UNIQUES: int
-    UNIQUE_ROOM: int
+    UNIQUE_CAPACITY: int
     SKIPPED: int
     SKIPPED_COUNT: int
     STATE: int

@@ -144,7 +144,7 @@ async def test_a_recount_finds_what_the_core_has_drawn(site, seed):
         account, now_ns = ledger.tables.grants["account"].item(0), to_ns(await client.advance_clock())
         drawn = {one.offset: (one.used, one.beyond) for one in ledger.balances(account, 0, now_ns)}
         recount = replay(ledger, account, 0, now_ns, 0).recount
-        assert (recount.months, recount.postings) == ([], [])
+        assert (recount.months, recount.overage) == ([], [])
         for grant in recount.grants:
             assert drawn[grant.grant] == tuple(
                 map(int128.from_bytes, (grant.present.used, grant.present.beyond))

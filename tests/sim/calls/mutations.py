@@ -23,7 +23,7 @@ from tallymark_protocol.messages import PartitionFailure
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.ledger import Ledger, state
 from tallymark_store.ledger.storage import usage_rows
-from tallymark_store.ledger.storage.pending_events import Postings
+from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.tables import Tables
 from tallymark_store.ledger.updates import draws
 from tallymark_store.partition.judged_state import JudgedState
@@ -110,7 +110,7 @@ def _post_again_after_takeover() -> list[Patch]:
 
     def forgetful(method: Any) -> Any:
         def take(self: Any, *arguments: Any) -> None:
-            with mock.patch.object(Postings, "note_posted"):
+            with mock.patch.object(PendingEvents, "note_posted"):
                 method(self, *arguments)
 
         return take
@@ -145,8 +145,8 @@ def _wait_for_an_event() -> list[Patch]:
 
 def _bill_voided_overage() -> list[Patch]:
     def apply_recount(ledger: Ledger, place: int, recount: Any, offset: int, append_ns: int) -> None:
-        postings = [(time_ns, value) for time_ns, value in recount.postings if value > 0]
-        usage_rows.apply_recount(ledger, place, replace(recount, postings=postings), offset, append_ns)
+        pending_events = [(time_ns, value) for time_ns, value in recount.overage if value > 0]
+        usage_rows.apply_recount(ledger, place, replace(recount, overage=pending_events), offset, append_ns)
 
     return [(state, "apply_recount", apply_recount)]
 

@@ -34,8 +34,8 @@ static void add_balance(tm_account_row *found, balances *list, tm_balance one) {
 }
 
 static bool was_used_up(const tm_ledger *ledger, const tm_grant *grant) {
-    const tm_annex *annex = annex_of(ledger, grant - ledger->grants);
-    return annex->past_ns && annex->past_amount > 0 && to_wide(annex->past.used) >= annex->past_amount;
+    const tm_side_row *side_row = side_row_of(ledger, grant - ledger->grants);
+    return side_row->past_ns && side_row->past_amount > 0 && to_wide(side_row->past.used) >= side_row->past_amount;
 }
 
 static int64_t every_of(const tm_ledger *ledger, const tm_grant *grant) {
@@ -94,7 +94,7 @@ static void add_default(const tm_ledger *ledger, const tm_grant *own, int64_t fe
     const tm_feature *allowance = &ledger->features[feature];
     if (own && is_running(own, allowance, now)) {
         add_running(ledger, own, found, list);
-    } else if (allowance->has_books && has_billing_day(ledger, found->account)) {
+    } else if (allowance->tracks_usage && has_billing_day(ledger, found->account)) {
         found->known = min_i64(found->known, KNOWN_USAGE);
     } else {
         tm_grant unused = unused_default(ledger, feature);
@@ -132,9 +132,9 @@ static void read_account(
     }
     if (!is_replaced && ledger->features[feature].amount != NOTHING)
         add_default(ledger, own, feature, now, found, list);
-    if (first >= 0 && ledger->features[feature].is_recounted && annex_of(ledger, first)->history.is_stale)
+    if (first >= 0 && ledger->features[feature].is_recounted && side_row_of(ledger, first)->history.is_stale)
         found->known = KNOWN_NOTHING;
-    for (int64_t row = first < 0 ? -1 : (int64_t)annex_of(ledger, first)->book.month - 1; row >= 0;) {
+    for (int64_t row = first < 0 ? -1 : (int64_t)side_row_of(ledger, first)->alerts.month - 1; row >= 0;) {
         const tm_month *month = &ledger->months[row];
         if (to_wide(month->included) || to_wide(month->over))
             found->used_until_ns = max_i64(found->used_until_ns, month->period.end);
@@ -142,7 +142,7 @@ static void read_account(
         row = (int64_t)month->next - 1;
     }
     if (found->known != KNOWN_ALL) return;
-    standing all = standing_of(ledger, first, found->account, feature, now);
+    feature_balance all = balance_of(ledger, first, found->account, feature, now);
     found->left = all.left >= ENDLESS ? UNLIMITED : clamped(all.left);
     found->has_room = all.left > 0 || all.overage_max > all.over;
     found->recurring_amount = clamped(all.included);

@@ -2,7 +2,7 @@
  * 38).
  *
  * A count belongs to a cap's shape, and not to its amount, so it stays when the amount or the plan changes.
- * Counts are never removed here: a count whose window is over is 0, and `tm_keep_counts` leaves it out. Which
+ * Counts are never removed here: a count whose window is over is 0, and `tm_copy_counts` leaves it out. Which
  * caps an account has is Python's business: the functions here stop, and say in the state what they need.
  */
 #include <stddef.h>
@@ -81,12 +81,12 @@ static void write_count(const tm_caps *caps, int64_t offset, tm_count *count, tm
 
 static bool has_room_for(const tm_caps *caps, int64_t counts) {
     const tm_cap_state *state = caps->state;
-    return state->counts + counts <= caps->counts_room && state->changes + counts <= caps->changes_room &&
-           state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_room &&
+    return state->counts + counts <= caps->counts_capacity && state->changes + counts <= caps->changes_capacity &&
+           state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_capacity &&
            !is_full(&caps->index);
 }
 
-void tm_take_back_counts(const tm_caps *caps, int64_t offset) {
+void tm_roll_back_counts(const tm_caps *caps, int64_t offset) {
     tm_cap_state *state = caps->state;
     for (; state->changes > 0 && caps->changes[state->changes - 1].offset >= offset; state->changes--) {
         const tm_count_change *change = &caps->changes[state->changes - 1];
@@ -94,7 +94,7 @@ void tm_take_back_counts(const tm_caps *caps, int64_t offset) {
     }
 }
 
-int64_t tm_keep_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows, int64_t count,
+int64_t tm_copy_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows, int64_t count,
     tm_count *kept, uint8_t *kept_texts) {
     int64_t bytes = 0;
     for (int64_t i = 0; i < count; i++) {
@@ -194,7 +194,7 @@ static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const us
 
 static bool awaits_recount(const tm_ledger *ledger, const use *event) {
     int64_t first = tm_first_grant(ledger, event->account, event->feature);
-    return first >= 0 && annex_of(ledger, first)->history.is_stale;
+    return first >= 0 && side_row_of(ledger, first)->history.is_stale;
 }
 
 static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
@@ -400,7 +400,7 @@ static bool add_alert(const tm_caps *caps, const tm_cap *rule, const use *event)
 static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
     const tm_count *count, int64_t before) {
     int64_t amount = amount_for(caps, rule, text_at(caps, count->text));
-    for (int k = 0; amount > 0 && k < FEATURE_MARKS_MAX && rule->percents[k]; k++) {
+    for (int k = 0; amount > 0 && k < FEATURE_THRESHOLDS_MAX && rule->percents[k]; k++) {
         wide mark = (wide)amount * rule->percents[k];
         if ((wide)before * 100 >= mark || (wide)count->tally.used * 100 < mark) continue;
         if (rule->alerts_max && !add_alert(caps, rule, event)) return;
@@ -432,9 +432,9 @@ static int64_t prepare(const tm_caps *caps, const tm_ledger *ledger, const use *
     if (!*rules) return CAPS_NEED_RULES;
     int64_t count = 0, alerts = 0;
     for (; (*rules)[count].shape.checksum; count++)
-        alerts += (*rules)[count].alerts_max ? FEATURE_MARKS_MAX : 0;
+        alerts += (*rules)[count].alerts_max ? FEATURE_THRESHOLDS_MAX : 0;
     bool has_room = has_room_for(caps, 2 * count + alerts) &&
-                    caps->state->crossings + count * FEATURE_MARKS_MAX <= caps->crossings_room;
+                    caps->state->crossings + count * FEATURE_THRESHOLDS_MAX <= caps->crossings_capacity;
     return has_room ? 0 : CAPS_NEED_ROOM;
 }
 
@@ -482,7 +482,7 @@ bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t fir
     const tm_cap *rule = &caps->rules[first_rule];
     int64_t rules = 0;
     while (rule[rules].shape.checksum) rules++;
-    if (caps->state->changes + rules > caps->changes_room) return false;
+    if (caps->state->changes + rules > caps->changes_capacity) return false;
     for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
         match found = match_of(caps, rule, &(described){{set}, {{0, length}}});
         if (is_same_shape(rule->shape, shape) || !found.applies) continue;

@@ -26,7 +26,7 @@ static inline wide wide_amount(int64_t amount) {
     return amount == UNLIMITED ? ENDLESS : amount;
 }
 
-static void add_to_standing(const tm_ledger *ledger, standing *found, const tm_grant *grant) {
+static void add_to_balance(const tm_ledger *ledger, feature_balance *found, const tm_grant *grant) {
     int64_t amount = amount_of(ledger, grant);
     found->is_granted = true;
     found->left = endless_sum(found->left, left_of(amount, &grant->present));
@@ -41,9 +41,9 @@ static void add_to_standing(const tm_ledger *ledger, standing *found, const tm_g
     if (grant->window_end < grant->expires_ns) found->resets = min_i64(found->resets, grant->window_end);
 }
 
-standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now) {
+feature_balance balance_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now) {
     const tm_feature *allowance = &ledger->features[feature];
-    standing found = {.resets = TIME_END, .turns = TIME_END};
+    feature_balance found = {.resets = TIME_END, .turns = TIME_END};
     const tm_grant *own = NULL; /* the default allowance */
     bool is_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
@@ -54,34 +54,34 @@ standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, i
             is_replaced |= replaces_default(grant);
             found.is_stale |= now >= renewal_of(ledger, grant);
             found.turns = min_i64(found.turns, min_i64(grant->expires_ns, turns_of(ledger, grant)));
-            add_to_standing(ledger, &found, grant);
+            add_to_balance(ledger, &found, grant);
         } else if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns) {
             found.turns = min_i64(found.turns, grant->starts_ns);
         }
     }
     if (is_replaced || allowance->amount == NOTHING) return found;
     if (own && is_running(own, allowance, now)) {
-        add_to_standing(ledger, &found, own);
+        add_to_balance(ledger, &found, own);
         return found;
     }
     tm_grant unused = unused_default(ledger, feature);
-    found.is_stale |= allowance->has_books && has_billing_day(ledger, account);
-    add_to_standing(ledger, &found, &unused);
+    found.is_stale |= allowance->tracks_usage && has_billing_day(ledger, account);
+    add_to_balance(ledger, &found, &unused);
     return found;
 }
 
-void tm_left(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room) {
-    standing found = standing_of(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
+void tm_read_balance(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room) {
+    feature_balance found = balance_of(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
     room[0] = !found.is_granted ? NOTHING : found.left >= ENDLESS ? UNLIMITED : clamped(found.left);
     room[1] = found.is_stale ? now : found.resets;
     room[2] = clamped(found.over);
     room[3] = found.overage_max >= ENDLESS ? UNLIMITED : clamped(found.overage_max);
 }
 
-void tm_lefts(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features, int64_t count,
+void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features, int64_t count,
     int64_t now, int64_t *rooms) {
     for (int64_t i = 0; i < count; i++)
-        if (features[i] >= 0) tm_left(ledger, accounts[i], features[i], now, &rooms[4 * i]);
+        if (features[i] >= 0) tm_read_balance(ledger, accounts[i], features[i], now, &rooms[4 * i]);
 }
 
 /* ---------------------------------------------------------------- bringing windows up to date */
@@ -104,28 +104,28 @@ static bool has_room(const tm_ledger *ledger, int64_t length) {
     const tm_ledger_counters *counters = ledger->counters;
     /* Each grant changes once. Some change once more: for a new row, window, month or usage row, for overage,
      * and for two reviews. */
-    return counters->changes + length + 10 <= ledger->changes_room &&
-           counters->grants < ledger->grants_room && !is_full(&ledger->index) &&
-           counters->months < ledger->months_room &&
-           counters->month_changes + 3 <= ledger->month_changes_room &&
-           counters->usages < ledger->usages_room &&
-           counters->usage_changes + 2 <= ledger->usage_changes_room &&
-           counters->postings + 1 + 4 * (int64_t)FEATURE_MARKS_MAX <= ledger->postings_room;
+    return counters->changes + length + 10 <= ledger->changes_capacity &&
+           counters->grants < ledger->grants_capacity && !is_full(&ledger->index) &&
+           counters->months < ledger->months_capacity &&
+           counters->month_changes + 3 <= ledger->month_changes_capacity &&
+           counters->usages < ledger->usages_capacity &&
+           counters->usage_changes + 2 <= ledger->usage_changes_capacity &&
+           counters->pending_events + 1 + 4 * (int64_t)FEATURE_THRESHOLDS_MAX <= ledger->pending_events_capacity;
 }
 
 /* Begin the feature's window in the row of a default allowance. `windows.renewed` in Python does the same. */
 static void renew_default(const tm_ledger *ledger, const use *event, int64_t row) {
     const tm_feature *feature = &ledger->features[event->feature];
     tm_grant *own = &ledger->grants[row];
-    tm_keep_grant(ledger, event->offset, row);
-    if (feature->has_books) {
-        tm_annex *annex = annex_of(ledger, row);
+    tm_save_grant(ledger, event->offset, row);
+    if (feature->tracks_usage) {
+        tm_side_row *side_row = side_row_of(ledger, row);
         bool is_same_rule = own->terms == 0 || own->terms == feature->rule;
         bool is_next =
             is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
-        annex->past = is_next ? own->present : (tm_use){0};
-        annex->past_ns = is_next ? own->window_end - own->window_start : is_same_rule ? feature->past_ns : 0;
-        annex->past_amount = is_next && own->terms ? own->amount : feature->amount;
+        side_row->past = is_next ? own->present : (tm_use){0};
+        side_row->past_ns = is_next ? own->window_end - own->window_start : is_same_rule ? feature->past_ns : 0;
+        side_row->past_amount = is_next && own->terms ? own->amount : feature->amount;
         own->amount = feature->amount;
         own->terms = (uint32_t)feature->rule;
     }
@@ -140,7 +140,7 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
     const tm_feature *feature = &ledger->features[event->feature];
     int64_t now = event->append_ns, own = -1, length = 0;
     *found = (chain){tm_first_grant(ledger, event->account, event->feature), -1,
-        feature->has_books ? event->time : now, false};
+        feature->tracks_usage ? event->time : now, false};
     bool was_replaced = false, is_replaced = false;
     for (int64_t row = found->first; row >= 0; row = next_grant(ledger, row), length++) {
         const tm_grant *grant = &ledger->grants[row];
@@ -149,17 +149,17 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
         was_replaced |= replaces_default(grant) && is_in_force(grant, found->in_force);
         is_replaced |= replaces_default(grant) && is_in_force(grant, now);
         bool is_over = min_i64(now, grant->expires_ns - 1) >= renewal_of(ledger, grant);
-        if (is_over && (feature->has_books || is_in_force(grant, now))) return needs_window(ledger, row);
+        if (is_over && (feature->tracks_usage || is_in_force(grant, now))) return needs_window(ledger, row);
     }
     if (!has_room(ledger, length)) return false;
     bool has_default = feature->amount != NOTHING && !(was_replaced && is_replaced);
-    if (own < 0 && (has_default || (feature->has_books && found->first < 0))) {
+    if (own < 0 && (has_default || (feature->tracks_usage && found->first < 0))) {
         own = tm_add_default(ledger, event->account, event->feature, event->offset);
         if (found->first < 0) found->first = own;
     }
     if (!has_default) return true;
     if (!is_running(&ledger->grants[own], feature, now)) {
-        if (feature->has_books && has_billing_day(ledger, event->account)) return needs_window(ledger, own);
+        if (feature->tracks_usage && has_billing_day(ledger, event->account)) return needs_window(ledger, own);
         renew_default(ledger, event, own);
     }
     if (!was_replaced) found->own = own;
@@ -189,10 +189,10 @@ static source source_of(const tm_ledger *ledger, int64_t row, int64_t time) {
         int64_t end = min_i64(grant->window_end, grant->expires_ns);
         return (source){row, &grant->present, amount_of(ledger, grant), end, end, grant->starts_ns};
     }
-    tm_annex *annex = annex_of(ledger, row);
+    tm_side_row *side_row = side_row_of(ledger, row);
     int64_t end = grant->window_start;
-    if (time >= end - annex->past_ns)
-        return (source){row, &annex->past, annex->past_amount, end, end, grant->starts_ns};
+    if (time >= end - side_row->past_ns)
+        return (source){row, &side_row->past, side_row->past_amount, end, end, grant->starts_ns};
     return (source){.row = row, .amount = amount_of(ledger, grant)};
 }
 
@@ -245,7 +245,7 @@ static bool is_before(const tm_ledger *ledger, source one, source other) {
 static bool keeps_overage_before(const tm_ledger *ledger, source one, source other) {
     if (other.row < 0) return true;
     const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
-    if (ledger->features[a->feature].has_books) {
+    if (ledger->features[a->feature].tracks_usage) {
         if (recurs(a) != recurs(b)) return recurs(a);
         bool is_soft = overage_max_of(ledger, a) != 0;
         if (is_soft != (overage_max_of(ledger, b) != 0)) return is_soft;
@@ -268,7 +268,7 @@ static wide draw(const tm_ledger *ledger, const use *event, chain grants, wide c
             if (left_of(one.amount, one.window) > 0 && is_before(ledger, one, next)) next = one;
         }
         if (keeper.row < 0) break;
-        tm_keep_grant(ledger, event->offset, next.row < 0 ? keeper.row : next.row);
+        tm_save_grant(ledger, event->offset, next.row < 0 ? keeper.row : next.row);
         if (next.row < 0) {
             add_to(&keeper.window->beyond, cost);
             break;
@@ -303,7 +303,7 @@ static void note_if_bare(const tm_ledger *ledger, const use *event, chain grants
 static void note_amount(const tm_ledger *ledger, const use *event, int64_t own) {
     const tm_feature *feature = &ledger->features[event->feature];
     if (own < 0 || (ledger->grants[own].amount == feature->amount && ledger->grants[own].terms)) return;
-    tm_keep_grant(ledger, event->offset, own);
+    tm_save_grant(ledger, event->offset, own);
     ledger->grants[own].amount = feature->amount;
     ledger->grants[own].terms = (uint32_t)feature->rule;
 }
@@ -312,7 +312,7 @@ static void note_amount(const tm_ledger *ledger, const use *event, int64_t own) 
 static int64_t last_change(const tm_ledger *ledger, const use *event, chain grants) {
     int64_t now = event->append_ns;
     int64_t found = max_i64(
-        ledger->features[event->feature].changed_ns, annex_of(ledger, grants.first)->history.changed_ns);
+        ledger->features[event->feature].changed_ns, side_row_of(ledger, grants.first)->history.changed_ns);
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         if (is_default(grant) ? row != grants.own : now < grant->starts_ns) continue;
@@ -343,14 +343,14 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
         since = event->append_ns < month.end ? max_i64(since, month.start) : TIME_END;
     }
     bool is_running = month_row >= 0 && event->time >= since;
-    bool is_stale = annex_of(ledger, grants.first)->history.is_stale;
+    bool is_stale = side_row_of(ledger, grants.first)->history.is_stale;
     if (is_running && !is_stale && !find_tranches(ledger, event, &grants)) return false;
     int64_t row = is_running ? running_usage(ledger, event, grants.first, since)
                              : usage_of(ledger, event, grants.first);
     if (row < 0) return false;
     note_amount(ledger, event, grants.own);
-    bool has_marks = ledger->features[event->feature].marks != 0;
-    if (has_marks) review_book(ledger, event, grants.first, true);
+    bool has_marks = ledger->features[event->feature].thresholds_hash != 0;
+    if (has_marks) check_alerts(ledger, event, grants.first, true);
     if (!is_running || is_stale) {
         add_to_usage(ledger, event, row, 0);
         if (event->is_staged) return true;
@@ -360,7 +360,7 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
     }
     wide over = draw(ledger, event, grants, event->cost, NULL);
     add_to_usage(ledger, event, row, over);
-    tm_keep_month(ledger, event->offset, month_row);
+    tm_save_month(ledger, event->offset, month_row);
     tm_month *month = &ledger->months[month_row];
     add_to(&month->included, event->cost - over);
     if (over) {
@@ -369,31 +369,31 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
         int64_t withheld = event->time >= ledger->features[event->feature].withholds_ns ? hard : 0;
         month->hard = clamped((wide)month->hard + hard);
         if (withheld) ledger->usages[row].is_withheld = 1;
-        tm_post_overage(
+        tm_queue_overage(
             ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, withheld);
     }
-    if (has_marks) review_book(ledger, event, grants.first, false);
+    if (has_marks) check_alerts(ledger, event, grants.first, false);
     return true;
 }
 
 /* Return false if the event has to wait, as for `find_chain`. */
 static bool draw_event(const tm_ledger *ledger, use *event) {
     const tm_feature *feature = &ledger->features[event->feature];
-    if (feature->has_books) {
+    if (feature->tracks_usage) {
         event->time = min_i64(event->time, event->append_ns);
     }
     chain grants;
     if (!find_chain(ledger, event, &grants)) return false;
     if (feature->is_recounted) return draw_recounted(ledger, event, grants);
-    if (!feature->has_books) {
+    if (!feature->tracks_usage) {
         draw(ledger, event, grants, event->cost, NULL);
         return true;
     }
     int64_t row = month_of(ledger, event, grants.first);
     if (row < 0) return false;
     note_amount(ledger, event, grants.own);
-    if (feature->marks) review_book(ledger, event, grants.first, true);
-    tm_keep_month(ledger, event->offset, row);
+    if (feature->thresholds_hash) check_alerts(ledger, event, grants.first, true);
+    tm_save_month(ledger, event->offset, row);
     tm_month *month = &ledger->months[row];
     bool is_covered = event->time < event->append_ns && was_unlimited(ledger, event, grants);
     wide over = is_covered ? 0 : draw(ledger, event, grants, event->cost, month);
@@ -401,8 +401,8 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     add_to(&month->included, event->cost - over);
     add_to(&month->over, over);
     if (over)
-        tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
-    if (feature->marks) review_book(ledger, event, grants.first, false);
+        tm_queue_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
+    if (feature->thresholds_hash) check_alerts(ledger, event, grants.first, false);
     return true;
 }
 
@@ -428,7 +428,7 @@ bool tm_find_changes(const tm_ledger *ledger, uint64_t account, int64_t feature,
     use event = {offset, append_ns, append_ns, account, feature, 0, offset, 0, false, NULL};
     chain grants;
     if (!find_chain(ledger, &event, &grants)) return false;
-    standing found = standing_of(ledger, grants.first, account, feature, append_ns);
+    feature_balance found = balance_of(ledger, grants.first, account, feature, append_ns);
     instants[0] = last_change(ledger, &event, grants);
     instants[1] = min_i64(found.resets, found.turns);
     return true;
@@ -438,7 +438,7 @@ int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t featur
     int64_t first = tm_first_grant(ledger, account, feature);
     if (first < 0) return 0;
     int64_t found =
-        max_i64(ledger->features[feature].changed_ns, annex_of(ledger, first)->history.changed_ns);
+        max_i64(ledger->features[feature].changed_ns, side_row_of(ledger, first)->history.changed_ns);
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         int64_t instants[] = {
@@ -449,14 +449,14 @@ int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t featur
     return found;
 }
 
-int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
+int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
     int64_t feature, int64_t offset, int64_t append_ns, bool arms) {
     for (; first < last; first++) {
         use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset, 0, false, NULL};
         chain grants;
         if (tm_first_grant(ledger, event.account, feature) < 0) continue;
         if (!find_chain(ledger, &event, &grants)) break;
-        review_book(ledger, &event, grants.first, arms);
+        check_alerts(ledger, &event, grants.first, arms);
     }
     return first;
 }
@@ -472,9 +472,9 @@ static int compare_texts(
 }
 
 int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
-    for (int64_t low = rule->first_price, high = rule->end_price; low < high;) {
+    for (int64_t low = rule->first_value_rate, high = rule->end_value_rate; low < high;) {
         int64_t middle = low + (high - low) / 2;
-        const tm_price *price = &ledger->prices[middle];
+        const tm_value_rate *price = &ledger->value_rates[middle];
         int order = compare_texts(data, value, ledger, price->start, price->end);
         if (order == 0) return price->rate;
         if (order < 0)
@@ -487,7 +487,7 @@ int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, cons
 
 static int64_t rate_of(const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule,
     const tm_ledger *ledger) {
-    if (rule->first_price == rule->end_price) return rule->rate;
+    if (rule->first_value_rate == rule->end_value_rate) return rule->rate;
     span set = property_set_of(data, columns, properties_of(data, columns, event));
     for (int64_t position = set.start; position < set.end;) {
         property found = property_at(data, position);
@@ -542,7 +542,7 @@ int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uin
         use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
         if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
-        if (event.cost > 0 && ledger->features[event.feature].has_books)
+        if (event.cost > 0 && ledger->features[event.feature].tracks_usage)
             event.cost = clamped(event.cost) - (kept ? kept[i] : 0);
         event.indexes = &indexes;
         if (event.cost > 0 && !draw_event(ledger, &event)) break;

@@ -202,7 +202,7 @@ int64_t tm_drop_renewed_ids(const tm_shards *table, int64_t number, uint64_t low
     return count;
 }
 
-void tm_pass_over_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants, int64_t count,
+void tm_skip_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants, int64_t count,
     uint64_t lowest, uint64_t past) {
     for (int64_t i = 0; i < count; i++) {
         if (!wants[i]) continue;

@@ -112,7 +112,7 @@ static tm_cell *copy_day(const tm_fold *fold, const tm_cell *head, tm_cell *reco
 }
 
 int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end,
-    const tm_cut *cut, tm_cell *records, int64_t record_room, tm_unit *units, int64_t unit_room,
+    const tm_cut *cut, tm_cell *records, int64_t record_capacity, tm_unit *units, int64_t unit_capacity,
     int64_t unit_records_max, const int32_t *set_sizes, int64_t size_count, int64_t *set_units,
     int64_t *counts) {
     for (int64_t row = first; row < end; row++) {
@@ -124,7 +124,7 @@ int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t
         int64_t ends = interval_of(schemas, cell).end;
         if (!is_cold(cut, is_set, ends, unit.touched) && !is_old(cut, cell, ends)) continue;
         if (is_dropped(fold, name_of(cell))) continue; /* it was made later, and would vanish in a file */
-        if (counts[0] + unit.length > record_room || counts[1] == unit_room) return row;
+        if (counts[0] + unit.length > record_capacity || counts[1] == unit_capacity) return row;
         bool is_period = cell->combination == PERIOD;
         units[counts[1]++] = (tm_unit){
             .name = {(int64_t)cell->metric << 1 | is_period, cell->account, cell->start},

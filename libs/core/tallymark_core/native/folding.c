@@ -427,11 +427,11 @@ int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uin
 
 /* ---------------------------------------------------------------- runs of small batches */
 
-int64_t tm_place_run(
+int64_t tm_locate_run_columns(
     const uint8_t *data, int64_t size, const tm_batch *batches, int64_t count, tm_columns *columns) {
     for (int64_t b = 0; b < count; b++) {
         int64_t status =
-            tm_place_payload(data, size, batches[b].payload, batches[b].payload_bytes, &columns[b]);
+            tm_locate_columns(data, size, batches[b].payload, batches[b].payload_bytes, &columns[b]);
         if (status != OK) return status;
     }
     return OK;

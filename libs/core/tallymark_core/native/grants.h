@@ -13,7 +13,7 @@ static inline bool replaces_default(const tm_grant *grant) {
 }
 
 static inline int64_t turns_of(const tm_ledger *ledger, const tm_grant *grant) {
-    int64_t turns = grant->every & EVERY_PLAN ? annex_of(ledger, grant - ledger->grants)->turns_ns : 0;
+    int64_t turns = grant->every & EVERY_PLAN ? side_row_of(ledger, grant - ledger->grants)->turns_ns : 0;
     return turns ? turns : TIME_END;
 }
 
@@ -32,7 +32,7 @@ static inline int64_t amount_of(const tm_ledger *ledger, const tm_grant *grant) 
 
 static inline int64_t overage_max_of(const tm_ledger *ledger, const tm_grant *grant) {
     return is_default(grant) ? ledger->features[grant->feature].overage_max
-                             : annex_of(ledger, grant - ledger->grants)->overage_max;
+                             : side_row_of(ledger, grant - ledger->grants)->overage_max;
 }
 
 /* Whether the row of a default allowance has the window of an instant. */

@@ -30,7 +30,7 @@ static inline void cut_to(search *at, tm_interval window) {
 
 /* Return the window of a grant in force. The account's month and the grant's start may cut the window
  * further. */
-static tm_interval window_of(const search *at, const tm_term *term) {
+static tm_interval window_of(const search *at, const tm_boundary_rule *term) {
     const tm_billings *billings = at->ledger->billings;
     const int64_t *zone = at->ledger->zones + term->zone;
     int64_t every = term->every % EVERY_PLAN;
@@ -44,16 +44,16 @@ static tm_interval window_of(const search *at, const tm_term *term) {
         if (own) zone = own;
         return anchored_window(zone, local_days(zone, term->anchor_ns, false).start, every, at->time);
     }
-    if (!is_plan && term->kind == TERM_GRANT) return anchored_window(zone, term->anchor_ns, every, at->time);
+    if (!is_plan && term->kind == BOUNDARY_GRANT) return anchored_window(zone, term->anchor_ns, every, at->time);
     return every == EVERY_DAY ? local_days(zone, at->time, false)
                               : local_months(zone, at->time, every == EVERY_YEAR);
 }
 
 /* `kept` are the `count` windows of the grant that don't follow from the calendar. */
-static void cut_by_grant(search *at, const tm_term *term, const tm_term *kept, int64_t count) {
+static void cut_by_grant(search *at, const tm_boundary_rule *term, const tm_boundary_rule *kept, int64_t count) {
     if (at->time < term->period.start || at->time >= term->period.end) return;
-    if (term->kind == TERM_DEFAULT && at->is_replaced) return;
-    at->is_replaced |= term->kind == TERM_GRANT && takes_place_of_default(term->every);
+    if (term->kind == BOUNDARY_DEFAULT && at->is_replaced) return;
+    at->is_replaced |= term->kind == BOUNDARY_GRANT && takes_place_of_default(term->every);
     int64_t floor = 0;
     while (count-- > 0) {
         tm_interval window = kept[count].period;
@@ -69,23 +69,23 @@ static void cut_by_grant(search *at, const tm_term *term, const tm_term *kept, i
 }
 
 static void cut_by_terms(search *at, tm_interval range) {
-    const tm_term *terms = at->ledger->terms;
+    const tm_boundary_rule *terms = at->ledger->boundary_rules;
     for (int64_t i = range.start, windows = 0; i < range.end; i++) {
-        if (terms[i].kind == TERM_INSTANT)
+        if (terms[i].kind == BOUNDARY_INSTANT)
             cut_at(at, terms[i].period.start);
-        else if (terms[i].kind != TERM_WINDOW)
+        else if (terms[i].kind != BOUNDARY_WINDOW)
             cut_by_grant(at, &terms[i], &terms[i - windows], windows);
-        windows = terms[i].kind == TERM_WINDOW ? windows + 1 : 0;
+        windows = terms[i].kind == BOUNDARY_WINDOW ? windows + 1 : 0;
     }
 }
 
-static void cut_by_rows(search *at, int64_t first, const tm_feature_terms *feature) {
+static void cut_by_rows(search *at, int64_t first, const tm_feature_boundaries *feature) {
     int64_t applies_ns = feature->begins_ns;
     for (int64_t row = first; row >= 0; row = next_grant(at->ledger, row)) {
         const tm_grant *grant = &at->ledger->grants[row];
         if (grant->every == EVERY_DEFAULT) continue;
-        tm_term term = {
-            TERM_GRANT, {grant->starts_ns, grant->expires_ns}, grant->every, grant->starts_ns, feature->zone};
+        tm_boundary_rule term = {
+            BOUNDARY_GRANT, {grant->starts_ns, grant->expires_ns}, grant->every, grant->starts_ns, feature->zone};
         applies_ns = min_i64(applies_ns, grant->starts_ns);
         cut_to(at, term.period);
         cut_by_grant(at, &term, NULL, 0);
@@ -109,8 +109,8 @@ static bool is_listed(const uint64_t *numbers, int64_t count, uint64_t number) {
 /* Whether the rows of a chain's grants lack something. A plan's steps up to now are in `changed_ns`, since
  * its row is renewed. */
 static bool needs_outline(const tm_ledger *ledger, int64_t first) {
-    if (annex_of(ledger, first)->history.changed_ns) return true;
-    if (is_listed(ledger->outlined_accounts, ledger->outlined_account_count, ledger->grants[first].account))
+    if (side_row_of(ledger, first)->history.changed_ns) return true;
+    if (is_listed(ledger->irregular_accounts, ledger->irregular_account_count, ledger->grants[first].account))
         return true;
     int64_t yearly = 0; /* a plan's year may go on from an earlier grant */
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row))
@@ -124,11 +124,11 @@ static bool needs_outline(const tm_ledger *ledger, int64_t first) {
 }
 
 bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interval *found) {
-    if (!ledger->counters->has_terms) return false;
-    tm_outline outline = first < ledger->outline_count ? ledger->outlines[first] : (tm_outline){0};
+    if (!ledger->counters->has_boundary_rules) return false;
+    tm_chain_boundaries outline = first < ledger->chain_boundary_count ? ledger->chain_boundaries[first] : (tm_chain_boundaries){0};
     if (!outline.terms.end && needs_outline(ledger, first)) return false;
     const tm_grant *head = &ledger->grants[first];
-    const tm_feature_terms *feature = &ledger->feature_terms[head->feature];
+    const tm_feature_boundaries *feature = &ledger->feature_boundaries[head->feature];
     own_month month = month_at(ledger->billings, head->account, time);
     search at = {ledger, head->account, time, month.is_own, false, {0, TIME_END}};
     cut_to(&at, month.month);
@@ -140,7 +140,7 @@ bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interv
 }
 
 void forget_outline(const tm_ledger *ledger, int64_t first, int64_t source) {
-    if (first < ledger->outline_count &&
+    if (first < ledger->chain_boundary_count &&
         is_listed(ledger->partial_loads, ledger->partial_load_count, (uint64_t)source))
-        ledger->outlines[first] = (tm_outline){0};
+        ledger->chain_boundaries[first] = (tm_chain_boundaries){0};
 }

@@ -20,24 +20,24 @@ int64_t tm_first_grant(const tm_ledger *ledger, uint64_t account, int64_t featur
     return -1;
 }
 
-void tm_keep_grant(const tm_ledger *ledger, int64_t offset, int64_t row) {
+void tm_save_grant(const tm_ledger *ledger, int64_t offset, int64_t row) {
     uint32_t *hint = &ledger->hints->grants[(uint64_t)row % CHANGE_HINTS];
-    if (IS_KEPT(ledger->changes, ledger->counters->changes, *hint, offset, row)) return;
+    if (IS_SAVED(ledger->changes, ledger->counters->changes, *hint, offset, row)) return;
     *hint = (uint32_t)ledger->counters->changes;
     ledger->changes[ledger->counters->changes++] =
-        (tm_grant_change){offset, row, {ledger->grants[row], *annex_of(ledger, row)}};
+        (tm_grant_change){offset, row, {ledger->grants[row], *side_row_of(ledger, row)}};
 }
 
-void tm_give_annex(const tm_ledger *ledger, int64_t row) {
-    if (!ledger->annex_rows[row]) ledger->annex_rows[row] = (uint32_t)++ledger->counters->annexes;
+void tm_allocate_side_row(const tm_ledger *ledger, int64_t row) {
+    if (!ledger->side_row_index[row]) ledger->side_row_index[row] = (uint32_t)++ledger->counters->side_rows;
 }
 
 /* Write a row. An annex that stays as it is isn't written, so that its page needs no memory. */
 static void put_grant(const tm_ledger *ledger, int64_t row, const tm_whole_grant *whole) {
     ledger->grants[row] = whole->grant;
-    if (memcmp(annex_of(ledger, row), &whole->annex, sizeof whole->annex) == 0) return;
-    tm_give_annex(ledger, row);
-    *annex_of(ledger, row) = whole->annex;
+    if (memcmp(side_row_of(ledger, row), &whole->side_row, sizeof whole->side_row) == 0) return;
+    tm_allocate_side_row(ledger, row);
+    *side_row_of(ledger, row) = whole->side_row;
 }
 
 /* Put a grant into the chain of its account. */
@@ -45,7 +45,7 @@ static void link_grant(const tm_ledger *ledger, int64_t row) {
     tm_grant *grant = &ledger->grants[row];
     int64_t first = tm_first_grant(ledger, grant->account, grant->feature);
     grant->next = 0;
-    if (first < 0 || grant->every != EVERY_ADDED) tm_give_annex(ledger, row);
+    if (first < 0 || grant->every != EVERY_ADDED) tm_allocate_side_row(ledger, row);
     if (first < 0) {
         index_row(&ledger->index, chain_hash(ledger, grant->account, grant->feature), row);
         return;
@@ -57,7 +57,7 @@ static void link_grant(const tm_ledger *ledger, int64_t row) {
 int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant *whole) {
     tm_ledger_counters *counters = ledger->counters;
     int64_t first = tm_first_grant(ledger, whole->grant.account, whole->grant.feature);
-    if (first >= 0) tm_keep_grant(ledger, offset, first);
+    if (first >= 0) tm_save_grant(ledger, offset, first);
     int64_t row = counters->grants++;
     put_grant(ledger, row, whole);
     const tm_grant_change *last = counters->changes > 0 ? &ledger->changes[counters->changes - 1] : NULL;
@@ -122,20 +122,20 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
     int64_t base_offset, const tm_ledger *ledger) {
     const tm_ledger_counters *counters = ledger->counters;
     for (; done < count; done++) {
-        if (counters->grants >= ledger->grants_room || counters->changes + 3 > ledger->changes_room) break;
+        if (counters->grants >= ledger->grants_capacity || counters->changes + 3 > ledger->changes_capacity) break;
         if (is_full(&ledger->index)) break;
         if (!makes_grant(data, columns, events[done])) continue;
         tm_whole_grant made = patterns[pattern_of[done]];
         tm_grant *grant = &made.grant;
         *grant = grant_of(data, columns, events[done], grant, ledger);
         grant->offset = base_offset + events[done];
-        if (grant->window_end < TIME_END && ledger->features[grant->feature].has_books &&
+        if (grant->window_end < TIME_END && ledger->features[grant->feature].tracks_usage &&
             has_billing_day(ledger, grant->account)) {
             grant->window_start = grant->window_end =
                 grant->starts_ns; /* its first use begins a window of the account's own */
-            made.annex.past_ns = 0;
+            made.side_row.past_ns = 0;
         }
-        if (made.annex.past_ns) made.annex.past_amount = grant->amount;
+        if (made.side_row.past_ns) made.side_row.past_amount = grant->amount;
         add_grant(ledger, base_offset, &made);
         const tm_feature *feature = &ledger->features[grant->feature];
         if (!feature->is_recounted) continue;
@@ -159,7 +159,7 @@ static void drop_last_grant(const tm_ledger *ledger) {
     put_grant(ledger, row, &(tm_whole_grant){0});
 }
 
-void tm_take_back_grants(const tm_ledger *ledger, int64_t offset) {
+void tm_roll_back_grants(const tm_ledger *ledger, int64_t offset) {
     tm_ledger_counters *counters = ledger->counters;
     for (; counters->changes > 0; counters->changes--) {
         const tm_grant_change *change = &ledger->changes[counters->changes - 1];

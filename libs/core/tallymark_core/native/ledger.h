@@ -38,16 +38,16 @@ typedef struct {
     int64_t period_start; /* of the window that began last */
     int64_t resets;       /* when some amount is there anew */
     int64_t turns;        /* when the next grant starts or expires */
-} standing;
+} feature_balance;
 
 /* Whether the entry at a hint, in a list of `count` changes, has a row as it was before the record at an
  * offset. */
-#define IS_KEPT(changes, count, hint, record_offset, row_number) \
+#define IS_SAVED(changes, count, hint, record_offset, row_number) \
     ((hint) < (count) && (changes)[hint].row == (row_number) && (changes)[hint].offset == (record_offset))
 
 /* A one-time grant that doesn't begin its chain may share the empty annex, which is never written. */
-static inline tm_annex *annex_of(const tm_ledger *ledger, int64_t row) {
-    return &ledger->annexes[ledger->annex_rows[row]];
+static inline tm_side_row *side_row_of(const tm_ledger *ledger, int64_t row) {
+    return &ledger->side_rows[ledger->side_row_index[row]];
 }
 
 static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
@@ -55,7 +55,7 @@ static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
 }
 
 static inline int64_t first_usage(const tm_ledger *ledger, int64_t first) {
-    return (int64_t)annex_of(ledger, first)->history.usage - 1;
+    return (int64_t)side_row_of(ledger, first)->history.usage - 1;
 }
 
 static inline int64_t next_usage(const tm_ledger *ledger, int64_t row) {
@@ -85,7 +85,7 @@ static inline bool has_billing_day(const tm_ledger *ledger, uint64_t account) {
 /* There is room for the grant, and for two changes. */
 int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant *whole);
 
-standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
+feature_balance balance_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
 
 /* Return the rate of events whose priced dimension has a value. */
 int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);
@@ -97,8 +97,8 @@ bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, in
 /* Return the row of the month that has an event's time; -1 if the caller has to add it (`counters->need`). */
 int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first);
 
-/* Do the work of `tm_review_books` for a chain whose windows all have the append time. */
-void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms);
+/* Do the work of `tm_check_alerts` for a chain whose windows all have the append time. */
+void check_alerts(const tm_ledger *ledger, const use *event, int64_t first, bool arms);
 
 /* Write the interval that has an instant, for a chain whose windows all have the append time. Return false if
  * terms are lacking. */

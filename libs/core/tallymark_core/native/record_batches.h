@@ -17,7 +17,7 @@ static inline int64_t open_record(
         return RECORD_MALFORMED;
     int64_t head = BATCH_PREFIX_BYTES + verdict_bytes + 8 * originals;
     if (head > record->length) return RECORD_MALFORMED;
-    if (tm_place_payload(data, size, record->body + head, record->length - head, columns) != OK)
+    if (tm_locate_columns(data, size, record->body + head, record->length - head, columns) != OK)
         return RECORD_MALFORMED;
     if (columns->events != n) return RECORD_MALFORMED;
     return verdict_bytes == 0 ? ALL_ACCEPTED : record->body + BATCH_PREFIX_BYTES;

@@ -20,7 +20,7 @@ typedef struct {
     int64_t end;
     bool is_replaced;
     wide left;           /* ENDLESS */
-    wide overage_room;   /* ENDLESS */
+    wide overage_capacity;   /* ENDLESS */
     int64_t windows_end; /* of the longest running window */
     bool has_credits;    /* a one-time grant has something left */
     bool is_covered;     /* one allowance alone covers the pace, in this window and in all later ones */
@@ -68,7 +68,7 @@ static step begin_step(tm_balance *balances, int64_t count, int64_t time, const 
         while (one->ends_ns <= time) reset(one);
         found.end = min_i64(found.end, one->ends_ns);
         found.left += one->left;
-        found.overage_room += (wide)one->overage_max - one->overage;
+        found.overage_capacity += (wide)one->overage_max - one->overage;
         is_unlimited |= one->left == UNLIMITED;
         has_endless_overage |= one->overage_max == UNLIMITED;
         if (one->every || one->kind & EVERY_PLAN)
@@ -81,7 +81,7 @@ static step begin_step(tm_balance *balances, int64_t count, int64_t time, const 
     }
     found.is_covered |= default_covers && !will_be_replaced;
     if (is_unlimited) found.left = ENDLESS;
-    if (has_endless_overage) found.overage_room = ENDLESS;
+    if (has_endless_overage) found.overage_capacity = ENDLESS;
     return found;
 }
 
@@ -143,8 +143,8 @@ void draw_pace(tm_balance *balances, int64_t count, int64_t now, int64_t month_e
             wants_date = empty_ns >= end;
             if (!wants_date) found->runs_out_ns = empty_ns;
         }
-        if (time < month_end_ns && next.left < ENDLESS && next.overage_room < ENDLESS) {
-            wide room = next.left + (next.overage_room > 0 ? next.overage_room : 0);
+        if (time < month_end_ns && next.left < ENDLESS && next.overage_capacity < ENDLESS) {
+            wide room = next.left + (next.overage_capacity > 0 ? next.overage_capacity : 0);
             wide asked = end < month_end_ns ? usage : in_month - wanted;
             if (asked > room) refused += asked - room;
         }

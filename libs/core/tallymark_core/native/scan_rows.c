@@ -46,7 +46,7 @@ static int64_t find_group(const tm_scan *scan, const int64_t *codes, int64_t wid
         if (memcmp(known, codes, (size_t)width * sizeof *codes) == 0) return scan->group_index[slot];
     }
     int64_t number = scan->state->groups;
-    if (number == scan->group_room) return GROUPS_FULL;
+    if (number == scan->group_capacity) return GROUPS_FULL;
     memcpy(scan->groups + number * scan->group_width, codes, (size_t)width * sizeof *codes);
     scan->group_index[slot] = (int32_t)number;
     scan->state->groups++;
@@ -82,7 +82,7 @@ static int64_t code_of(const tm_scan *scan, int64_t d, const uint8_t *text, int6
     if (dimension->is_filtered) return GROUP_REFUSED;
     if (!dimension->any || dimension->group < 0) return CODE_OTHER; /* nobody asks which value it is */
     tm_scan_state *state = scan->state;
-    if (state->values == scan->value_room || state->pool + length > scan->pool_size) return VALUES_FULL;
+    if (state->values == scan->value_capacity || state->pool + length > scan->pool_size) return VALUES_FULL;
     copy_bytes(scan->pool + state->pool, text, length);
     scan->values[state->values] = (tm_scan_value){d, state->pool, state->pool + length, 0, 1};
     scan->value_index[slot] = (int32_t)state->values;
@@ -131,7 +131,7 @@ tm_scan_row *find_scan_row(const tm_scan *scan, int64_t bucket, int64_t account,
         tm_scan_row *row = &scan->rows[scan->row_index[slot]];
         if (row->bucket == bucket && row->account == account && row->group == group) return row;
     }
-    if (scan->state->rows == scan->row_room) return NULL;
+    if (scan->state->rows == scan->row_capacity) return NULL;
     scan->row_index[slot] = (int32_t)scan->state->rows;
     tm_scan_row *row = &scan->rows[scan->state->rows++];
     *row = (tm_scan_row){.bucket = bucket, .account = account, .group = group, .last_offset = -1};
@@ -168,7 +168,7 @@ void add_unique(
         uint64_t part = mix64(mix64(value.lo) + value.hi) >> 32;
         if ((int64_t)part % request->passes != request->pass) return;
     }
-    int64_t owner = row - scan->rows, mask = scan->unique_room - 1;
+    int64_t owner = row - scan->rows, mask = scan->unique_capacity - 1;
     int64_t slot = (int64_t)(unique_hash(owner, value.lo, value.hi) & (uint64_t)mask);
     for (; scan->uniques[slot].state != UNIQUE_FREE; slot = (slot + 1) & mask) {
         const tm_scan_unique *known = &scan->uniques[slot];
@@ -214,8 +214,8 @@ void tm_index_scan_values(
 }
 
 void tm_move_scan_uniques(
-    const tm_scan_unique *old, int64_t old_room, tm_scan_unique *uniques, int64_t room) {
-    for (int64_t i = 0; i < old_room; i++) {
+    const tm_scan_unique *old, int64_t old_capacity, tm_scan_unique *uniques, int64_t room) {
+    for (int64_t i = 0; i < old_capacity; i++) {
         if (old[i].state == UNIQUE_FREE) continue;
         int64_t slot = (int64_t)(unique_hash(old[i].row, old[i].lo, old[i].hi) & (uint64_t)(room - 1));
         while (uniques[slot].state != UNIQUE_FREE) slot = (slot + 1) & (room - 1);

@@ -81,7 +81,7 @@ static inline bool is_skipped(const tm_scan *scan, int64_t offset) {
 
 static inline bool needs_uniques(const tm_scan *scan) {
     return scan->request->aggregation == SCAN_UNIQUES &&
-           4 * (scan->state->uniques + 1) > 3 * scan->unique_room;
+           4 * (scan->state->uniques + 1) > 3 * scan->unique_capacity;
 }
 
 /* Return the group of a property set, GROUP_REFUSED if a filter refuses it, or what is full. */

@@ -165,7 +165,7 @@ TM_LONG int64_t tm_validate_chunk(
 TM_LONG int64_t tm_validate_payload(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns);
 /* Place the columns of a payload that was validated before it was written, and whose checksum holds. */
-TM_QUICK int64_t tm_place_payload(
+TM_QUICK int64_t tm_locate_columns(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns);
 
 /* ---------------------------------------------------------------- splitting chunks by partition: splitting.c
@@ -359,7 +359,7 @@ TM_LONG int64_t tm_truncate_ids(const tm_shards *table, int64_t number, uint64_t
 /* Forget entries that one of the same key with `lowest <= mark < past` has renewed. Return how many. */
 TM_LONG int64_t tm_drop_renewed_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past);
 /* Clear `wants` of the entries of a file whose keys the table has with `lowest <= mark < past`. */
-TM_LONG void tm_pass_over_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants,
+TM_LONG void tm_skip_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants,
     int64_t count, uint64_t lowest, uint64_t past);
 /* Add a shard's entries to two sums of hashes, which don't depend on order; with `has_renewed` only the
  * newest of a key. */
@@ -710,7 +710,7 @@ typedef struct {
 /* The state of one partition that events change, except for the dimensions. */
 typedef struct {
     tm_cell *cells;
-    int64_t cell_room;
+    int64_t cell_capacity;
     tm_index cell_index;
     tm_member *members;
     tm_index member_index;
@@ -833,7 +833,7 @@ typedef struct {
 
 /* Compare the totals [first, count) of the billing period that contains `time` with the metric's thresholds,
  * and write alert records; in reached_totals.c. Return as `tm_fold_events` does. */
-TM_LONG int64_t tm_take_reached(const tm_reached *totals, int64_t first, int64_t count, int64_t metric,
+TM_LONG int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count, int64_t metric,
     int64_t time, int64_t offset, int64_t append_ns, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings);
 
@@ -850,7 +850,7 @@ typedef struct {
 } tm_batch;
 
 /* Place the columns of each batch. Return OK, or the first status that isn't. */
-TM_LONG int64_t tm_place_run(
+TM_LONG int64_t tm_locate_run_columns(
     const uint8_t *data, int64_t size, const tm_batch *batches, int64_t count, tm_columns *columns);
 /* Write each chunk of the batches that is no repeat. Return their number, -1 if counts don't add up. */
 TM_LONG int64_t tm_chunks_of_run(
@@ -891,7 +891,7 @@ enum {
     EVERY_ADD_ON = 16  /* added to that: the grant is beside the default allowance */
 };
 
-#define FEATURE_MARKS_MAX 8 /* of each kind, of a feature */
+#define FEATURE_THRESHOLDS_MAX 8 /* of each kind, of a feature */
 
 /* What was used of a grant in one of its windows. */
 typedef struct {
@@ -907,9 +907,9 @@ typedef struct {
     int64_t due_ns;        /* when time alone may reach a mark; 0: never */
     uint32_t percent;      /* of the recurring grants that was used at the last review */
     uint32_t percent_high; /* marks in percent are armed above this */
-    uint32_t marks;        /* as the feature had them at the last review; 0: there was no review */
+    uint32_t thresholds_hash;        /* as the feature had them at the last review; 0: there was no review */
     uint32_t month;        /* the row of the newest month, plus one */
-} tm_book;
+} tm_alert_state;
 
 /* What a recount needs of an account and a feature as a whole. The first grant of their chain has it. */
 typedef struct {
@@ -946,15 +946,15 @@ typedef struct {
     int64_t past_ns;     /* the length of the window before, as far as it is remembered */
     int64_t past_amount;
     tm_use past;
-    tm_book book;
+    tm_alert_state alerts;
     tm_history history;
     int64_t
         turns_ns; /* when the terms of a plan's grant change, so that its row has to be renewed; 0: never */
-} tm_annex;
+} tm_side_row;
 
 typedef struct {
     tm_grant grant;
-    tm_annex annex;
+    tm_side_row side_row;
 } tm_whole_grant;
 
 /* A grant before a record changed it. */
@@ -1009,7 +1009,7 @@ typedef struct {
     tm_usage before;
 } tm_usage_change;
 
-enum { POSTING_OVERAGE, POSTING_PERCENT, POSTING_BELOW, POSTING_CAP, POSTING_PACE };
+enum { PENDING_OVERAGE, PENDING_PERCENT, PENDING_BELOW, PENDING_CAP, PENDING_PACE };
 
 /* An event that the leader has to store: overage, or an alert. */
 typedef struct {
@@ -1023,7 +1023,7 @@ typedef struct {
     int64_t included;
     int64_t left;
     tm_interval period; /* empty: no grant in force recurs */
-} tm_posting;
+} tm_pending_event;
 
 /* What an event of a metric uses; by the metric's slot. Earlier rates follow the rows of all slots. */
 typedef struct {
@@ -1032,8 +1032,8 @@ typedef struct {
     int64_t counts;    /* whether each event uses the rate itself, whatever its value */
     int64_t key_start; /* of the dimension on which the rate depends, in the ledger's texts */
     int64_t key_end;
-    int64_t first_price; /* [first_price, end_price): by the length of their values, then by the bytes */
-    int64_t end_price;
+    int64_t first_value_rate; /* [first_price, end_price): by the length of their values, then by the bytes */
+    int64_t end_value_rate;
     int64_t since_ns; /* events of an earlier time go by the row `earlier` */
     int64_t earlier;
     int64_t source;    /* as in `tm_usage` */
@@ -1045,21 +1045,21 @@ typedef struct {
     int64_t start; /* of the value, in the ledger's texts */
     int64_t end;
     int64_t rate;
-} tm_price;
+} tm_value_rate;
 
 /* A feature, with its default allowance. */
 typedef struct {
     int64_t amount;     /* NOTHING: there is none */
     tm_interval window; /* that has the append time */
     uint64_t uid;
-    int64_t has_books; /* if not, the other fields are 0 */
+    int64_t tracks_usage; /* if not, the other fields are 0 */
     int64_t rule;      /* stands for the way in which the allowance's windows follow each other; above 0 */
     int64_t past_ns;   /* the length of the window before */
     int64_t overage_max;
     tm_interval month;                   /* of accounts without a billing day, that has the append time */
-    int64_t marks;                       /* stands for the marks and the allowance; 0: there is no mark */
-    int64_t percents[FEATURE_MARKS_MAX]; /* rising, and 0 behind the last one */
-    int64_t belows[FEATURE_MARKS_MAX];   /* falling */
+    int64_t thresholds_hash;                       /* stands for the marks and the allowance; 0: there is no mark */
+    int64_t percents[FEATURE_THRESHOLDS_MAX]; /* rising, and 0 behind the last one */
+    int64_t belows[FEATURE_THRESHOLDS_MAX];   /* falling */
     int64_t is_recounted;                /* whether the ledger keeps usage rows of the feature */
     int64_t changed_ns;                  /* when the feature began, or its default allowance changed */
     int64_t unmeasured_ns;               /* usage rows may lack events that were stored before this instant */
@@ -1067,10 +1067,10 @@ typedef struct {
 } tm_feature;
 
 enum {
-    TERM_INSTANT, /* intervals end at `period.start` */
-    TERM_WINDOW,  /* a window that doesn't follow the calendar, of the next term of a later kind */
-    TERM_GRANT,   /* a grant is in force during `period` */
-    TERM_DEFAULT  /* so is the default allowance, unless a grant among the earlier terms takes its place */
+    BOUNDARY_INSTANT, /* intervals end at `period.start` */
+    BOUNDARY_WINDOW,  /* a window that doesn't follow the calendar, of the next term of a later kind */
+    BOUNDARY_GRANT,   /* a grant is in force during `period` */
+    BOUNDARY_DEFAULT  /* so is the default allowance, unless a grant among the earlier terms takes its place */
 };
 
 /* Something that divides event time into intervals. */
@@ -1080,20 +1080,20 @@ typedef struct {
     int64_t every;     /* as in `tm_grant`; of a default allowance 0 to 3 */
     int64_t anchor_ns; /* from which a grant's windows follow each other */
     int64_t zone;      /* where the feature's zone lies in `zones` */
-} tm_term;
+} tm_boundary_rule;
 
 /* The terms that all accounts have of a feature. */
 typedef struct {
     tm_interval terms; /* a range of the ledger's */
-    int64_t zone;      /* as in `tm_term` */
+    int64_t zone;      /* as in `tm_boundary_rule` */
     int64_t begins_ns; /* from when on the feature applies to an account without an earlier grant */
-} tm_feature_terms;
+} tm_feature_boundaries;
 
 /* The terms of an account and a feature that the rows of their grants lack. */
 typedef struct {
     tm_interval terms; /* a range of the ledger's; an end of 0: there is no outline */
     int64_t is_whole;  /* whether these are all terms, also those of the rows and the feature */
-} tm_outline;
+} tm_chain_boundaries;
 
 /* Units of a plan grant's window that expire together (`rules/draw_order.py`). */
 typedef struct {
@@ -1108,7 +1108,7 @@ typedef struct {
     int64_t changes; /* by records that aren't committed */
     int64_t months;
     int64_t month_changes;
-    int64_t postings;
+    int64_t pending_events;
     int64_t need; /* the grant that needs its next window, or the first grant of a chain that needs a month;
                      -1: none */
     int64_t need_ns; /* an instant of that month; -1: a window is needed */
@@ -1117,10 +1117,10 @@ typedef struct {
     int64_t usage_changes;
     int64_t need_source; /* terms are needed for a usage row of this source, in place of a month; -1: none */
     int64_t has_stale;   /* whether some account may be due for a recount; the leader clears it */
-    int64_t has_terms;   /* whether the ledger's fields from `terms` on are up to date */
+    int64_t has_boundary_rules;   /* whether the ledger's fields from `terms` on are up to date */
     int64_t
         needs_tranches; /* whether the chain `need` lacks the tranches of its grants in force at `need_ns` */
-    int64_t annexes;    /* the last one in use */
+    int64_t side_rows;    /* the last one in use */
 } tm_ledger_counters;
 
 #define CHANGE_HINTS 4096
@@ -1135,38 +1135,38 @@ typedef struct {
 
 typedef struct {
     tm_grant *grants;
-    int64_t grants_room;
-    tm_annex *annexes; /* one more than `grants_room`; the first one stays empty */
+    int64_t grants_capacity;
+    tm_side_row *side_rows; /* one more than `grants_capacity`; the first one stays empty */
     uint32_t
-        *annex_rows; /* by the row of a grant; a row that is taken back keeps its annex for the next grant */
+        *side_row_index; /* by the row of a grant; a row that is taken back keeps its annex for the next grant */
     tm_index index;
     tm_grant_change *changes;
-    int64_t changes_room;
+    int64_t changes_capacity;
     tm_month *months;
-    int64_t months_room;
+    int64_t months_capacity;
     tm_month_change *month_changes;
-    int64_t month_changes_room;
-    tm_posting *postings;
-    int64_t postings_room;
+    int64_t month_changes_capacity;
+    tm_pending_event *pending_events;
+    int64_t pending_events_capacity;
     tm_usage *usages;
-    int64_t usages_room;
+    int64_t usages_capacity;
     tm_usage_change *usage_changes;
-    int64_t usage_changes_room;
+    int64_t usage_changes_capacity;
     tm_change_hints *hints;
     const tm_billings *billings; /* NULL: no account has a billing day */
     const tm_draw *draws;
-    const tm_price *prices;
+    const tm_value_rate *value_rates;
     const uint8_t *texts;
     const tm_feature *features;
     tm_ledger_counters *counters;
     uint64_t seed;
-    const tm_term *terms;
+    const tm_boundary_rule *boundary_rules;
     const int64_t *zones;
-    const tm_feature_terms *feature_terms;
-    tm_outline *outlines; /* by the first grant of a chain */
-    int64_t outline_count;
-    const uint64_t *outlined_accounts; /* rising; those with windows that don't follow the calendar */
-    int64_t outlined_account_count;
+    const tm_feature_boundaries *feature_boundaries;
+    tm_chain_boundaries *chain_boundaries; /* by the first grant of a chain */
+    int64_t chain_boundary_count;
+    const uint64_t *irregular_accounts; /* rising; those with windows that don't follow the calendar */
+    int64_t irregular_account_count;
     const uint64_t *partial_loads; /* rising; the sources that count only for some periods */
     int64_t partial_load_count;
     const tm_tranche *tranches;
@@ -1215,7 +1215,7 @@ typedef struct {
     tm_interval where_key;
     tm_interval where_value;
     tm_interval amounts;                 /* of named values, ordered as prices are */
-    int64_t percents[FEATURE_MARKS_MAX]; /* rising, and 0 behind the last one */
+    int64_t percents[FEATURE_THRESHOLDS_MAX]; /* rising, and 0 behind the last one */
 } tm_cap;
 
 typedef struct {
@@ -1269,19 +1269,19 @@ typedef struct {
 
 typedef struct {
     tm_count *counts;
-    int64_t counts_room;
+    int64_t counts_capacity;
     uint8_t *texts;
-    int64_t texts_room;
+    int64_t texts_capacity;
     tm_index index;
     tm_count_change *changes;
-    int64_t changes_room;
+    int64_t changes_capacity;
     tm_crossing *crossings;
-    int64_t crossings_room;
+    int64_t crossings_capacity;
     tm_cap_state *state;
     const int64_t *common; /* by feature, the first rule of accounts without plans and caps of their own; -1:
                               nobody has a cap */
     const tm_cap *rules;
-    const tm_price *amounts;
+    const tm_value_rate *amounts;
     const uint8_t *rule_texts;
     const int64_t *zones;
     uint64_t seed;
@@ -1320,9 +1320,9 @@ TM_QUICK void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t 
 TM_QUICK bool tm_assign_caps(
     const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns);
 /* Take back what the records from an offset on have counted. */
-TM_QUICK void tm_take_back_counts(const tm_caps *caps, int64_t offset);
+TM_QUICK void tm_roll_back_counts(const tm_caps *caps, int64_t offset);
 /* Copy some counts and their texts. Return the bytes of these texts. */
-TM_LONG int64_t tm_keep_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows,
+TM_LONG int64_t tm_copy_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows,
     int64_t count, tm_count *kept, uint8_t *kept_texts);
 /* Index the counts from a row on. Return the row to go on with once there is room. */
 TM_LONG int64_t tm_index_counts(const tm_caps *caps, int64_t row);
@@ -1358,7 +1358,7 @@ TM_LONG int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns
     const tm_ledger *ledger);
 /* Return whether an event of a payload is of a chain whose recount is due. `features` go by the payload's
  * metrics; -1: none. */
-TM_QUICK bool tm_meets_stale(
+TM_QUICK bool tm_touches_stale_chain(
     const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger);
 /* Make the recounts of the chains due that the grants `firsts[done:count]` begin. Return the place to go on
  * with once there is room. */
@@ -1371,7 +1371,7 @@ TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64
  * two changes of each kind. */
 TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
 /* Give a grant an annex of its own, unless it has one. */
-TM_QUICK void tm_give_annex(const tm_ledger *ledger, int64_t row);
+TM_QUICK void tm_allocate_side_row(const tm_ledger *ledger, int64_t row);
 /* Remove a usage row from its chain. The table's last row takes its place. There is room for four changes of
  * each kind. */
 TM_QUICK void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
@@ -1382,19 +1382,19 @@ TM_QUICK int64_t tm_count_usages(const tm_ledger *ledger, int64_t first);
 /* Return whether a usage row of the chain that a grant begins has, or accepts, events of an instant or later.
  */
 TM_QUICK bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time);
-/* Remember a usage row as `tm_keep_grant` does a grant. */
-TM_QUICK void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
+/* Remember a usage row as `tm_save_grant` does a grant. */
+TM_QUICK void tm_save_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Compare what the accounts [first, last) have of a feature with its marks, and post an alert for each mark
  * that is reached. Without `arms`, no mark is armed again. Return the account to go on with, as
  * `tm_draw_events` does. */
-TM_LONG int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first,
+TM_LONG int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64_t first,
     int64_t last, int64_t feature, int64_t offset, int64_t append_ns, bool arms);
 /* Write four numbers: what an account has left of a feature (UNLIMITED; NOTHING without a grant or a default
  * allowance in force), when some amount is there anew, the overage, and the highest overage (UNLIMITED).
  * Where the second number is `now`, a window is over and the other numbers say nothing. */
-TM_QUICK void tm_left(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room);
+TM_QUICK void tm_read_balance(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room);
 /* Do the same for each of some accounts with its feature; for a feature below 0 nothing is written. */
-TM_LONG void tm_lefts(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features,
+TM_LONG void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features,
     int64_t count, int64_t now, int64_t *rooms);
 /* Return the row of an account's first grant of a feature, -1 if it has none. */
 TM_QUICK int64_t tm_first_grant(const tm_ledger *ledger, uint64_t account, int64_t feature);
@@ -1410,9 +1410,9 @@ TM_LONG int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, c
     int64_t base_offset, const tm_ledger *ledger);
 /* Remember a grant as it is before the record at an offset changes it, unless it is remembered. There is room
  * for a change. */
-TM_QUICK void tm_keep_grant(const tm_ledger *ledger, int64_t offset, int64_t row);
-/* Remember a month as `tm_keep_grant` does a grant. */
-TM_QUICK void tm_keep_month(const tm_ledger *ledger, int64_t offset, int64_t row);
+TM_QUICK void tm_save_grant(const tm_ledger *ledger, int64_t offset, int64_t row);
+/* Remember a month as `tm_save_grant` does a grant. */
+TM_QUICK void tm_save_month(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Return the row of the month that has an instant, of the chain that a grant begins; -1 if there is none. */
 TM_QUICK int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time);
 /* Add a month to the chain that a grant begins, and return its row. There is room for it, and for two changes
@@ -1420,12 +1420,12 @@ TM_QUICK int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t t
 TM_QUICK int64_t tm_add_month(
     const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end);
 /* Post overage, which may be below 0. There is room for a posting. */
-TM_QUICK void tm_post_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature,
+TM_QUICK void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature,
     int64_t time, int64_t value, int64_t withheld);
 /* Chain and index the grants from `row` on, as `tm_reindex_values` does. */
 TM_LONG int64_t tm_index_grants(const tm_ledger *ledger, int64_t row);
 /* Take back what records from an offset on have changed. */
-TM_LONG void tm_take_back_grants(const tm_ledger *ledger, int64_t offset);
+TM_LONG void tm_roll_back_grants(const tm_ledger *ledger, int64_t offset);
 /* Do the same in a copy of all grants only. Return how many of them there were. */
 TM_LONG int64_t tm_earlier_grants(const tm_ledger *ledger, int64_t offset, tm_grant *copy);
 /* Do the same in the months, or in a copy of them that has room for the dropped rows. */
@@ -1456,7 +1456,7 @@ TM_LONG int64_t tm_first_of_kind(const tm_unit_file *file, int64_t kind);
 
 /* Return the first of the blocks [first, end) of a file that is damaged, also in its padding; -1 if none is.
  */
-TM_LONG int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end);
+TM_LONG int64_t tm_find_damaged_block(const tm_unit_file *file, int64_t first, int64_t end);
 
 /* ---------------------------------------------------------------- near the limit of memory: restrictions.c
  */
@@ -1505,7 +1505,7 @@ TM_LONG void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, co
  * The entries of sets are copied later: `set_units` gets the unit, plus one, of each set's row. Return the
  * row to go on with, before `end` if there is no room for the next unit. */
 TM_LONG int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end,
-    const tm_cut *cut, tm_cell *records, int64_t record_room, tm_unit *units, int64_t unit_room,
+    const tm_cut *cut, tm_cell *records, int64_t record_capacity, tm_unit *units, int64_t unit_capacity,
     int64_t unit_records_max, const int32_t *set_sizes, int64_t size_count, int64_t *set_units,
     int64_t *counts);
 /* Count the set entries [first, end) by the row of the cell that owns their set. */
@@ -1851,20 +1851,20 @@ typedef struct {
     uint8_t *pool;
     int64_t pool_size;
     tm_scan_value *values;
-    int64_t value_room;
+    int64_t value_capacity;
     int32_t *value_index;
     int64_t value_index_size;
     int64_t *groups; /* `group_width` codes each */
     int64_t group_width;
-    int64_t group_room;
+    int64_t group_capacity;
     int32_t *group_index;
     int64_t group_index_size;
     tm_scan_row *rows;
-    int64_t row_room;
+    int64_t row_capacity;
     int32_t *row_index;
     int64_t row_index_size;
     tm_scan_unique *uniques; /* itself an index */
-    int64_t unique_room;
+    int64_t unique_capacity;
     const int64_t *skipped; /* ascending offsets of events that don't count */
     int64_t skipped_count;
     tm_scan_state *state;
@@ -1932,7 +1932,7 @@ TM_LONG void tm_index_scan_groups(
 TM_LONG void tm_index_scan_values(
     const uint8_t *pool, const tm_scan_value *values, int64_t count, int32_t *index, int64_t size);
 TM_LONG void tm_move_scan_uniques(
-    const tm_scan_unique *old, int64_t old_room, tm_scan_unique *uniques, int64_t room);
+    const tm_scan_unique *old, int64_t old_capacity, tm_scan_unique *uniques, int64_t room);
 
 /* Whole days that are added up from cells, sorted and disjoint, and the days among them that are left out. */
 typedef struct {
@@ -2195,12 +2195,12 @@ typedef struct {
 /* These three list the units that aren't in memory, once for each file that may have them. They read no file,
  * write at most `room` entries, and return the number of all entries. Their other arguments are those of
  * `tm_running_total`, `tm_fold_events` and `tm_fold_run`. */
-TM_DIRECT int64_t tm_want_period(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
+TM_DIRECT int64_t tm_list_period_reads(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
     uint64_t account, int64_t time, tm_wanted_units *wanted, int64_t room);
-TM_QUICK int64_t tm_want_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+TM_QUICK int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_units *wanted, int64_t room);
-TM_QUICK int64_t tm_want_of_run(const uint8_t *data, const tm_batch *batches, int64_t count,
+TM_QUICK int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_units *wanted, int64_t room);
 /* Write for each entry the blocks of its file that a look-up reads. This reads the files' indexes. */

@@ -77,10 +77,10 @@ void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_
     fold->alerts[fold->counters->alerts++] = (tm_alert){
         .account = cell->account,
         .metric = cell->metric,
-        .threshold = label      ? POSTING_CAP
-                     : percent  ? POSTING_PERCENT
-                     : runs_out ? POSTING_PACE
-                                : POSTING_BELOW,
+        .threshold = label      ? PENDING_CAP
+                     : percent  ? PENDING_PERCENT
+                     : runs_out ? PENDING_PACE
+                                : PENDING_BELOW,
         .period = {number_under(data, set, "from_ns"), number_under(data, set, "to_ns")},
         .value = to_total(number_under(data, set, "used")),
         .first_multiple = to_total(percent    ? percent

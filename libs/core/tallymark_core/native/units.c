@@ -261,7 +261,7 @@ int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t fi
             (kind < 0 || unit.kind == kind) && first_start <= unit.start && unit.start < end_start;
         if (is_asked && !is_dropped(fold, unit)) {
             int64_t used = copy->counters->cells + copy->counters->members / MEMBERS_A_RECORD;
-            if (used + length > copy->cell_room) return used > 0 ? record : -1;
+            if (used + length > copy->cell_capacity) return used > 0 ? record : -1;
             int64_t newer = -1, ignored;
             bool is_in_memory = find_unit_in_memory(fold, schemas, unit) >= 0;
             if (!is_in_memory) newer = find_unit(fold->files, file, unit, &ignored);
@@ -299,7 +299,7 @@ bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts) {
     return true;
 }
 
-int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end) {
+int64_t tm_find_damaged_block(const tm_unit_file *file, int64_t first, int64_t end) {
     for (int64_t block = first; block < min_i64(end, file->block_count); block++) {
         if (!is_sound(file, block)) return block;
         for (size_t i = 0; i < sizeof file->blocks->zeros / 8; i++)

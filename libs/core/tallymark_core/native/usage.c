@@ -2,9 +2,9 @@
  * recount (ADR 35). */
 #include "usage_index.h"
 
-void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
+void tm_save_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
     uint32_t *hint = &ledger->hints->usages[(uint64_t)row % CHANGE_HINTS];
-    if (IS_KEPT(ledger->usage_changes, ledger->counters->usage_changes, *hint, offset, row)) return;
+    if (IS_SAVED(ledger->usage_changes, ledger->counters->usage_changes, *hint, offset, row)) return;
     *hint = (uint32_t)ledger->counters->usage_changes;
     ledger->usage_changes[ledger->counters->usage_changes++] =
         (tm_usage_change){offset, row, ledger->usages[row]};
@@ -12,9 +12,9 @@ void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
 
 int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     const tm_grant *head = &ledger->grants[first];
-    tm_history *history = &annex_of(ledger, first)->history;
+    tm_history *history = &side_row_of(ledger, first)->history;
     int64_t row = ledger->counters->usages++;
-    tm_keep_grant(ledger, offset, first);
+    tm_save_grant(ledger, offset, first);
     ledger->usages[row] =
         (tm_usage){.account = head->account, .last_ns = -1, .feature = head->feature, .next = history->usage};
     history->usage = (uint32_t)(row + 1);
@@ -27,12 +27,12 @@ int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
 static void relink_usage(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
     int64_t first = tm_first_grant(ledger, ledger->usages[row].account, ledger->usages[row].feature),
             before = -1;
-    uint32_t *link = &annex_of(ledger, first)->history.usage;
+    uint32_t *link = &side_row_of(ledger, first)->history.usage;
     for (; *link != row + 1; link = &ledger->usages[before].next) before = (int64_t)*link - 1;
     if (before < 0)
-        tm_keep_grant(ledger, offset, first);
+        tm_save_grant(ledger, offset, first);
     else
-        tm_keep_usage(ledger, offset, before);
+        tm_save_usage(ledger, offset, before);
     *link = target;
 }
 
@@ -43,7 +43,7 @@ void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
         (tm_usage_change){offset, last, ledger->usages[last]};
     if (row == last) return;
     relink_usage(ledger, offset, last, (uint32_t)(row + 1));
-    tm_keep_usage(ledger, offset, row);
+    tm_save_usage(ledger, offset, row);
     ledger->usages[row] = ledger->usages[last];
 }
 
@@ -84,7 +84,7 @@ static int64_t open_usage(
     if (row < 0)
         row = tm_add_usage(ledger, event->offset, first);
     else
-        tm_keep_usage(ledger, event->offset, row);
+        tm_save_usage(ledger, event->offset, row);
     tm_usage *usage = &ledger->usages[row];
     if (is_free(usage)) usage->last_ns = event->time;
     usage->period = interval;
@@ -156,7 +156,7 @@ int64_t running_usage(const tm_ledger *ledger, const use *event, int64_t first, 
 
 void add_to_usage(const tm_ledger *ledger, const use *event, int64_t row, wide over) {
     tm_usage *usage = &ledger->usages[row];
-    tm_keep_usage(ledger, event->offset, row);
+    tm_save_usage(ledger, event->offset, row);
     usage->period.start = min_i64(usage->period.start, event->time);
     usage->period.end = max_i64(usage->period.end, event->time + 1);
     usage->last_ns = max_i64(usage->last_ns, event->time);
@@ -177,25 +177,25 @@ bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time) {
 }
 
 void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first) {
-    if (annex_of(ledger, first)->history.is_stale) return;
-    tm_keep_grant(ledger, offset, first);
-    annex_of(ledger, first)->history.is_stale = 1;
+    if (side_row_of(ledger, first)->history.is_stale) return;
+    tm_save_grant(ledger, offset, first);
+    side_row_of(ledger, first)->history.is_stale = 1;
     ledger->counters->has_stale = 1;
 }
 
-bool tm_meets_stale(
+bool tm_touches_stale_chain(
     const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger) {
     for (int64_t i = 0; i < columns->events; i++) {
         int64_t feature = features[metric_of(data, columns, i)];
         int64_t first = feature < 0 ? -1 : tm_first_grant(ledger, account_of(data, columns, i), feature);
-        if (first >= 0 && annex_of(ledger, first)->history.is_stale) return true;
+        if (first >= 0 && side_row_of(ledger, first)->history.is_stale) return true;
     }
     return false;
 }
 
 int64_t tm_make_stale(
     const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset) {
-    for (; done < count && ledger->counters->changes < ledger->changes_room; done++)
+    for (; done < count && ledger->counters->changes < ledger->changes_capacity; done++)
         make_stale(ledger, offset, firsts[done]);
     return done;
 }

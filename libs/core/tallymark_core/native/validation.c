@@ -199,7 +199,7 @@ static table_sizes payload_sizes(const uint8_t *header) {
         get_u32(header + 24), get_u32(header + 32), get_u32(header + 36), get_u32(header + 40)};
 }
 
-int64_t tm_place_payload(
+int64_t tm_locate_columns(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
     if (length < PAYLOAD_HEADER_BYTES || length > APPEND_BYTES_MAX || base < 0 || base > size - length)
         return BAD_LENGTH;
@@ -223,7 +223,7 @@ int64_t tm_place_payload(
 
 int64_t tm_validate_payload(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns) {
-    int64_t status = tm_place_payload(data, size, base, length, columns);
+    int64_t status = tm_locate_columns(data, size, base, length, columns);
     if (status != OK) return status;
     int64_t total = 0;
     for (int64_t c = 0; c < columns->chunks; c++) {

@@ -32,7 +32,7 @@ static void want(wanted_list *list, tm_unit_name unit) {
     want_in(list, unsorted_files(fold->files, fold->file_count), unit);
 }
 
-int64_t tm_want_period(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
+int64_t tm_list_period_reads(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
     int64_t time, tm_wanted_units *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
     want(&list, (tm_unit_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
@@ -84,7 +84,7 @@ static void want_of_events(wanted_list *list, latest_starts latest, const uint8_
     }
 }
 
-int64_t tm_want_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
     const tm_billings *billings, tm_wanted_units *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
@@ -93,7 +93,7 @@ int64_t tm_want_of_events(const uint8_t *data, const tm_columns *columns, const 
     return list.count;
 }
 
-int64_t tm_want_of_run(const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns,
+int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns,
     const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
     tm_wanted_units *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};

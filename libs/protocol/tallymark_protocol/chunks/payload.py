@@ -91,7 +91,7 @@ def validate_chunk(data: Bytes, base: int, length: int, columns: Columns) -> int
 
 def place_payload(data: Bytes, base: int, length: int, columns: Columns) -> int:
     """Fill `columns` for a payload that was validated before it was written and whose checksum holds."""
-    return core.place_payload(data, len(data), base, length, columns)
+    return core.locate_columns(data, len(data), base, length, columns)
 
 
 def validate_payload(data: Bytes, base: int, length: int, columns: Columns) -> int:

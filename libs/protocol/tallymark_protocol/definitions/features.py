@@ -82,9 +82,8 @@ class FeatureRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     metrics: list[int]  # the uids of the metrics that draw on it, in their order
     zone: ZoneTable  # the clock changes that the windows follow
     deleted: bool = False
-    books: tuple[int, int] | None = (
-        None  # the uids of the metrics of `overage_and_alert_schemas`; None: the feature has no books
-    )
+    # The uids of the metrics of `overage_and_alert_schemas`; None: the feature doesn't track usage.
+    tracking_uids: tuple[int, int] | None = msgspec.field(default=None, name="books")
     plan: DefaultPlan | None = None
 
     @property
@@ -254,8 +253,8 @@ def _check_unit(unit: Unit, *, has_draws: bool) -> None:
 
 
 def _check_marks(name: str, marks: list[int], most: int) -> None:
-    if len(marks) > limits.FEATURE_MARKS_MAX or len(set(marks)) < len(marks):
-        raise _invalid(f"{name} has at most {limits.FEATURE_MARKS_MAX} thresholds, without duplicates")
+    if len(marks) > limits.FEATURE_THRESHOLDS_MAX or len(set(marks)) < len(marks):
+        raise _invalid(f"{name} has at most {limits.FEATURE_THRESHOLDS_MAX} thresholds, without duplicates")
     if not all(1 <= mark <= most for mark in marks):
         raise _invalid(f"the thresholds of {name} must be 1 to {most}")
 
@@ -310,7 +309,7 @@ def without_prices(feature: Feature) -> Feature:
     return msgspec.structs.replace(feature, draws=draws)
 
 
-def without_books(feature: Feature) -> Feature:
+def without_tracking(feature: Feature) -> Feature:
     """Return a feature as a release can read it that knows no books: without marks, and with a hard limit."""
     default = feature.default and Allowance(feature.default.amount, feature.default.every)
     return msgspec.structs.replace(feature, default=default, alert_at_percent=[], alert_below=[])

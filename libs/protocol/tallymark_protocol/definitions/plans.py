@@ -143,12 +143,12 @@ def _check_allowance(allowance: Allowance) -> None:
 def check_fits(allowance: Allowance, record: FeatureRecord) -> None:
     """Check that a feature supports an allowance. Raises InvalidRequestError."""
     code = record.feature.code
-    if record.books is None and record.feature.draws:
+    if record.tracking_uids is None and record.feature.draws:
         raise _invalid(
             f"the feature {code!r} was saved by a release without plans: update it once, even with unchanged "
             "settings"
         )
-    if record.books is None and (
+    if record.tracking_uids is None and (
         allowance.limit == "soft" or allowance.rollover is not None or allowance.caps
     ):
         raise _invalid(

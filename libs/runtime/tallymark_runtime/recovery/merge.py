@@ -154,7 +154,7 @@ class Merge:
         """Make the feature's own metrics that no log has, because they have no events."""
         feature = record.feature
         schemas = (grants_schema(feature, None), *overage_and_alert_schemas(feature, None))
-        for uid, schema in zip((record.uid, *(record.books or ())), schemas, strict=False):
+        for uid, schema in zip((record.uid, *(record.tracking_uids or ())), schemas, strict=False):
             if uid not in codes:
                 self._put_metric(make_record(uid, schema))
         self.notes += [

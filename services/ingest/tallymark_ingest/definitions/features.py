@@ -24,7 +24,7 @@ from tallymark_protocol.definitions.features import (
     grants_schema,
     overage_and_alert_schemas,
     own_metrics,
-    without_books,
+    without_tracking,
     without_prices,
 )
 from tallymark_protocol.definitions.metrics import encode_record, make_record
@@ -141,7 +141,7 @@ class FeatureAdmin:
                 continue
             read = await read_base(self._coordinator)
             schema = grants_schema(feature, decimals)
-            record = FeatureRecord(read.base, 1, feature, _uids(metrics), zone, books=_pair(tracking))
+            record = FeatureRecord(read.base, 1, feature, _uids(metrics), zone, tracking_uids=_pair(tracking))
             change: list[Operation] = [
                 Put(key, encode_feature(record)),
                 Put(holder, encode_record(make_record(read.base, schema))),
@@ -177,7 +177,7 @@ class FeatureAdmin:
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(feature.code)
             old = feature_of(item)
-            if old.feature == feature and (old.books is not None or not await self._can_track_usage(feature)):
+            if old.feature == feature and (old.tracking_uids is not None or not await self._can_track_usage(feature)):
                 return feature
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
             if caller is not None and _readable(old.feature, caller) != old.feature:
@@ -207,7 +207,7 @@ class FeatureAdmin:
                     code=ErrorCode.INVALID_SCHEMA,
                 )
             tracking = (
-                () if old.books else await self._create_tracking_metrics(feature, decimals, unchanged(item))
+                () if old.tracking_uids else await self._create_tracking_metrics(feature, decimals, unchanged(item))
             )
             if tracking is None:
                 continue
@@ -218,7 +218,7 @@ class FeatureAdmin:
                 feature,
                 _uids(metrics),
                 old.zone,
-                books=old.books or _pair(tracking),
+                tracking_uids=old.tracking_uids or _pair(tracking),
                 plan=old.plan,
             )
             result = await self._coordinator.txn(
@@ -386,7 +386,7 @@ def _readable(feature: Feature, call: FeatureList | FeatureUpdate | FeatureDelet
     """Return a feature as the caller's release can read it."""
     feature = feature if call.knows_units else msgspec.structs.replace(feature, unit=None)
     feature = feature if call.knows_caps else msgspec.structs.replace(feature, caps=[])
-    feature = feature if call.knows_books else without_books(feature)
+    feature = feature if call.knows_books else without_tracking(feature)
     return feature if call.knows_prices else without_prices(feature)
 
 

@@ -20,7 +20,7 @@ from tallymark_store.corrections.plans import Standing
 from tallymark_store.fold.billing.correction_steps import Ints, SealedValue
 from tallymark_store.fold.billing.corrections import are_among
 from tallymark_store.fold.tables.cells import signed
-from tallymark_store.ledger.features.versions import BEFORE_BOOKS, Usage, UsageSlot, Versions
+from tallymark_store.ledger.features.versions import BEFORE_TRACKING, Usage, UsageSlot, Versions
 from tallymark_store.queries.scan.value_pages import Values
 
 
@@ -92,8 +92,8 @@ def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) ->
     amounts = values * rates
     if int(values.max(initial=0)) * int(charges[0].max(initial=0)) > limits.VALUE_MAX:
         amounts[values > limits.VALUE_MAX // rates.clip(1)] = limits.VALUE_MAX
-    if BEFORE_BOOKS in charges[1]:
-        times_ns = np.where(sources == BEFORE_BOOKS, events.stored_ns, times_ns)
+    if BEFORE_TRACKING in charges[1]:
+        times_ns = np.where(sources == BEFORE_TRACKING, events.stored_ns, times_ns)
     return Costs(events.accounts, times_ns, amounts, sources, precedes).where(amounts > 0)
 
 

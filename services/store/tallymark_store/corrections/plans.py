@@ -438,7 +438,7 @@ def _uses_of(
                     (
                         signed(event.account_id),
                         cost.uid,
-                        cost.has_books,
+                        cost.tracks_usage,
                         *place,
                         min(cost.amount, limits.VALUE_MAX),
                     )

@@ -76,7 +76,7 @@ class Measurement:
             if one.part.subtracts
         }
         # Those of the overage and of its withheld part; -1 before the metric's first event.
-        self._posting_slots = [schemas.slot_of_uid(uid) for uid in ledger.features[place].books or ()]
+        self._tracking_slots = [schemas.slot_of_uid(uid) for uid in ledger.features[place].tracking_uids or ()]
         self._stored = _rows_of(ledger.tables, list(times), place)
         self._measured_ns = {account: ledger.measured_ns(account, place) for account in times}
         self._rows: defaultdict[int, list[UsageRow]] = defaultdict(list)
@@ -111,7 +111,7 @@ class Measurement:
 
     async def _load_days(self) -> None:
         """Have a thread read the spilled day cells that `_add_days` may need."""
-        slots = [slot for slot in (*self._slots, *self._posting_slots) if slot >= 0]
+        slots = [slot for slot in (*self._slots, *self._tracking_slots) if slot >= 0]
         for account, period in self._times.items() if len(self._times) <= _ALONE_MAX else ():
             days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns
             units = units_between(self._partition.fold.state.spilled, slots, [account], [days])
@@ -121,7 +121,7 @@ class Measurement:
     async def _measure_posted(self, standing: Standing) -> None:
         """Move the overage of the subtracted rows to the times of its events."""
         times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
-        for slot, field in zip(self._posting_slots, ("over", "withheld"), strict=True):
+        for slot, field in zip(self._tracking_slots, ("over", "withheld"), strict=True):
             if times and slot >= 0:
                 windows = self._add_days(slot, times, standing, [], posted_amount, OWN, field)
                 async for page in self._values(slot, windows, {}):

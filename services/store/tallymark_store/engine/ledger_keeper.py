@@ -22,7 +22,7 @@ from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkErr
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.ledger.decisions.alert_checks import due_review
-from tallymark_store.ledger.records import DropPostings, PaceAlerts, Recount
+from tallymark_store.ledger.records import DropPendingEvents, PaceAlerts, Recount
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected_work, replay
 from tallymark_store.ledger.recount.shedding import NO_MONTH
@@ -30,7 +30,7 @@ from tallymark_store.ledger.storage.pending_events import event_rows, metric_key
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.pending_event_records import posting_record
+from tallymark_store.partition.pending_event_records import pending_event_record
 from tallymark_store.partition.prepared import Prepared
 from tallymark_store.wal import RecordKind, RecordMeta
 
@@ -267,7 +267,7 @@ class LedgerKeeper:
             change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
             self._store.control_records.append_ledger_change(partition, change)
             unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
-        while ledger.features and ledger.postings and self._post_some(partition):
+        while ledger.features and ledger.pending_events and self._post_some(partition):
             pass
         return Recounted(unmeasured, rest, done, unread)
 
@@ -283,9 +283,9 @@ class LedgerKeeper:
 
     def _post_some(self, partition: Partition) -> bool:
         """Write one record. Return False where the catalog has yet to learn of a metric."""
-        postings = partition.judged.ledger.postings
-        waiting = postings.waiting[:_POSTED_MAX]
-        end, rows = postings.posted + len(waiting), event_rows(waiting)
+        pending_events = partition.judged.ledger.pending_events
+        waiting = pending_events.waiting[:_POSTED_MAX]
+        end, rows = pending_events.posted + len(waiting), event_rows(waiting)
         keys = metric_keys(rows)
         found = {key: self._code_of(partition, key) for key in sorted(set(keys.tolist()))}
         if None in found.values():
@@ -295,9 +295,9 @@ class LedgerKeeper:
             rows = rows[np.isin(keys, list(codes))]
         if len(rows):
             now_ns = self._store.appends.wall_ns(partition.partition)
-            self._write(partition, posting_record(partition, rows, codes, end, now_ns))
+            self._write(partition, pending_event_record(partition, rows, codes, end, now_ns))
         else:
-            self._store.control_records.append_ledger_change(partition, DropPostings(end))
+            self._store.control_records.append_ledger_change(partition, DropPendingEvents(end))
         return True
 
     def _code_of(self, partition: Partition, key: int) -> str | None:
@@ -308,9 +308,9 @@ class LedgerKeeper:
             partition.judged.schemas,
             self._store.catalog,
         )
-        assert feature.books is not None, "only books have postings"
+        assert feature.tracking_uids is not None, "only books have postings"
         uid, code = (
-            feature.books[is_alert],
+            feature.tracking_uids[is_alert],
             (alerts_metric if is_alert else overage_metric)(feature.feature.code),
         )
         if schemas.slot_of_uid(uid) < 0:
@@ -354,7 +354,7 @@ class LedgerKeeper:
             for _, partition in sorted(self._store.partitions.items())
             if partition.epoch
             and partition.error is None
-            and any(record.books for record in partition.judged.ledger.features)
+            and any(record.tracking_uids for record in partition.judged.ledger.features)
         ]
 
     def write_due(self) -> bool:

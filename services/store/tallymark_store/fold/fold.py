@@ -281,7 +281,7 @@ class Fold:
         done = 0
         while done < len(totals):
             self.state.make_room(len(totals) - done, thresholds)
-            done = core.take_reached(
+            done = core.apply_reached_totals(
                 totals, done, len(totals), slot, reached.time_ns, offset, append_ns, self.schemas.arrays.native,
                 self.dimensions.arrays.native, self.state.arrays.native, self.billings.native if reached.is_own else None,
             )  # fmt: skip
@@ -323,7 +323,7 @@ class Fold:
                 f"the event batch at offset {base_offset} names a metric that isn't in the log"
             )
         if check is not None and self.state.spilled.files:
-            self._check_units(check, core.want_of_events, data, columns, verdicts, append_ns, metric_slots)
+            self._check_units(check, core.list_event_reads, data, columns, verdicts, append_ns, metric_slots)
         sets, property_bytes = _properties_in(columns, len(metric_slots))
         self._make_room(n, per_event, widest, sets, property_bytes)
         position = 0
@@ -413,7 +413,7 @@ class Fold:
         places[:, Batch.SLOTS : Batch.SLOTS_END + 1] = slots_from
         metric_slots = np.concatenate(tables)
         if check is not None and self.state.spilled.files:
-            self._check_units(check, core.want_of_run, data, places, len(places), columns, metric_slots)
+            self._check_units(check, core.list_run_reads, data, places, len(places), columns, metric_slots)
         self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
         count = len(places)
         position = np.zeros(2, dtype=np.int64)  # the batch, and the event in it, to go on with

@@ -96,7 +96,7 @@ def version_for(record: FeatureRecord) -> int:
     """Return the first version by which a log may have a feature."""
     if record.plan is not None or record.feature.caps:
         return V12_PLANS_AND_BILLS
-    if record.books is not None:
+    if record.tracking_uids is not None:
         return V9_MONTHLY_USAGE
     return V8_RATES_BY_DIMENSION if record.feature.has_prices else V4_FEATURES
 

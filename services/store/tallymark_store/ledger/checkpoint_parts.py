@@ -20,14 +20,14 @@ from tallymark_store.ledger.features.versions import Beginning
 from tallymark_store.ledger.notes import Notes
 from tallymark_store.ledger.state import Ledger
 from tallymark_store.ledger.storage.legacy_opening_balances import Openings
-from tallymark_store.ledger.storage.pending_events import Postings
+from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 from tallymark_store.ledger.storage.tables import (
-    EARLIER_ANNEX,
-    KEPT_ANNEX,
+    EARLIER_SIDE_ROW,
+    SAVED_SIDE_ROW,
     MONTH,
-    POSTING,
+    PENDING_EVENT,
     USAGE,
     Rows,
     with_fields,
@@ -66,12 +66,12 @@ def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
 
 
 def _tracking_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
-    if not any(record.books for offset, record in ledger.feature_log if offset < applied):
+    if not any(record.tracking_uids for offset, record in ledger.feature_log if offset < applied):
         return {}
-    posted, waiting = ledger.postings.earlier(applied)
-    recounted, annexes = _recount_parts(ledger, applied), ledger.tables.earlier_annexes(applied)
+    posted, waiting = ledger.pending_events.earlier(applied)
+    recounted, side_rows = _recount_parts(ledger, applied), ledger.tables.earlier_side_rows(applied)
     return {
-        "ledger.annexes": annexes if recounted else with_fields(annexes, EARLIER_ANNEX),
+        "ledger.annexes": side_rows if recounted else with_fields(side_rows, EARLIER_SIDE_ROW),
         "ledger.months": ledger.tables.earlier_months(applied),
         "ledger.postings": waiting,
         "ledger.posted": posted.to_bytes(8, "little"),
@@ -121,13 +121,13 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
         )
     ledger.restore_features([(offset, decode_feature(data)) for offset, data in log])
     usages = np.asarray(parts.get("ledger.usages", np.zeros(0, USAGE)))
-    annexes = np.asarray(parts.get("ledger.annexes", np.zeros(0, KEPT_ANNEX)))
+    side_rows = np.asarray(parts.get("ledger.annexes", np.zeros(0, SAVED_SIDE_ROW)))
     months = np.asarray(parts.get("ledger.months", np.zeros(0, MONTH)))
-    postings = np.asarray(parts.get("ledger.postings", np.zeros(0, POSTING)))
+    pending_events = np.asarray(parts.get("ledger.postings", np.zeros(0, PENDING_EVENT)))
     ledger.tables.fill(
-        np.asarray(parts["ledger.grants"]), annexes, months, usages, postings, len(ledger.features)
+        np.asarray(parts["ledger.grants"]), side_rows, months, usages, pending_events, len(ledger.features)
     )
-    ledger.postings = Postings(ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little"))
+    ledger.pending_events = PendingEvents(ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little"))
     ledger.reservations.load(bytes(parts["ledger.reservations"]))
     if "ledger.counts" in parts:
         counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])

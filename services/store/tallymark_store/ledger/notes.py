@@ -88,7 +88,7 @@ class Suspended(_Note, frozen=True, tag="suspended"):
     """An account's alert marks as they were when a pause or a trial suspended a plan grant (`suspended_marks`)."""
 
     grant: int  # its key
-    # `percent`, `percent_high`, `left` and `left_low` of the core's `tm_book`.
+    # `percent`, `percent_high`, `left` and `left_low` of the core's `tm_alert_state`.
     book: tuple[int, int, int, int]
 
 

@@ -36,7 +36,7 @@ class Review(msgspec.Struct, frozen=True, tag="review", forbid_unknown_fields=Tr
     accounts: list[int]
 
 
-class DropPostings(msgspec.Struct, frozen=True, tag="drop", forbid_unknown_fields=True):
+class DropPendingEvents(msgspec.Struct, frozen=True, tag="drop", forbid_unknown_fields=True):
     """The postings below a number are of deleted features, and become no events."""
 
     end: int
@@ -119,10 +119,10 @@ class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
     row_count: int  # of the chain, to whose front the rows are added that it lacks
     rows: list[RowUse]
     months: list[MonthUse]
-    postings: list[tuple[Word, Word]]  # changes of the overage: event time and value
+    overage: list[tuple[Word, Word]]  # changes of the overage: event time and value
     measured_ns: Word  # as in the core's `tm_history`
     is_final: bool  # False: raw events have yet to be read, and another recount is due
-    withheld: list[tuple[Word, Word]] = []  # changes of the withheld overage, as in `postings`
+    withheld: list[tuple[Word, Word]] = []  # changes of the withheld overage, as in `overage`
     shedding: Shedding | None = (
         None  # from rules 13 on; with it, `row_count` may drop rows from the chain's end
     )
@@ -212,7 +212,7 @@ class PaceAlerts(msgspec.Struct, frozen=True, tag="pace", forbid_unknown_fields=
     alerts: list[PaceAlert]
 
 
-LedgerChange = PaceAlerts | SetBilling | Review | DropPostings | Recount | SubscriptionChanges | SetCaps
+LedgerChange = PaceAlerts | SetBilling | Review | DropPendingEvents | Recount | SubscriptionChanges | SetCaps
 
 encode_ledger_change = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LedgerChange).decode

@@ -50,7 +50,7 @@ from tallymark_store.ledger.recount.spanning_reservations import OutlastingReser
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, grants_of
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.legacy_opening_balances import Openings
-from tallymark_store.ledger.storage.pending_events import Postings
+from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.reservations import Reservations
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
@@ -83,8 +83,8 @@ class Ledger:
         subscriptions: of the accounts.
         account_caps: the caps of single accounts.
         caps: counts usage; None while no feature has had a cap.
-        tables: grants, months and postings; from the first feature on, as `postings`.
-        postings: says which postings the leader has yet to store.
+        tables: grants, months and postings; from the first feature on, as `pending_events`.
+        pending_events: says which postings the leader has yet to store.
         is_unreviewed: whether some account may lack a review by the present marks; the leader clears it.
         terms_ns: as in `LogRules`.
         feature_rows: the features as the core reads them.
@@ -109,7 +109,7 @@ class Ledger:
         self.account_caps = AccountCaps()
         self.caps: Caps | None = None
         self.tables: Tables
-        self.postings: Postings
+        self.pending_events: PendingEvents
         self.is_unreviewed = False
         self.terms_ns = NEVER
         self._salt = salt
@@ -136,7 +136,7 @@ class Ledger:
         is_new = self.place_of(record.uid) < 0
         if version >= V12_PLANS_AND_BILLS:
             self.feature_times[offset] = append_ns
-            if is_new and record.books is not None:
+            if is_new and record.tracking_uids is not None:
                 self.beginnings[record.uid] = Beginning(offset, append_ns, has_opening=False)
         self.restore_features([(offset, record)])
         self.apply_rules(offset, append_ns, version)
@@ -145,7 +145,7 @@ class Ledger:
         """Add FEATURE records with their offsets, whose other effects the ledger has."""
         if not self.feature_log:
             self.tables, self.caps = Tables(self._salt), None
-            self.postings = Postings(self.tables)
+            self.pending_events = PendingEvents(self.tables)
         self.feature_log += records
         self._use_features()
 
@@ -170,14 +170,14 @@ class Ledger:
         places = [
             place
             for place, record in enumerate(self.features)
-            if record.books is not None and not record.deleted and record.uid not in self.beginnings
+            if record.tracking_uids is not None and not record.deleted and record.uid not in self.beginnings
         ]
         if version < V12_PLANS_AND_BILLS or not places:
             return
         self.openings = self.openings.plus(self.tables, places)
         months = self.tables.months
         for row in np.flatnonzero(np.isin(months["feature"], places) & (months["prepaid"] != 0)).tolist():
-            self.tables.keep_month(offset, row)[HARD] = 0
+            self.tables.save_month(offset, row)[HARD] = 0
         self.beginnings |= {
             self.features[place].uid: Beginning(offset, append_ns, has_opening=True) for place in places
         }
@@ -220,7 +220,7 @@ class Ledger:
         places = {
             place
             for place in map(self.place_of, uids)
-            if place >= 0 and self.features[place].books and not self.features[place].deleted
+            if place >= 0 and self.features[place].tracking_uids and not self.features[place].deleted
         }
         if not places <= (frozenset() if self.caps is None else self.caps.places):
             self._use_caps()
@@ -338,14 +338,14 @@ class Ledger:
     def standing(self, account: int, place: int, append_ns: int, time_ns: int) -> Standing:
         """Return what an account has of a feature for an event of some time."""
         self.feature_rows.move_to(append_ns)
-        core.left(self.tables.native, account, place, append_ns, self._room)
+        core.read_balance(self.tables.native, account, place, append_ns, self._room)
         left, resets_ns, over, overage_max = self._room.tolist()
         if append_ns < resets_ns and append_ns <= time_ns:
             found = Standing(left, resets_ns, over, overage_max)
         else:  # a window is over, and no event has begun the next one; or the event is late
-            has_books = self.features[place].books is not None
+            tracks_usage = self.features[place].tracking_uids is not None
             found = standing_of(
-                self.balances(account, place, append_ns), append_ns, time_ns, has_books=has_books
+                self.balances(account, place, append_ns), append_ns, time_ns, tracks_usage=tracks_usage
             )
         return self._with_held(found, account, place, append_ns, time_ns) if self.reservations else found
 
@@ -370,7 +370,7 @@ class Ledger:
         """Return `standing` for events of the present, by one call of the core; None where `standing` has to work it out."""
         self.feature_rows.move_to(append_ns)
         rooms = np.zeros((len(places), 4), np.int64)
-        core.lefts(self.tables.native, accounts, places, len(places), append_ns, rooms)
+        core.read_balances(self.tables.native, accounts, places, len(places), append_ns, rooms)
         found = [
             Standing(left, resets_ns, over, most) if append_ns < resets_ns else None
             for left, resets_ns, over, most in rooms.tolist()
@@ -434,7 +434,7 @@ class Ledger:
         )
         return beginning is not None and (
             beginning.has_opening
-            or bool(self.tables.annex(first)["usage"])
+            or bool(self.tables.side_row(first)["usage"])
             or self.shed.of(account, place).last_ns >= 0
         )
 
@@ -457,7 +457,7 @@ class Ledger:
 
     def months_of(self, first: int) -> Iterator[tuple[int, int, int, int, int]]:
         """Yield the months that the tables have of the chain that a grant begins, as `ended_months.Month`."""
-        row = int(self.tables.annex(first)["month"]) - 1
+        row = int(self.tables.side_row(first)["month"]) - 1
         while row >= 0:
             _, start_ns, end_ns, included, over, hard, _, _, _, following = self.tables.months[row].item()
             if start_ns < end_ns:  # else a billing day has replaced the month
@@ -467,18 +467,18 @@ class Ledger:
     @property
     def has_work(self) -> bool:
         """Whether the leader may have postings or recounts to write. There is a feature."""
-        return bool(self.postings or self.tables.counters.item(LedgerCounters.HAS_STALE))
+        return bool(self.pending_events or self.tables.counters.item(LedgerCounters.HAS_STALE))
 
     def is_stale(self, account: int, place: int) -> bool:
         """Return whether the recount of an account's feature is due."""
         first = core.first_grant(self.tables.native, account, place)
-        return first >= 0 and place in self.versions.beginnings and bool(self.tables.annex(first)["is_stale"])
+        return first >= 0 and place in self.versions.beginnings and bool(self.tables.side_row(first)["is_stale"])
 
     def stale(self) -> list[tuple[int, int]]:
         """Return all accounts whose recounts are due, each with the place of the feature."""
         if not self.features or not self.tables.counters[LedgerCounters.HAS_STALE]:
             return []
-        grants = self.tables.grants[np.flatnonzero(self.tables.annex_field("is_stale"))]
+        grants = self.tables.grants[np.flatnonzero(self.tables.side_row_field("is_stale"))]
         grants = grants[np.isin(grants["feature"], list(self.versions.beginnings))]
         self.tables.counters[LedgerCounters.HAS_STALE] = len(grants) > 0
         return list(zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True))
@@ -578,7 +578,7 @@ class Ledger:
                 apply_alerts(self.tables, self.notes, place, change.alerts, offset, append_ns)
         elif not isinstance(change, Review):
             if self.features:
-                self.postings.note_posted(offset, change.end)
+                self.pending_events.note_posted(offset, change.end)
         elif (place := self.place_of(change.feature)) >= 0:
             draws.review(self, change.accounts, place, offset, append_ns)
 
@@ -606,7 +606,7 @@ class Ledger:
     def measured_ns(self, account: int, place: int) -> int:
         """Return from which event time on an account's usage rows have the events that were stored before a feature; 0: they have none."""
         first = core.first_grant(self.tables.native, account, place)
-        return 0 if first < 0 else int(self.tables.annex(first)["measured_ns"])
+        return 0 if first < 0 else int(self.tables.side_row(first)["measured_ns"])
 
     def erase(self, accounts: list[int], offset: int, append_ns: int) -> None:
         """End the subscriptions of the accounts that the record at an offset erases, and remove the values that caps know of them."""
@@ -653,7 +653,7 @@ class Ledger:
         if self.feature_log:
             self.reservations.commit(end_offset, append_ns)
             self.tables.commit(end_offset)
-            self.postings.commit(end_offset)
+            self.pending_events.commit(end_offset)
 
     def roll_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
@@ -665,7 +665,7 @@ class Ledger:
         if not self.feature_log:
             return
         self.reservations.roll_back(applied)
-        self.postings.roll_back(applied)
+        self.pending_events.roll_back(applied)
         self.tables.roll_back(applied)
         self.feature_log = [(offset, record) for offset, record in self.feature_log if offset < applied]
         self.feature_times = {

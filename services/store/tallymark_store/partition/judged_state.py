@@ -109,7 +109,7 @@ class JudgedState:
 
     def later_stamp(self, now_ns: int) -> int:
         """Return the append time for a record that changes grants or rates: no earlier event may be timed at the change."""
-        return max(now_ns, self.last_append_ns + any(record.books for record in self.ledger.features))
+        return max(now_ns, self.last_append_ns + any(record.tracking_uids for record in self.ledger.features))
 
     def apply_control(self, item: FoldItem) -> None:
         """Take a control record of this leadership into the judge's state: it is in the log's buffer."""

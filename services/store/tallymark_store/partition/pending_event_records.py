@@ -18,7 +18,7 @@ from tallymark_store.partition.prepared import FoldItem, Prepared
 from tallymark_store.wal.format import pack_batch_prefix
 
 
-def posting_record(
+def pending_event_record(
     partition: Partition, rows: Rows, codes: Mapping[int, str], end: int, now_ns: int
 ) -> Prepared:
     """Return the record that stores postings as events; the arguments are those of `postings.payload_of`."""

@@ -110,7 +110,7 @@ def _place(data: bytes, places: list[tuple[int, ...]], counts: list[int]) -> Run
     assert table.shape[1] == Batch.WORDS
     columns = np.zeros((len(places), COLUMNS), dtype=np.int64)
     buffer = np.frombuffer(data, dtype=np.uint8)
-    status = core.place_run(buffer, len(buffer), table, len(table), columns)
+    status = core.locate_run_columns(buffer, len(buffer), table, len(table), columns)
     if status != OK:
         raise explain(status, "logged payload")
     if columns[:, C_EVENTS].tolist() != counts:

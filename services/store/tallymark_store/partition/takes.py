@@ -111,7 +111,7 @@ def _judge_other(ledger: Ledger, event: SingleEvent, place: int) -> int:
     if (
         terms is None
         or not event.id
-        or (terms.overage_max is not None and ledger.features[place].books is None)
+        or (terms.overage_max is not None and ledger.features[place].tracking_uids is None)
     ):
         return int(Reason.INVALID_GRANT)
     row = ledger.find(event.account, place, key_of(event.account, ledger.features[place].uid, terms.changes))
@@ -133,7 +133,7 @@ def stale_chains(
     if not ledger.features or not ledger.tables.counters.item(LedgerCounters.HAS_STALE):
         return []
     ledger.learn(schemas)
-    if not core.meets_stale(
+    if not core.touches_stale_chain(
         data, columns, np.array(_places_of(ledger, slots), np.int64), ledger.tables.native
     ):
         return []

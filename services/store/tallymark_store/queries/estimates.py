@@ -57,7 +57,7 @@ class Estimator:
         ledger.learn(schemas)
         rows = []
         for slot, drawing in ledger.metrics.drawing.items():
-            if drawing.place == place and ledger.features[place].books is not None:
+            if drawing.place == place and ledger.features[place].tracking_uids is not None:
                 rows.append((slot, slot, 1))
                 parts = (one for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS])
                 rows += [(one.slot, slot, -1 if one.part.subtracts else 1) for one in parts]

@@ -122,10 +122,10 @@ class AccountState:
             own["ledger.reservations"] = self._reservations_of(place)
         if "ledger.months" in own:
             _renumber(own["ledger.months"], "next", is_own["ledger.months"])
-            annexes = parts["ledger.annexes"]
-            annexes = own["ledger.annexes"] = annexes[is_own["ledger.grants"][annexes["row"]]]
-            annexes["row"] = is_own["ledger.grants"].cumsum()[annexes["row"]] - 1
-            _renumber(annexes, "month", is_own["ledger.months"])
+            side_rows = parts["ledger.annexes"]
+            side_rows = own["ledger.annexes"] = side_rows[is_own["ledger.grants"][side_rows["row"]]]
+            side_rows["row"] = is_own["ledger.grants"].cumsum()[side_rows["row"]] - 1
+            _renumber(side_rows, "month", is_own["ledger.months"])
         if "ledger.usages" in own:
             _renumber(own["ledger.usages"], "next", is_own["ledger.usages"])
             _renumber(own["ledger.annexes"], "usage", is_own["ledger.usages"])

@@ -188,7 +188,7 @@ def fold_in_runs(fold: Fold, entries: list[tuple[Any, ...]], rng: random.Random)
                 data += payload + marks
             columns = np.zeros((len(taken), COLUMNS), np.int64)
             buffer = np.frombuffer(data, np.uint8)
-            assert core.place_run(buffer, len(buffer), places, len(places), columns) == OK
+            assert core.locate_run_columns(buffer, len(buffer), places, len(places), columns) == OK
             fold.apply_run(buffer, columns, places)
     return fold
 

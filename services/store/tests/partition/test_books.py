@@ -49,7 +49,7 @@ from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
 from tallymark_store.ledger.storage.tables import number_of
 from tallymark_store.partition import judge
-from tallymark_store.partition.pending_event_records import posting_record
+from tallymark_store.partition.pending_event_records import pending_event_record
 from tallymark_store.wal import RecordKind
 
 from .. import plans_model as model
@@ -76,9 +76,9 @@ def feature_of(default):
 class Run:
     """A leader with a feature, and a model of each account."""
 
-    def __init__(self, seed, default, *, has_books=True, version=V12_PLANS_AND_BILLS - 1):
+    def __init__(self, seed, default, *, tracks_usage=True, version=V12_PLANS_AND_BILLS - 1):
         self.rng, self.driver, self.now = random.Random(seed), Driver(seed=seed), BASE
-        self.feature = feature_of(default) if has_books else Feature("api", [Draw("tokens", RATE)], default)
+        self.feature = feature_of(default) if tracks_usage else Feature("api", [Draw("tokens", RATE)], default)
         self.accounts = [model.Account(self.feature) for _ in ACCOUNTS]
         # events that can be voided, each with its offset, its append time and the model's note
         self.used = []
@@ -97,7 +97,7 @@ class Run:
             *books,
         ):
             self.driver.schema(0, record, BASE)
-        self.put_feature(1, (4, 5) if has_books else None)
+        self.put_feature(1, (4, 5) if tracks_usage else None)
         self.driver.sync()
 
     @property
@@ -113,7 +113,7 @@ class Run:
         return EndedMonths(self.ledger, self.partition.fold.month_records)
 
     def put_feature(self, version, books):
-        record = FeatureRecord(3, version, self.feature, [TOKENS.uid], UTC, books=books)
+        record = FeatureRecord(3, version, self.feature, [TOKENS.uid], UTC, tracking_uids=books)
         self.driver.control(0, RecordKind.FEATURE, encode_feature(record), record, self.now)
 
     def store(self, *events, takes=False):
@@ -139,13 +139,13 @@ class Run:
         self.driver.control(0, RecordKind.LEDGER, encode_ledger_change(change), change, self.now)
 
     def post(self, most=1_000):
-        postings = self.ledger.postings
-        if postings:
-            waiting = postings.waiting[:most]
+        pending_events = self.ledger.pending_events
+        if pending_events:
+            waiting = pending_events.waiting[:most]
             rows = event_rows(waiting)
             codes = {key: self.codes[key] for key in set(metric_keys(rows).tolist())}
             self.driver.take(
-                0, posting_record(self.partition, rows, codes, postings.posted + len(waiting), self.now)
+                0, pending_event_record(self.partition, rows, codes, pending_events.posted + len(waiting), self.now)
             )
 
     def wait(self, length_ns):
@@ -154,7 +154,7 @@ class Run:
         while True:
             while review := due_review(self.ledger, self.now):
                 self.write(review)
-            due = self.ledger.tables.annex_field("due_ns")
+            due = self.ledger.tables.side_row_field("due_ns")
             self.now = int(min([end_ns, *due[due > self.now]]))
             if not (due[due > 0] <= self.now).any():
                 return
@@ -269,7 +269,7 @@ class Run:
     def check(self):
         self.post()
         self.driver.sync()
-        assert not len(self.ledger.tables.postings)
+        assert not len(self.ledger.tables.pending_events)
         fold = self.partition.fold
         alerts = [alert_of(record) for record in fold.alerts.at(range(fold.alerts.count))]
         listed = months_with_usage(self.ended, 0, to_spec(ALL_TIME), self.now, 0).rows
@@ -309,7 +309,7 @@ def test_a_large_record_has_room_for_every_month_and_posting():
     run.store(
         *(Event(account, "tokens", 3, run.now - late) for late in (0, 80 * DAY) for account in range(1_500))
     )
-    assert len(run.ledger.postings.waiting) == 1_500 * 5  # overage in two months, and three marks
+    assert len(run.ledger.pending_events.waiting) == 1_500 * 5  # overage in two months, and three marks
     assert run.month(1_499, "current") == (4, 2)
 
 
@@ -343,7 +343,7 @@ def test_a_long_list_of_saved_rows_gives_its_memory_back(monkeypatch):
 def test_a_cost_is_at_most_the_largest_value():
     run = Run(1, None)
     run.store(Event(1, "tokens", limits.VALUE_MAX), Event(1, "tokens", limits.VALUE_MAX))
-    assert run.ledger.postings.waiting["value"].tolist() == [limits.VALUE_MAX] * 2
+    assert run.ledger.pending_events.waiting["value"].tolist() == [limits.VALUE_MAX] * 2
     assert run.month(1, "current") == (0, 2 * limits.VALUE_MAX)
 
 
@@ -354,7 +354,7 @@ def test_only_the_leader_stores_overage_and_alerts():
 
 def test_a_feature_gets_books_with_its_grants_as_they_are():
     """Until then checkpoints have only parts that older releases read, and soft grants are refused."""
-    run = Run(1, Allowance(100), has_books=False)
+    run = Run(1, Allowance(100), tracks_usage=False)
     run.store(Event(1, "tokens", 30))
     assert run.store(grant_event(1, "api", 5, limit="soft", id="soft")) == Reason.INVALID_GRANT
     parts = ledger_parts(run.ledger, run.partition.log_end, run.now)
@@ -365,7 +365,7 @@ def test_a_feature_gets_books_with_its_grants_as_they_are():
     run.wait(1)
     run.store(Event(1, "tokens", 25))
     assert run.month(1, "current") == (40, 10)
-    assert run.ledger.postings.waiting["value"].tolist() == [
+    assert run.ledger.pending_events.waiting["value"].tolist() == [
         10,
         100,
         10,

@@ -129,7 +129,7 @@ def test_a_late_event_draws_provisionally_and_posts_nothing_until_its_recount():
     run.recounts = False
     run.send(1, 30, early_ns)
     assert (run.left(1), run.months(1)) == (0, {})
-    assert not run.ledger.postings.waiting[run.ledger.postings.waiting["kind"] == 0].size
+    assert not run.ledger.pending_events.waiting[run.ledger.pending_events.waiting["kind"] == 0].size
     run.restart()  # the recount stays due
     run.recounts = True
     run.recount()
@@ -212,7 +212,7 @@ def test_overage_beyond_the_largest_value_is_posted_in_pieces():
     run.wait(HOUR)
     run.store(grant_event(1, "api", 0, id="nothing"))
     run.store(*[Event(1, "tokens", limits.VALUE_MAX, BASE)] * 2)
-    assert run.ledger.postings.waiting["value"].tolist() == [limits.VALUE_MAX] * 2
+    assert run.ledger.pending_events.waiting["value"].tolist() == [limits.VALUE_MAX] * 2
 
 
 # ---------------------------------------------------------------- billing days
@@ -305,7 +305,7 @@ def test_the_upgrade_keeps_every_month_and_balance(seed):
     run.driver.check_digests()
 
 
-def test_a_one_time_grant_takes_an_annex_only_while_it_needs_one():
+def test_a_one_time_grant_has_a_side_row_only_while_it_needs_one():
     run = RecountedRun(1, None)
     run.store(*(grant_event(1, "api", 10, id=f"pack {number}") for number in range(3)))
     run.send(1, 5, BASE)  # a recount writes all three grants

@@ -116,7 +116,7 @@ class History(RecountedRun):
         self.recount()
 
     def post(self, most=1_000):
-        for row in self.ledger.postings.waiting:
+        for row in self.ledger.pending_events.waiting:
             if row["kind"] == 0:
                 month = self.ledger.month_of(int(row["account"]), 0, int(row["time"]))
                 self.posted[int(row["account"]), month.start_ns] += int(row["value"])

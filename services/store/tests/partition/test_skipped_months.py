@@ -15,7 +15,7 @@ from tallymark_store.ledger.grants.windows import GrantWindows
 from tallymark_store.ledger.rules.phases import Phase
 from tallymark_store.ledger.rules.plan_grants import Included, PlanGrant
 
-RECORD = FeatureRecord(3, 1, Feature("api", [Draw("calls")]), [1], UTC, books=(4, 5))
+RECORD = FeatureRecord(3, 1, Feature("api", [Draw("calls")]), [1], UTC, tracking_uids=(4, 5))
 ZONES = (UTC, transitions("Pacific/Apia"), transitions("America/New_York"))
 YEAR_NS = 365 * DAY_NS
 

@@ -73,7 +73,7 @@ def check_plan(new: Plan, present: Present, final: Definitions) -> None:
         feature = final.features[code]
         has_draws = feature.draws or present.features.get(code, feature).draws
         record = FeatureRecord(
-            0, 1, feature, [], transitions(feature.time_zone), books=(0, 0) if has_draws else None
+            0, 1, feature, [], transitions(feature.time_zone), tracking_uids=(0, 0) if has_draws else None
         )
         with at(*path, "features", code):
             check_fits(allowance, record)

@@ -114,7 +114,7 @@ def subjects_of(store: Store, partition: Partition) -> list[Subject]:
     found = [metric_subject(partition, one) for one in records if not one.schema.is_internal]
     for feature in sorted(store.features.all(), key=lambda record: record.feature.code):
         overage = store.catalog.get(overage_metric(feature.feature.code))
-        if feature.books is not None and overage is not None:
+        if feature.tracking_uids is not None and overage is not None:
             found.append(_feature_subject(store, partition, feature, overage))
     return found
 
@@ -189,9 +189,9 @@ def check_has_months(record: FeatureRecord | None, code: str) -> None:
     """Check that a feature keeps months. Raises NotFoundError or InvalidRequestError."""
     if record is None:
         raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
-    if record.books is None and not record.feature.draws:
+    if record.tracking_uids is None and not record.feature.draws:
         raise InvalidRequestError(f"no metric draws on the feature {code!r}, so it has no usage")
-    if record.books is None:
+    if record.tracking_uids is None:
         raise InvalidRequestError(
             f"the feature {code!r} was saved by a release without monthly usage tracking: update it once, "
             "even with unchanged settings"

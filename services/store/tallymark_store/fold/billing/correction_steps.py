@@ -28,7 +28,7 @@ _TABLE_BYTES_MAX: Final = 512 * 1024 * 1024
 class Use:
     """The columns of a table of events that have used a feature."""
 
-    ACCOUNT, FEATURE, HAS_BOOKS, OFFSET, STORED, TIME, COST = range(7)
+    ACCOUNT, FEATURE, TRACKS_USAGE, OFFSET, STORED, TIME, COST = range(7)
     WORDS = 7
 
 

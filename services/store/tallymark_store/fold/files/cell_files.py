@@ -167,7 +167,7 @@ class SpilledFile:
         """
         yield _HEADER.size if self.data[_HEADER.size : BLOCK_BYTES].any() else -1
         for first in range(0, int(self.row[UnitFile.BLOCK_COUNT]), _CHECKED_BLOCKS):
-            block = core.unsound_block(self.row, first, first + _CHECKED_BLOCKS)
+            block = core.find_damaged_block(self.row, first, first + _CHECKED_BLOCKS)
             yield -1 if block < 0 else BLOCK_BYTES * (1 + block)
         for start, end, crc in self._tables:
             mappings.load_pages([self.data[start:end]])

@@ -85,7 +85,7 @@ class UnitLister:
         self, check: PageCheck, spilled: SpilledFiles, arguments: tuple[int, int, int, int, int]
     ) -> None:
         """Do as `check` for the core's `want_period`, which takes addresses."""
-        if count := core.want_period(*arguments, self._few.address, _FEW):
+        if count := core.list_period_reads(*arguments, self._few.address, _FEW):
             check(WantedUnits(spilled, self._few.array.reshape(-1, _WORDS)[:count].copy()))
 
 

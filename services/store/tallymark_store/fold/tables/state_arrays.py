@@ -42,7 +42,7 @@ class StateArrays(ArrayGroup):
     def _as_native(self) -> Structure:
         return core.structures["fold"](
             cells=self.cells,
-            cell_room=len(self.cells),
+            cell_capacity=len(self.cells),
             cell_index=(self.table, self.shards),
             members=self.members,
             member_index=(self.member_table, self.member_shards),

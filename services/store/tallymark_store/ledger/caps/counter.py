@@ -84,7 +84,7 @@ class Caps:
         """Go by other features, of which those with some uids have caps, and assign every account's rules again."""
         self._features, self.is_exact = features, is_exact
         self.places = frozenset(
-            place for place, one in enumerate(features) if one.uid in uids and one.books and not one.deleted
+            place for place, one in enumerate(features) if one.uid in uids and one.tracking_uids and not one.deleted
         )
         self._forget_rules()
         for place in sorted(self.places):
@@ -320,8 +320,8 @@ class Caps:
                 is_exact=self.is_exact,
             )
             tables.ready()
-            tables.counters[LedgerCounters.POSTINGS] += 1
-            tables.postings[-1] = (
+            tables.counters[LedgerCounters.PENDING_EVENTS] += 1
+            tables.pending_events[-1] = (
                 offset,
                 account,
                 append_ns,

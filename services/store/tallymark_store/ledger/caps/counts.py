@@ -34,13 +34,13 @@ _SWEPT_MIN: Final = 1_024  # counts below which no sweep is worth its time
 # An account's caps: of each plan and its overrides; of the feature, the default plan, the account and the
 # customer.
 _HELD_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4)
-_SPARE: Final = 2 * _HELD_MAX + limits.CAPS_MAX * limits.FEATURE_MARKS_MAX  # counts that one event may change
+_SPARE: Final = 2 * _HELD_MAX + limits.CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX  # counts that one event may change
 
 
 def kept(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
     """Return a copy of some counts, with texts of their own."""
     own, own_texts = np.empty(len(rows), COUNT), np.empty(len(texts), np.uint8)
-    return own, own_texts[: core.keep_counts(counts, texts, rows, len(rows), own, own_texts)].copy()
+    return own, own_texts[: core.copy_counts(counts, texts, rows, len(rows), own, own_texts)].copy()
 
 
 def stored(counts: Rows) -> Rows:
@@ -79,7 +79,7 @@ class Counts:
     def __init__(self, salt: int) -> None:
         self._state = Found(CapState.WORDS)
         self.state = self._state.words
-        self.crossings: Ints = np.zeros((_HELD_MAX * limits.FEATURE_MARKS_MAX, Crossing.WORDS), np.int64)
+        self.crossings: Ints = np.zeros((_HELD_MAX * limits.FEATURE_THRESHOLDS_MAX, Crossing.WORDS), np.int64)
         self._changes = np.zeros(2 * _SPARE, _CHANGE)
         self._others: dict[str, Any] = {"seed": salt}
         self._native: Structure | None = None
@@ -150,7 +150,7 @@ class Counts:
             }
             self._native = core.structures["caps"](
                 **arrays,
-                **{f"{name}_room": len(rows) for name, rows in arrays.items()},
+                **{f"{name}_capacity": len(rows) for name, rows in arrays.items()},
                 index=(self._index.table, self._index.shards),
                 state=self._state.array,
                 **self._others,
@@ -194,7 +194,7 @@ class Counts:
 
     def roll_back(self, offset: int) -> None:
         """Take back what the records from an offset on have counted."""
-        core.take_back_counts(self.native, offset)
+        core.roll_back_counts(self.native, offset)
 
     def commit(self, end_offset: int, append_ns: int) -> None:
         """Forget the changes below an offset, which are committed; and now and then the counts whose windows were over by then."""

@@ -97,7 +97,7 @@ class CapRules:
         self._sets: dict[tuple[_Rule, ...], int] = {}  # the first rule of each set
         self._zones_of: dict[int, int] = {}
         self._rules = _Table(np.int64, layouts.Cap.WORDS)
-        self._amounts = _Table(np.int64, layouts.Price.WORDS)
+        self._amounts = _Table(np.int64, layouts.ValueRate.WORDS)
         self._texts = _Table(np.uint8)
         self._zones = _Table(np.int64)
 
@@ -191,7 +191,7 @@ class CapRules:
             *self._text(value),
             *self._amounts.add([(*self._text(text), _amount(cap.amounts[text])) for text in named]),
             *sorted(cap.alert_at_percent),
-            *[0] * (limits.FEATURE_MARKS_MAX - len(cap.alert_at_percent)),
+            *[0] * (limits.FEATURE_THRESHOLDS_MAX - len(cap.alert_at_percent)),
         ]
 
 

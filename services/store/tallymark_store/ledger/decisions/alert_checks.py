@@ -26,13 +26,13 @@ def due_review(ledger: Ledger, now_ns: int) -> Review | None:
         ledger.is_unreviewed = False
         return None
     marks = by_feature[grants["feature"]]
-    due_ns = tables.annex_field("due_ns")
+    due_ns = tables.side_row_field("due_ns")
     due_ns = np.where((marks != 0) & (due_ns != 0), due_ns, TIME_END_NS)
     is_due = due_ns <= now_ns
     if ledger.is_unreviewed:
         has_book = marks != 0
         has_book[grants["next"][grants["next"] != 0] - 1] = False  # only the first grant of a chain has one
-        is_due |= has_book & (tables.annex_field("marks") != marks)
+        is_due |= has_book & (tables.side_row_field("marks") != marks)
     due = grants[np.flatnonzero(is_due)[:REVIEWED_MAX]]
     if not len(due):
         ledger.is_unreviewed = False

@@ -27,7 +27,7 @@ def running_month(months: AccountMonths, now_ns: int) -> Period:
 def check_features(ledger: Ledger) -> None:
     """Raise InvalidRequestError where a feature would ignore a billing day."""
     for record in ledger.features:
-        if record.books is None and record.feature.draws and not record.deleted:
+        if record.tracking_uids is None and record.feature.draws and not record.deleted:
             code = record.feature.code
             raise InvalidRequestError(
                 f"the feature {code!r} was saved by a release without billing days: update it once, even "

@@ -23,7 +23,7 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
     cap without a name keeps the name of the cap that it replaces.
     """
     record = ledger.features[place]
-    if record.books is None:
+    if record.tracking_uids is None:
         raise InvalidRequestError(
             f"the feature {call.feature!r} has no usage to cap: no metric draws on it, or it must be updated "
             "once"

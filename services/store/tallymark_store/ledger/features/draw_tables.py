@@ -43,7 +43,7 @@ class DrawTables(NamedTuple):
     """The arrays of `tm_ledger` in the core that have these names."""
 
     draws: Ints  # by slot of the metric, then earlier rates
-    prices: Ints
+    value_rates: Ints
     texts: Bytes
 
 
@@ -75,6 +75,6 @@ def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables
             draws[slot] = (*rule, since_ns if number else _ALWAYS_NS, len(draws) - 1, source, is_staged)
     return DrawTables(
         np.array(draws, np.int64).reshape(-1, layouts.Draw.WORDS),
-        np.array(prices, np.int64).reshape(-1, layouts.Price.WORDS),
+        np.array(prices, np.int64).reshape(-1, layouts.ValueRate.WORDS),
         np.frombuffer(texts, np.uint8),
     )

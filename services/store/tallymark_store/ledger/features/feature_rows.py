@@ -44,9 +44,9 @@ class FeatureRows:
         for row, record in zip(self.array, features, strict=True):
             default = DefaultAllowance.of(record)
             row[[Feature.AMOUNT, Feature.UID]] = default.amount, signed(record.uid)
-            if record.books is None:
+            if record.tracking_uids is None:
                 continue
-            fields = [Feature.HAS_BOOKS, Feature.RULE, Feature.OVERAGE_MAX, Feature.MARKS]
+            fields = [Feature.TRACKS_USAGE, Feature.RULE, Feature.OVERAGE_MAX, Feature.THRESHOLDS_HASH]
             row[fields] = 1, default.rule, default.overage_max, marks_of(record)
             percents, belows = (
                 sorted(record.feature.alert_at_percent),
@@ -71,11 +71,11 @@ class FeatureRows:
             if windows.default.amount != NOTHING:
                 periods.append(window := windows.default_window(now_ns))
                 row[[Feature.WINDOW_START, Feature.WINDOW_END]] = window.start_ns, window.end_ns
-                if record.books is not None and window.start_ns > 0:
+                if record.tracking_uids is not None and window.start_ns > 0:
                     row[Feature.PAST_NS] = (
                         window.start_ns - windows.default_window(window.start_ns - 1).start_ns
                     )
-            if record.books is not None:
+            if record.tracking_uids is not None:
                 periods.append(month := month_of(now_ns, record.zone))
                 row[[Feature.MONTH_START, Feature.MONTH_END]] = month.start_ns, month.end_ns
         self._from_ns = max((period.start_ns for period in periods), default=0)

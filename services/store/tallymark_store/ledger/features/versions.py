@@ -21,7 +21,7 @@ from tallymark_store.ledger.updates.legacy_refunds import cost_at
 
 ALWAYS_NS: Final = -1  # from when on a first version holds
 OWN: Final = 0  # the source of a metric's own events; that of a load is its slot, plus one
-BEFORE_BOOKS: Final = 2**32 - 1  # the source of events that have used grants, and are in no month
+BEFORE_TRACKING: Final = 2**32 - 1  # the source of events that have used grants, and are in no month
 
 UNMEASURED: Final = (
     2**32 - 2
@@ -224,6 +224,6 @@ class Versions:
         if cost is None or beginning is None or usage.offset >= beginning.offset:
             return None
         place, amount = self._places[cost.uid], min(cost.amount, limits.VALUE_MAX)
-        if cost.has_books:
+        if cost.tracks_usage:
             return Charge(place, OWN, time_ns, amount, False)
-        return Charge(place, BEFORE_BOOKS, usage.stored_ns, amount, False)
+        return Charge(place, BEFORE_TRACKING, usage.stored_ns, amount, False)

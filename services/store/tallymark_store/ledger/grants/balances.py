@@ -96,11 +96,11 @@ def balances_in_force(found: list[Balance], now_ns: int) -> list[Balance]:
     return granted + [one for one in found if one.every == EVERY_DEFAULT]
 
 
-def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: bool) -> Standing:
-    """Return what `tm_left` in the core does, also where a window is over, and for an event of an earlier time."""
+def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, tracks_usage: bool) -> Standing:
+    """Return what `tm_read_balance` in the core does, also where a window is over, and for an event of an earlier time."""
     running = balances_in_force(found, now_ns)
     ends = [one.window.end_ns for one in running if one.window.end_ns < one.expires_ns]
-    in_force = balances_in_force(found, min(time_ns, now_ns)) if has_books else running
+    in_force = balances_in_force(found, min(time_ns, now_ns)) if tracks_usage else running
     lefts, overage_maxima, over, reach = [], [], 0, 0
     for one in in_force:
         window = (
@@ -119,7 +119,7 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: b
                 reach |= PAST
             elif lefts[-1] or one.overage_max:
                 reach |= PRESENT
-        elif has_books:  # nobody knows what a forgotten window has left, unless it had no end
+        elif tracks_usage:  # nobody knows what a forgotten window has left, unless it had no end
             lefts.append(min(one.amount, 0))
             overage_maxima.append(min(one.overage_max, 0))
     left = _sum(lefts) if in_force else NOTHING
@@ -128,7 +128,7 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: b
         min(ends, default=TIME_END_NS),
         min(over, limits.VALUE_MAX),
         _sum(overage_maxima),
-        reach=(reach or PAST) if time_ns < now_ns and has_books else PRESENT,
+        reach=(reach or PAST) if time_ns < now_ns and tracks_usage else PRESENT,
     )
 
 

@@ -77,16 +77,16 @@ def read_grants(
 def _fill(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
     """Write what a property set says into a pattern. Return False where no grant is made with it."""
     terms = terms_of(0, parse_properties(properties))
-    if terms is None or terms.changes or (terms.overage_max and record.books is None):
+    if terms is None or terms.changes or (terms.overage_max and record.tracking_uids is None):
         return False
     starts_ns = append_ns if terms.starts_ns is None else terms.starts_ns
     window = Period(starts_ns, TIME_END_NS)
     if terms.every is not None:
-        has_books = record.books is not None
+        tracks_usage = record.tracking_uids is not None
         # With books, a grant that has expired already is in its last window.
-        last_ns = min(append_ns, terms.expires_ns - 1) if has_books and terms.expires_ns else append_ns
+        last_ns = min(append_ns, terms.expires_ns - 1) if tracks_usage and terms.expires_ns else append_ns
         window = window_of(starts_ns, terms.every, max(starts_ns, last_ns), record.zone)
-        if has_books and window.start_ns > starts_ns:
+        if tracks_usage and window.start_ns > starts_ns:
             past = window_of(starts_ns, terms.every, window.start_ns - 1, record.zone)
             pattern["past_ns"] = window.start_ns - past.start_ns
         pattern["every"] = EVERY.index(terms.every) + 1

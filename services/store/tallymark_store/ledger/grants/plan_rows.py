@@ -41,7 +41,7 @@ class PlanRows:
 
     def write(self, row: int, windows: GrantWindows, found: Windows) -> None:
         """Write the windows of any grant into its row, and what a plan grant has besides."""
-        grant, state = self._tables.keep_grant(self._offset, row), found.present.plan
+        grant, state = self._tables.save_grant(self._offset, row), found.present.plan
         windows.write(grant, found)
         if state is None:
             return
@@ -54,8 +54,8 @@ class PlanRows:
         if state.carried != self._notes.carried(self._account, self._place, key):
             self._notes.add(Rollover(self._offset, self._account, self._place, key, state.carried))
         first = core.first_grant(self._tables.native, self._account, self._place)
-        if state.changed_ns > self._tables.annex(first)["changed_ns"]:
-            self._tables.keep_grant(self._offset, first)["changed_ns"] = state.changed_ns
+        if state.changed_ns > self._tables.side_row(first)["changed_ns"]:
+            self._tables.save_grant(self._offset, first)["changed_ns"] = state.changed_ns
 
     def follow(
         self, before: Sequence[PlanGrant], after: Sequence[PlanGrant], from_ns: int, windows: GrantWindows
@@ -67,13 +67,13 @@ class PlanRows:
         kept = {*map(_row_of, before)} & {*map(_row_of, after)}
         for grant in before:
             if _row_of(grant) not in kept:
-                row = tables.keep_grant(self._offset, rows[grant.key])
+                row = tables.save_grant(self._offset, rows[grant.key])
                 row["offset"], row["starts_ns"], row["expires_ns"] = UNUSED, TIME_END_NS, TIME_END_NS
         for grant in after:
             if _row_of(grant) not in kept:
                 self._add(grant, windows)
             elif grant.expires_ns >= from_ns:
-                row = tables.keep_grant(self._offset, rows[grant.key])
+                row = tables.save_grant(self._offset, rows[grant.key])
                 row["expires_ns"], row["turns_ns"] = (
                     grant.expires_ns,
                     min(row["turns_ns"] or from_ns, from_ns),
@@ -86,7 +86,7 @@ class PlanRows:
         )
         if (number := next(unused, None)) is None:
             number = core.add_default(tables.ready(), self._account, self._place, self._offset)
-        row = tables.keep_grant(self._offset, number)
+        row = tables.save_grant(self._offset, number)
         row["offset"], row["every"], row["terms"] = grant.key, grant.every, grant.is_trial
         row["starts_ns"], row["expires_ns"] = grant.starts_ns, grant.expires_ns
         # An empty window: the first use begins the first one.

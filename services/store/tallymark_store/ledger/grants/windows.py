@@ -130,8 +130,8 @@ class GrantWindows:
         self._plans = plans
         self.default = DefaultAllowance.of(record)
         self._zone = record.zone
-        self._has_books = record.books is not None
-        self._months = months if self._has_books else NO_BILLINGS
+        self._tracks_usage = record.tracking_uids is not None
+        self._months = months if self._tracks_usage else NO_BILLINGS
         self._own_months = months
         self._periods: dict[int, Periods] = {}  # by the key of a plan grant with windows of its own
 
@@ -270,7 +270,7 @@ class GrantWindows:
             return Window(Period(max(period.start_ns, floor_ns), period.end_ns), amount)
 
         present = unused(now_ns)
-        if not self._has_books or not is_same_rule or present.period.start_ns <= starts_ns:
+        if not self._tracks_usage or not is_same_rule or present.period.start_ns <= starts_ns:
             return Windows(present)
         if has_known and known.period.end_ns == present.period.start_ns:
             return Windows(present, known)
@@ -313,7 +313,7 @@ class GrantWindows:
         amount = plan.amount_at(now_ns, known.period.start_ns, carried)
         return Windows(
             known._replace(amount=amount, plan=self.plan_state(plan, carried, now_ns)),
-            past if self._has_books else None,
+            past if self._tracks_usage else None,
         )
 
     def carried_from(self, plan: PlanGrant, window: Period, carried: Carried, used: int) -> Carried:
@@ -368,7 +368,7 @@ class GrantWindows:
         present, past = windows
         grant["window_start"], grant["window_end"] = present.period.start_ns, present.period.end_ns
         grant["used"], grant["beyond"] = int128.to_words(present.used), int128.to_words(present.beyond)
-        if not self._has_books:
+        if not self._tracks_usage:
             return
         past = past or Window(Period(0, 0), 0)
         grant["past_ns"], grant["past_amount"] = past.period.end_ns - past.period.start_ns, past.amount

@@ -162,7 +162,7 @@ class AccountGrants:
                     for one in former
                     if one.grant == offset
                 ]
-                present = Terms(amount, int(tables.annex(row)["overage_max"]), expires_ns)
+                present = Terms(amount, int(tables.side_row(row)["overage_max"]), expires_ns)
                 yield Source(offset, every, starts_ns, [*terms, (TIME_END_NS, present)])
 
     def _plan_grants(self) -> Iterator[Source]:

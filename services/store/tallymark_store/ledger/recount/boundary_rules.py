@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from tallymark_core.layouts import FeatureTerms, LedgerCounters, Outline, Term
+from tallymark_core.layouts import FeatureBoundaries, LedgerCounters, ChainBoundaries, BoundaryRule
 from tallymark_protocol.definitions.features import EVERY, EVERY_PLAN
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.ledger.grants.windows import NOTHING, DefaultAllowance, GrantWindows
@@ -24,7 +24,7 @@ from tallymark_store.ledger.storage.arrays import Ints
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-TermRow = tuple[int, int, int, int, int, int]  # the core's `tm_term`
+TermRow = tuple[int, int, int, int, int, int]  # the core's `tm_boundary_rule`
 
 _INSTANT: Final = 0  # the kinds of terms, as in the core's header
 _WINDOW: Final = 1
@@ -54,9 +54,9 @@ class Outlines:
     def __init__(self, ledger: Ledger) -> None:
         self.is_in_use = False
         self._ledger: Ledger = weakref.proxy(ledger)  # a ledger that is replaced frees its rows at once
-        self._terms: Ints = np.zeros((0, Term.WORDS), np.int64)
+        self._terms: Ints = np.zeros((0, BoundaryRule.WORDS), np.int64)
         self._count = self._common_count = 0  # of the terms; those of the features come first
-        self._outlines: Ints = np.zeros((0, Outline.WORDS), np.int64)  # by the first grant of a chain
+        self._outlines: Ints = np.zeros((0, ChainBoundaries.WORDS), np.int64)  # by the first grant of a chain
         self._outlined: list[int] = []  # these grants
         self._zones: list[ZoneTable] = []
         self._zone_starts = [0]  # in the core's `zones`
@@ -80,11 +80,11 @@ class Outlines:
             self._use_accounts()
         elif self._kept_count < len(ledger.notes.kept_accounts):
             self._use_accounts()
-        self.is_in_use, ledger.tables.counters[LedgerCounters.HAS_TERMS] = True, 1
+        self.is_in_use, ledger.tables.counters[LedgerCounters.HAS_BOUNDARY_RULES] = True, 1
 
     def forget(self) -> None:
         """Drop the outlines: the accounts' terms may change from now on."""
-        self.is_in_use, self._ledger.tables.counters[LedgerCounters.HAS_TERMS] = False, 0
+        self.is_in_use, self._ledger.tables.counters[LedgerCounters.HAS_BOUNDARY_RULES] = False, 0
         if self._outlined:
             self._outlines[self._outlined] = 0
             self._outlined, self._count = [], self._common_count
@@ -94,11 +94,11 @@ class Outlines:
         self._irregular.update(kept[self._kept_count :])
         self._kept_count = len(kept)
         accounts = np.sort(np.fromiter(self._irregular, np.uint64, len(self._irregular)))
-        self._ledger.tables.use(outlined_accounts=accounts, outlined_account_count=len(accounts))
+        self._ledger.tables.use(irregular_accounts=accounts, irregular_account_count=len(accounts))
 
     def _use_features(self) -> None:
         ledger = self._ledger
-        features = np.zeros((len(ledger.features), FeatureTerms.WORDS), np.int64)
+        features = np.zeros((len(ledger.features), FeatureBoundaries.WORDS), np.int64)
         self._count, self._zones, self._zone_starts = 0, [], [0]
         for place, beginning in ledger.versions.beginnings.items():
             self._feature_zones[place] = zone = self._zone_start(ledger.features[place].zone)
@@ -114,11 +114,11 @@ class Outlines:
         zones = [word for zone in self._zones for word in (len(zone.instants), *zone.instants, *zone.offsets)]
         loads = np.array(sorted(ledger.sources.partial), np.uint64)
         ledger.tables.use(
-            feature_terms=features,
-            terms=self._terms,
+            feature_boundaries=features,
+            boundary_rules=self._terms,
             zones=np.array(zones, np.int64),
-            outlines=self._outlines,
-            outline_count=len(self._outlines),
+            chain_boundaries=self._outlines,
+            chain_boundary_count=len(self._outlines),
             partial_loads=loads,
             partial_load_count=len(loads),
         )
@@ -144,7 +144,7 @@ class Outlines:
         first, self._count = self._count, self._count + len(terms)
         if self._count > len(self._terms):
             self._terms = _with_room(self._terms, self._count)
-            self._ledger.tables.use(terms=self._terms)
+            self._ledger.tables.use(boundary_rules=self._terms)
         if terms:
             self._terms[first : self._count] = terms
         return first, self._count
@@ -173,7 +173,7 @@ class Outlines:
             terms += [_instant(one) for plan in plans for one in windows.own_resets(plan, until_ns)]
         if first >= len(self._outlines):
             self._outlines = _with_room(self._outlines, first + 1)
-            ledger.tables.use(outlines=self._outlines, outline_count=len(self._outlines))
+            ledger.tables.use(chain_boundaries=self._outlines, chain_boundary_count=len(self._outlines))
         self._outlines[first] = *self._add(terms), is_whole
         self._outlined.append(first)
 

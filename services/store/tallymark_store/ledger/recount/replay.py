@@ -19,7 +19,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.features.versions import BEFORE_BOOKS, OWN, UNMEASURED
+from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN, UNMEASURED
 from tallymark_store.ledger.grants.windows import Inherited
 from tallymark_store.ledger.notes import SealedMonth, Settled
 from tallymark_store.ledger.recount.account_grants import AccountGrants, Counter, Source, is_payable
@@ -129,7 +129,7 @@ class Replayer:
         self._gives_up = gives_up
         self._spans: dict[int, list[int]] = {
             OWN: [0, TIME_END_NS],
-            BEFORE_BOOKS: [0, TIME_END_NS],
+            BEFORE_TRACKING: [0, TIME_END_NS],
         }  # by source
         self._measured_ns = ledger.measured_ns(account, place)
         self._reach = Reach(self.terms.shed.point, {})
@@ -144,7 +144,7 @@ class Replayer:
         ] = []  # the times and months of the starting points to make, the next one last
         self._points: list[tuple[StartingPoint, StartingPoint]] = []  # as in `Replayed`
         self._last_point = self._point = self._reach.start  # the last one, and the last one that is usable
-        self._postings = OverageChanges()
+        self._overage_changes = OverageChanges()
         self._result: list[UsageRow] = []
         self._unmeasured: list[Period] = []
         self._uses: list[Use] = []
@@ -277,7 +277,7 @@ class Replayer:
         costs: dict[bool, int] = {}  # by whether the account's months have the events
         for row in rows:
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
-                is_in_month = row.source != BEFORE_BOOKS
+                is_in_month = row.source != BEFORE_TRACKING
                 costs[is_in_month] = costs.get(is_in_month, 0) + row.cost
         if costs and time_ns >= self.terms.applies_ns:
             in_force = self.terms.in_force(time_ns)
@@ -313,7 +313,7 @@ class Replayer:
         if len(self._unmeasured) > unmeasured_count and self._ledger.terms_ns < TIME_END_NS:
             self._result += with_posted(kept, rows)
             return
-        self._postings.replace(rows, interval, over=over, withheld=withheld)
+        self._overage_changes.replace(rows, interval, over=over, withheld=withheld)
         self._result += [row._replace(over=over, withheld=withheld) for row in kept[:1]]
         self._result += [row._replace(over=0, withheld=0) for row in kept[1:]]
 

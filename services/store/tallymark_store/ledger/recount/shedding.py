@@ -18,7 +18,7 @@ from tallymark_protocol.periods.bill_periods import month_bounds, month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.ledger.features.versions import BEFORE_BOOKS, OWN
+from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN
 from tallymark_store.ledger.notes import SealedMonth, Settled, time_of
 from tallymark_store.ledger.records import Shedding
 from tallymark_store.ledger.recount.account_grants import AccountGrants
@@ -184,7 +184,7 @@ def _summary_of(terms: AccountGrants, replayed: Replayed, first_month: int) -> S
         lasts.append(min(former.last_ns, end_ns - 1))
     ranges = {load.source: [load.first_ns, min(load.last_ns, end_ns - 1)] for load in former.loads}
     for row in rows:
-        if row.source not in {OWN, BEFORE_BOOKS}:
+        if row.source not in {OWN, BEFORE_TRACKING}:
             ranges.setdefault(row.source, []).append(row.start_ns)
     settled = {*former.settled, *(note.used_ns for note in replayed.notes if isinstance(note, Settled))}
     return ShedSummary(

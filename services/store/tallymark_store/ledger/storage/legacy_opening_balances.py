@@ -44,7 +44,7 @@ class Openings:
         """Return these balances, and those that some further features have now."""
         chosen = np.isin(tables.grants["feature"], list(places))
         grants = np.zeros(int(chosen.sum()), WHOLE_GRANT)
-        for rows in (tables.grants[chosen], tables.annexes_of(np.flatnonzero(chosen))):
+        for rows in (tables.grants[chosen], tables.side_rows_of(np.flatnonzero(chosen))):
             grants[list(rows.dtype.names or ())] = rows
         months = tables.months[np.isin(tables.months["feature"], list(places))]
         return Openings(_sorted(self.grants, grants), _sorted(self.months, months))

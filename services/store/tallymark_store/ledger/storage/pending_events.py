@@ -32,7 +32,7 @@ _WITHHELD: Final = 5  # the kind of a row that `event_rows` adds
 _MARK_NAMES: Final = {BELOW: "below", PACE: "runs_out_ns"}  # of the properties with a posting's value
 
 
-class Postings:
+class PendingEvents:
     """Says which postings of a ledger's tables are in the log.
 
     Postings are numbered from the partition's first one on.
@@ -51,12 +51,12 @@ class Postings:
 
     def __bool__(self) -> bool:
         """Say whether some posting isn't in the log."""
-        return self._tables.counters.item(LedgerCounters.POSTINGS) > self.posted - self._first
+        return self._tables.counters.item(LedgerCounters.PENDING_EVENTS) > self.posted - self._first
 
     @property
     def waiting(self) -> Rows:
         """The postings that aren't in the log."""
-        return self._tables.postings[self.posted - self._first :]
+        return self._tables.pending_events[self.posted - self._first :]
 
     def note_posted(self, offset: int, end: int) -> None:
         """Note that the record at an offset has the postings below a number."""
@@ -71,7 +71,7 @@ class Postings:
         if not self._before or self._before[0][0] >= end_offset:
             return
         first = self._posted_below(end_offset)
-        if self._tables.drop_settled(LedgerCounters.POSTINGS, first - self._first):
+        if self._tables.drop_settled(LedgerCounters.PENDING_EVENTS, first - self._first):
             self._first = first
         while self._before and self._before[0][0] < end_offset:
             self._before.popleft()
@@ -84,18 +84,18 @@ class Postings:
     def earlier(self, applied: int) -> tuple[int, Rows]:
         """Return `posted`, and a copy of `waiting`, as of the folded offset."""
         posted = self._posted_below(applied)
-        rows = self._tables.postings[posted - self._first :]
+        rows = self._tables.pending_events[posted - self._first :]
         return posted, rows[rows["offset"] < applied]
 
 
-def event_rows(postings: Rows) -> Rows:
+def event_rows(pending_events: Rows) -> Rows:
     """Return a row for each event that some postings become."""
-    is_overage = postings["kind"] == OVERAGE
-    withheld = postings[is_overage & (postings["used"] != 0)]
+    is_overage = pending_events["kind"] == OVERAGE
+    withheld = pending_events[is_overage & (pending_events["used"] != 0)]
     if not len(withheld):
-        return postings
+        return pending_events
     withheld["kind"], withheld["value"] = _WITHHELD, withheld["used"]
-    return np.concatenate([postings[~is_overage | (postings["value"] != 0)], withheld])
+    return np.concatenate([pending_events[~is_overage | (pending_events["value"] != 0)], withheld])
 
 
 def metric_keys(rows: Rows) -> Rows:

@@ -40,7 +40,7 @@ GRANT: Final = np.dtype(
         *_fields("<u4", "feature next every terms"),
     ]
 )
-ANNEX: Final = np.dtype(
+SIDE_ROW: Final = np.dtype(
     [
         *_fields("<i8", "overage_max past_ns past_amount"),
         *_fields("<u8", "past_used past_beyond", 2),
@@ -51,9 +51,9 @@ ANNEX: Final = np.dtype(
         ("turns_ns", "<i8"),
     ]
 )
-WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *ANNEX.descr])
-KEPT_ANNEX: Final = np.dtype([("row", "<i8"), *ANNEX.descr])  # checkpoints have the annexes that aren't 0
-EARLIER_ANNEX: Final = np.dtype(KEPT_ANNEX.descr[:-5])  # of a ledger that recounts no feature
+WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *SIDE_ROW.descr])
+SAVED_SIDE_ROW: Final = np.dtype([("row", "<i8"), *SIDE_ROW.descr])  # checkpoints have the annexes that aren't 0
+EARLIER_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])  # of a ledger that recounts no feature
 MONTH: Final = np.dtype(
     [
         ("account", "<u8"),
@@ -73,7 +73,7 @@ USAGE: Final = np.dtype(
         (IS_WITHHELD, "<u4"),
     ]
 )
-POSTING: Final = np.dtype(
+PENDING_EVENT: Final = np.dtype(
     [
         ("offset", "<i8"),
         ("account", "<u8"),
@@ -88,8 +88,8 @@ UNUSED: Final = -(
 )  # the offset in a row whose plan grant was withdrawn; the next plan grant takes the row
 HARD: Final = "prepaid"  # the field of a month that has `hard` once its feature is recounted
 
-_ANNEX_FIELDS: Final = list(ANNEX.names or ())
-_OF_ANNEX: Final = frozenset(_ANNEX_FIELDS)
+_SIDE_ROW_FIELDS: Final = list(SIDE_ROW.names or ())
+_OF_SIDE_ROW: Final = frozenset(_SIDE_ROW_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
 _LISTED_RESERVED: Final = 1 << 20
 _LISTED_KEPT: Final = 1 << 16  # a list with more room gives its memory back once it is empty
@@ -112,19 +112,19 @@ class Grant:
         self._tables, self._row, self._grant = tables, row, grant
 
     def __getitem__(self, name: str) -> Any:
-        return (self._tables.annex(self._row) if name in _OF_ANNEX else self._grant)[name]
+        return (self._tables.side_row(self._row) if name in _OF_SIDE_ROW else self._grant)[name]
 
     def __setitem__(self, name: str, value: Any) -> None:
-        if name in _OF_ANNEX:
-            self._tables.write_annex(self._row, name, value)
+        if name in _OF_SIDE_ROW:
+            self._tables.write_side_row(self._row, name, value)
         else:
             self._grant[name] = value
 
 
-def _are_set(annexes: Rows) -> npt.NDArray[np.bool_]:
+def _are_set(side_rows: Rows) -> npt.NDArray[np.bool_]:
     """Return by annex whether some field of it isn't 0."""
     return np.asarray(
-        np.ascontiguousarray(annexes).view(np.int64).reshape(-1, ANNEX.itemsize // 8).any(axis=1)
+        np.ascontiguousarray(side_rows).view(np.int64).reshape(-1, SIDE_ROW.itemsize // 8).any(axis=1)
     )
 
 
@@ -159,8 +159,8 @@ class Tables:
         self.counters[LedgerCounters.DUE_NS] = TIME_END_NS
         self.tranches = Tranches()
         self._grants = Arena(GRANT, reserve_rows=_ROWS_RESERVED)
-        self._annexes = Arena(ANNEX, reserve_rows=_ROWS_RESERVED + 1)
-        self._annex_rows = Arena(np.uint32, reserve_rows=_ROWS_RESERVED)
+        self._side_rows = Arena(SIDE_ROW, reserve_rows=_ROWS_RESERVED + 1)
+        self._side_row_index = Arena(np.uint32, reserve_rows=_ROWS_RESERVED)
         self._months = Arena(MONTH, reserve_rows=_ROWS_RESERVED)
         self._usages = Arena(USAGE, reserve_rows=_ROWS_RESERVED)
         self._index = Index()
@@ -168,7 +168,7 @@ class Tables:
             LedgerCounters.CHANGES: Arena(_change_of(WHOLE_GRANT), reserve_rows=_LISTED_RESERVED),
             LedgerCounters.MONTH_CHANGES: Arena(_change_of(MONTH), reserve_rows=_LISTED_RESERVED),
             LedgerCounters.USAGE_CHANGES: Arena(_change_of(USAGE), reserve_rows=_LISTED_RESERVED),
-            LedgerCounters.POSTINGS: Arena(POSTING, reserve_rows=_LISTED_RESERVED),
+            LedgerCounters.PENDING_EVENTS: Arena(PENDING_EVENT, reserve_rows=_LISTED_RESERVED),
         }
         self._lists = {counter: arena.array[:_FIRST_ROOM] for counter, arena in self._list_arenas.items()}
         self._hints: Ints = np.zeros(ChangeHints.WORDS, np.int64)
@@ -180,27 +180,27 @@ class Tables:
         """The grants."""
         return self._grants.array[: self.counters[LedgerCounters.GRANTS]]
 
-    def annex(self, row: int) -> Row:
+    def side_row(self, row: int) -> Row:
         """Return the annex of a grant, to be read: grants without one of their own share an empty one."""
-        return self._annexes.array[self._annex_rows.array.item(row)]
+        return self._side_rows.array[self._side_row_index.array.item(row)]
 
-    def annex_field(self, name: str) -> Rows:
+    def side_row_field(self, name: str) -> Rows:
         """Return a copy of one field of the annexes, by grant."""
-        found: Rows = self._annexes.array[name][self._annex_rows.array[: len(self.grants)]]
+        found: Rows = self._side_rows.array[name][self._side_row_index.array[: len(self.grants)]]
         return found
 
-    def annexes_of(self, rows: npt.NDArray[Any]) -> Rows:
+    def side_rows_of(self, rows: npt.NDArray[Any]) -> Rows:
         """Return a copy of the annexes of some grants."""
-        found: Rows = self._annexes.array.take(self._annex_rows.array[rows])
+        found: Rows = self._side_rows.array.take(self._side_row_index.array[rows])
         return found
 
-    def write_annex(self, row: int, name: str, value: Any) -> None:
+    def write_side_row(self, row: int, name: str, value: Any) -> None:
         """Write a field of a grant's annex."""
-        if not self._annex_rows.array.item(row):
+        if not self._side_row_index.array.item(row):
             if value in {0, (0, 0)}:
                 return
-            core.give_annex(self.native, row)
-        self.annex(row)[name] = value
+            core.allocate_side_row(self.native, row)
+        self.side_row(row)[name] = value
 
     def grant(self, row: int) -> Grant:
         """Return a grant with its annex."""
@@ -217,9 +217,9 @@ class Tables:
         return self._usages.array[: self.counters[LedgerCounters.USAGES]]
 
     @property
-    def postings(self) -> Rows:
+    def pending_events(self) -> Rows:
         """The postings, but for most of those whose events are committed."""
-        return self._used(LedgerCounters.POSTINGS)
+        return self._used(LedgerCounters.PENDING_EVENTS)
 
     @property
     def change_bytes(self) -> int:
@@ -229,8 +229,8 @@ class Tables:
     @property
     def grant_bytes(self) -> int:
         """About the memory of the grants, their annexes, their index and their tranches."""
-        rows = len(self.grants) * (GRANT.itemsize + self._annex_rows.row_bytes)
-        rows += self.counters.item(LedgerCounters.ANNEXES) * ANNEX.itemsize
+        rows = len(self.grants) * (GRANT.itemsize + self._side_row_index.row_bytes)
+        rows += self.counters.item(LedgerCounters.SIDE_ROWS) * SIDE_ROW.itemsize
         return rows + self._index.memory_bytes + 250 * len(self.tranches.rows)
 
     def _used(self, counter: int) -> Rows:
@@ -238,14 +238,14 @@ class Tables:
 
     def usage_chain(self, first: int) -> Iterator[int]:
         """Yield the usage rows of the chain that a grant begins."""
-        row, following = int(self.annex(first)["usage"]) - 1, self.usages["next"]
+        row, following = int(self.side_row(first)["usage"]) - 1, self.usages["next"]
         while row >= 0:
             yield row
             row = int(following[row]) - 1
 
     def month_chain(self, first: int) -> Iterator[int]:
         """Yield the months of the chain that a grant begins."""
-        row, following = int(self.annex(first)["month"]) - 1, self.months["next"]
+        row, following = int(self.side_row(first)["month"]) - 1, self.months["next"]
         while row >= 0:
             yield row
             row = int(following[row]) - 1
@@ -268,20 +268,20 @@ class Tables:
     def native(self) -> Structure:
         """The ledger for the core, which may lack room."""
         if self._native is None:
-            changes, month_changes, usage_changes, postings = self._lists.values()
+            changes, month_changes, usage_changes, pending_events = self._lists.values()
             arrays = {
                 "grants": self._grants.array,
                 "months": self._months.array,
                 "usages": self._usages.array,
             }
             arrays |= {"changes": changes, "month_changes": month_changes, "usage_changes": usage_changes}
-            arrays |= {"postings": postings}
+            arrays |= {"pending_events": pending_events}
             self._native = core.structures["ledger"](
                 **arrays,
-                **{f"{name}_room": len(rows) for name, rows in arrays.items()},
+                **{f"{name}_capacity": len(rows) for name, rows in arrays.items()},
                 index=(self._index.table, self._index.shards),
-                annexes=self._annexes.array,
-                annex_rows=self._annex_rows.array,
+                side_rows=self._side_rows.array,
+                side_row_index=self._side_row_index.array,
                 counters=self.counters,
                 hints=self._hints,
                 **self._others,
@@ -315,12 +315,12 @@ class Tables:
             if counts[counter] >= len(arena.array):
                 arena.ensure(counts[counter] + 1)
                 self._native, was_short = None, True
-        self._grow_annexes()
+        self._grow_side_rows()
         return was_short
 
-    def _grow_annexes(self) -> None:
+    def _grow_side_rows(self) -> None:
         room = len(self._grants.array)
-        for arena, rows in ((self._annexes, room + 1), (self._annex_rows, room)):
+        for arena, rows in ((self._side_rows, room + 1), (self._side_row_index, room)):
             if len(arena.array) < rows:
                 arena.ensure(rows)
                 self._native = None
@@ -333,28 +333,28 @@ class Tables:
         arena.ensure(room)
         self._lists[counter], self._native = arena.array[:room], None
 
-    def keep_grant(self, offset: int, row: int) -> Grant:
+    def save_grant(self, offset: int, row: int) -> Grant:
         """Return a grant that the record at an offset is about to change."""
-        core.keep_grant(self.ready(), offset, row)
+        core.save_grant(self.ready(), offset, row)
         if self.tranches.rows:
             self.tranches.forget(self._grants.array["account"].item(row))
         return self.grant(row)
 
-    def keep_month(self, offset: int, row: int) -> Row:
+    def save_month(self, offset: int, row: int) -> Row:
         """Return a month that the record at an offset is about to change."""
-        core.keep_month(self.ready(), offset, row)
+        core.save_month(self.ready(), offset, row)
         return self._months.array[row]
 
-    def keep_usage(self, offset: int, row: int) -> Row:
+    def save_usage(self, offset: int, row: int) -> Row:
         """Return a usage row that the record at an offset is about to change."""
-        core.keep_usage(self.ready(), offset, row)
+        core.save_usage(self.ready(), offset, row)
         return self._usages.array[row]
 
-    def add_posting(self, fields: tuple[int, ...]) -> None:
-        """Add a posting, given the fields of POSTING."""
+    def add_pending_event(self, fields: tuple[int, ...]) -> None:
+        """Add a posting, given the fields of PENDING_EVENT."""
         self._make_room()
-        self._lists[LedgerCounters.POSTINGS][self.counters[LedgerCounters.POSTINGS]] = fields
-        self.counters[LedgerCounters.POSTINGS] += 1
+        self._lists[LedgerCounters.PENDING_EVENTS][self.counters[LedgerCounters.PENDING_EVENTS]] = fields
+        self.counters[LedgerCounters.PENDING_EVENTS] += 1
 
     def drop(self, offset: int, *, months: Iterable[int], usages: Iterable[int]) -> None:
         """Remove some months and usage rows.
@@ -373,7 +373,7 @@ class Tables:
         """
         rows = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, offset) :]["row"]
         rows = rows[rows >= 0]
-        found: Rows = self.grants[sorted_distinct(rows[self.annexes_of(rows)["is_stale"] != 0])]
+        found: Rows = self.grants[sorted_distinct(rows[self.side_rows_of(rows)["is_stale"] != 0])]
         return found
 
     def make_stale(self, offset: int, firsts: Ints) -> None:
@@ -414,12 +414,12 @@ class Tables:
 
     def roll_back(self, applied: int) -> None:
         """Take back what records from an offset on have changed."""
-        core.take_back_grants(self.native, applied)
+        core.roll_back_grants(self.native, applied)
         self.tranches.forget_all()
         self.counters[LedgerCounters.MONTHS] = core.earlier_months(self.native, applied, self._months.array)
         self.counters[LedgerCounters.USAGES] = core.earlier_usages(self.native, applied, self._usages.array)
         self.counters[LedgerCounters.HAS_STALE] = 1
-        for counter in (LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES, LedgerCounters.POSTINGS):
+        for counter in (LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES, LedgerCounters.PENDING_EVENTS):
             self.counters[counter] = self._below(counter, applied)
 
     # ------------------------------------------------------------ checkpoints
@@ -429,23 +429,23 @@ class Tables:
         copy = self.grants.copy()
         return copy[: core.earlier_grants(self.native, applied, copy)]
 
-    def earlier_annexes(self, applied: int) -> Rows:
-        """Return the annexes that aren't 0 as of the folded offset, as KEPT_ANNEX."""
+    def earlier_side_rows(self, applied: int) -> Rows:
+        """Return the annexes that aren't 0 as of the folded offset, as SAVED_SIDE_ROW."""
         changes = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, applied) :]
-        are_set = _are_set(self._annexes.array[: self.counters[LedgerCounters.ANNEXES] + 1])
+        are_set = _are_set(self._side_rows.array[: self.counters[LedgerCounters.SIDE_ROWS] + 1])
         if not len(changes) and not are_set.any():
-            return np.zeros(0, KEPT_ANNEX)
+            return np.zeros(0, SAVED_SIDE_ROW)
         count = int((~changes["row"][changes["row"] < 0]).min(initial=len(self.grants)))
         changes = changes[(changes["row"] >= 0) & (changes["row"] < count)]
         changed, firsts = np.unique(changes["row"], return_index=True)
-        are_wanted = are_set[self._annex_rows.array[:count]]
+        are_wanted = are_set[self._side_row_index.array[:count]]
         are_wanted[changed] = True
         rows = np.flatnonzero(are_wanted)
-        annexes = self.annexes_of(rows)
-        annexes[rows.searchsorted(changed)] = changes["before"][_ANNEX_FIELDS][firsts]
-        found = np.zeros(len(rows), KEPT_ANNEX)
-        found["row"], found[_ANNEX_FIELDS] = rows, annexes
-        return found.compress(_are_set(annexes))
+        side_rows = self.side_rows_of(rows)
+        side_rows[rows.searchsorted(changed)] = changes["before"][_SIDE_ROW_FIELDS][firsts]
+        found = np.zeros(len(rows), SAVED_SIDE_ROW)
+        found["row"], found[_SIDE_ROW_FIELDS] = rows, side_rows
+        return found.compress(_are_set(side_rows))
 
     def earlier_months(self, applied: int) -> Rows:
         """Return a copy of the months as of the folded offset."""
@@ -464,44 +464,44 @@ class Tables:
         return copy
 
     def fill(
-        self, grants: Rows, annexes: Rows, months: Rows, usages: Rows, postings: Rows, feature_count: int
+        self, grants: Rows, side_rows: Rows, months: Rows, usages: Rows, pending_events: Rows, feature_count: int
     ) -> None:
         """Take the rows of a checkpoint. Raises ValueError where they don't fit together."""
-        if annexes.dtype == EARLIER_ANNEX:
-            annexes = with_fields(annexes, KEPT_ANNEX)
-        if [rows.dtype for rows in (grants, annexes, months, usages, postings)] != [
+        if side_rows.dtype == EARLIER_SIDE_ROW:
+            side_rows = with_fields(side_rows, SAVED_SIDE_ROW)
+        if [rows.dtype for rows in (grants, side_rows, months, usages, pending_events)] != [
             GRANT,
-            KEPT_ANNEX,
+            SAVED_SIDE_ROW,
             MONTH,
             USAGE,
-            POSTING,
+            PENDING_EVENT,
         ]:
             raise ValueError("the rows have other fields")
-        if any((rows["feature"] >= feature_count).any() for rows in (grants, months, usages, postings)):
+        if any((rows["feature"] >= feature_count).any() for rows in (grants, months, usages, pending_events)):
             raise ValueError("the grants are not those of these features")
-        if (annexes["month"] > len(months)).any() or (months["next"] > len(months)).any():
+        if (side_rows["month"] > len(months)).any() or (months["next"] > len(months)).any():
             raise ValueError("a row refers to a missing month")
-        if (annexes["usage"] > len(usages)).any() or (usages["next"] > len(usages)).any():
+        if (side_rows["usage"] > len(usages)).any() or (usages["next"] > len(usages)).any():
             raise ValueError("a row refers to missing usage")
-        if ((annexes["row"] < 0) | (annexes["row"] >= len(grants))).any():
+        if ((side_rows["row"] < 0) | (side_rows["row"] >= len(grants))).any():
             raise ValueError("an annex belongs to no grant")
         self._grants.fill(grants)
-        self._grow_annexes()
+        self._grow_side_rows()
         self._months.fill(months)
         self._usages.fill(usages)
-        self._lengthen(LedgerCounters.POSTINGS, len(postings) + _FIRST_ROOM)
-        self._lists[LedgerCounters.POSTINGS][: len(postings)] = postings
+        self._lengthen(LedgerCounters.PENDING_EVENTS, len(pending_events) + _FIRST_ROOM)
+        self._lists[LedgerCounters.PENDING_EVENTS][: len(pending_events)] = pending_events
         counted = [
             LedgerCounters.GRANTS,
             LedgerCounters.MONTHS,
             LedgerCounters.USAGES,
-            LedgerCounters.POSTINGS,
+            LedgerCounters.PENDING_EVENTS,
         ]
-        self.counters[counted] = len(grants), len(months), len(usages), len(postings)
+        self.counters[counted] = len(grants), len(months), len(usages), len(pending_events)
         self.counters[LedgerCounters.HAS_STALE] = 1
         self._native, row = None, 0
         while row < len(grants):
             row = core.index_grants(self.ready(), row)
-        for row in annexes["row"][self._annex_rows.array[annexes["row"]] == 0].tolist():
-            core.give_annex(self.native, row)
-        self._annexes.array[self._annex_rows.array[annexes["row"]]] = annexes[_ANNEX_FIELDS]
+        for row in side_rows["row"][self._side_row_index.array[side_rows["row"]] == 0].tolist():
+            core.allocate_side_row(self.native, row)
+        self._side_rows.array[self._side_row_index.array[side_rows["row"]]] = side_rows[_SIDE_ROW_FIELDS]

@@ -66,7 +66,7 @@ def read_usage_row(usages: Rows, row: int) -> UsageRow:
 
 
 def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
-    stored = tables.keep_usage(offset, row)
+    stored = tables.save_usage(offset, row)
     stored["start_ns"], stored["end_ns"], stored["last_ns"], stored["source"] = usage[:4]
     stored["cost"], stored["over"] = int128.to_words(usage.cost), int128.to_words(usage.over)
     stored[IS_WITHHELD] = bool(usage.withheld)
@@ -105,11 +105,11 @@ def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: i
     for month in recount.months:
         if month.end_ns > shed_ns:
             _apply_month(ledger, first, month, offset)
-    postings = [(time_ns, value, 0) for time_ns, value in recount.postings]
-    postings += [(time_ns, 0, value) for time_ns, value in recount.withheld]
-    for posting in sorted(postings, key=itemgetter(0)):  # the core merges neighbours with the same time
-        core.post_overage(tables.ready(), offset, account, place, *posting)
-    head = tables.keep_grant(offset, first)
+    pending_events = [(time_ns, value, 0) for time_ns, value in recount.overage]
+    pending_events += [(time_ns, 0, value) for time_ns, value in recount.withheld]
+    for pending_event in sorted(pending_events, key=itemgetter(0)):  # the core merges neighbours with the same time
+        core.queue_overage(tables.ready(), offset, account, place, *pending_event)
+    head = tables.save_grant(offset, first)
     head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
     if not recount.is_final:
         tables.counters[LedgerCounters.HAS_STALE] = 1
@@ -140,7 +140,7 @@ def _apply_shedding(
     if any(load.spans not in ([], [0, TIME_END_NS]) for load in summary.loads):
         # The core asks for an outline of a chain that has changed, and only the outline has the spans of shed
         # loads.
-        head = tables.keep_grant(offset, first)
+        head = tables.save_grant(offset, first)
         head["changed_ns"] = max(int(head["changed_ns"]), 1)
     return time_ns
 
@@ -167,7 +167,7 @@ def _apply_month(ledger: Ledger, first: int, month: MonthUse, offset: int) -> No
     row = core.find_month(tables.native, first, max(month.start_ns, 0))
     if row < 0:
         row = core.add_month(tables.ready(), offset, first, month.start_ns, month.end_ns)
-    stored = tables.keep_month(offset, row)
+    stored = tables.save_month(offset, row)
     if month.keeps_former:
         included, over = (int128.to_bytes(number_of(stored[name])) for name in ("included", "over"))
         whose = offset, int(stored["account"]), int(stored["feature"])

@@ -37,7 +37,7 @@ def apply_batch(
     if posts and verdicts is None:
         producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
         if producer == PRODUCER:
-            ledger.postings.note_posted(base_offset, sequence)
+            ledger.pending_events.note_posted(base_offset, sequence)
     gives_back, is_exact = version >= V6_VOID_REFUNDS, version >= V7_EXACT_REFUNDS
     has_voids &= gives_back
     if not has_draws and not has_grants and not has_voids:

@@ -27,7 +27,7 @@ def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int)
         ledger.tables.use(billings=ledger.billings.native)
         ledger.follow_caps(account, set())
     for place, record in enumerate(ledger.features):
-        if record.books is None or not (rows := list(ledger.tables.chain(account, place))):
+        if record.tracking_uids is None or not (rows := list(ledger.tables.chain(account, place))):
             continue
         if is_first:
             move_to_billing(ledger.tables, rows, ledger.windows(account, place), change.from_ns, offset)

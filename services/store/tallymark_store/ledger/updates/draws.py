@@ -79,7 +79,7 @@ def review(
         return
     numbers, done = np.asarray(accounts, np.uint64), 0
     while (
-        done := core.review_books(
+        done := core.check_alerts(
             ledger.tables.native, numbers, done, len(numbers), place, offset, append_ns, arms
         )
     ) < len(numbers):
@@ -121,7 +121,7 @@ def renew(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
         return resume_marks(ledger, row, offset, append_ns)
 
     windows = ledger.windows(account, place, kept)
-    renewed = windows.renewed if ledger.features[place].books is None else windows.latest
+    renewed = windows.renewed if ledger.features[place].tracking_uids is None else windows.latest
     PlanRows(ledger.tables, ledger.notes, account, place, offset).write(
         row, windows, renewed(grant, append_ns)
     )

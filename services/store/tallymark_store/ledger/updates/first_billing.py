@@ -28,14 +28,14 @@ def move_to_billing(
             stored = windows.stored(grant)
             cut = _cut(stored, from_ns, int(grant["starts_ns"]))
             if cut != stored:
-                windows.write(tables.keep_grant(offset, row), cut)
+                windows.write(tables.save_grant(offset, row), cut)
 
 
 def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
-    row = int(tables.annex(first)["month"]) - 1
+    row = int(tables.side_row(first)["month"]) - 1
     while row >= 0:
         if tables.months[row]["end_ns"] > from_ns:
-            month = tables.keep_month(offset, row)
+            month = tables.save_month(offset, row)
             month["end_ns"] = from_ns
             if month["start_ns"] >= from_ns:
                 for name in ("start_ns", "end_ns", "included", "over", HARD):

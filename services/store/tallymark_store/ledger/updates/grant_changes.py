@@ -126,7 +126,7 @@ def _change(ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int,
     if append_ns >= ledger.tables.grants[row]["window_end"]:
         draws.renew(ledger, row, offset, append_ns)
     _note_terms(ledger, row, offset, append_ns)
-    grant = ledger.tables.keep_grant(offset, row)
+    grant = ledger.tables.save_grant(offset, row)
     if terms.amount is not None:
         grant["amount"] = terms.amount
     if terms.overage_max is not None:
@@ -140,7 +140,7 @@ def _change(ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int,
 
 def _revise(ledger: Ledger, row: int, difference: int, offset: int) -> None:
     """Change the amount with which a grant was made, for as long as that amount has held."""
-    grant = ledger.tables.keep_grant(offset, row)
+    grant = ledger.tables.save_grant(offset, row)
     account, place, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
     former = [one for one in ledger.notes.former_terms(account, place) if one.grant == made]
     # A move ends that time, also if earlier revisions have left the amount at the 0 that the move sets.
@@ -164,6 +164,6 @@ def _note_terms(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
     terms = (int(grant[name]) for name in ("amount", "overage_max", "expires_ns"))
     ledger.notes.add(FormerTerms(offset, account, place, int(grant["offset"]), append_ns, *terms))
     first = core.first_grant(ledger.tables.native, account, place)
-    ledger.tables.keep_grant(offset, first)["changed_ns"] = append_ns
+    ledger.tables.save_grant(offset, first)["changed_ns"] = append_ns
     if core.has_usage_from(ledger.tables.native, first, append_ns):  # of this very record
         ledger.make_stale(first, offset)

@@ -53,7 +53,7 @@ class CorrectedUses(NamedTuple):
                 refunded[key] -= charged
                 self._include(event, cost._replace(amount=cost.amount - charged))
                 self.draw(event, cost._replace(amount=charged))
-            elif cost.has_books or self._is_in_its_windows(event, cost):
+            elif cost.tracks_usage or self._is_in_its_windows(event, cost):
                 self.draw(event, cost)
         refunded.subtract(before)
         return [
@@ -69,7 +69,7 @@ class CorrectedUses(NamedTuple):
         """
         changes = (np.diff(uses[:, : Use.OFFSET], axis=0) != 0).any(axis=1)
         for rows in np.split(uses, np.flatnonzero(changes) + 1) if len(uses) else ():
-            account, uid, has_books = rows[0, : Use.OFFSET].tolist()
+            account, uid, tracks_usage = rows[0, : Use.OFFSET].tolist()
             account &= limits.ACCOUNT_ID_MAX
             if (place := self.ledger.place_of(uid)) < 0:
                 continue
@@ -86,7 +86,7 @@ class CorrectedUses(NamedTuple):
             costs = np.add.reduceat(rows[order, Use.COST].astype(object), firsts)
             for row, cost in zip(rows[order[firsts]].tolist(), costs.tolist(), strict=True):
                 event = Voided(account, -1, 0, row[Use.OFFSET], row[Use.STORED], max(row[Use.TIME], 0), {})
-                yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(has_books))
+                yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(tracks_usage))
 
     def _edges(self, account: int, place: int, times: Ints) -> tuple[Ints, Ints]:
         """Return the instants and the offsets from which on an account's events are treated otherwise, both ascending."""
@@ -111,13 +111,13 @@ class CorrectedUses(NamedTuple):
 
     def _is_forgotten(self, event: Voided, cost: Cost) -> bool:
         windows = self.ledger.windows(event.account, self.ledger.place_of(cost.uid))
-        return cost.has_books and is_forgotten(
+        return cost.tracks_usage and is_forgotten(
             self.ledger.tables, self._rows(event, cost), windows, event, self.append_ns
         )
 
     def _is_in_its_windows(self, event: Voided, cost: Cost) -> bool:
         """Return whether an event without books would use the same windows now."""
-        if self.ledger.features[self.ledger.place_of(cost.uid)].books is not None:
+        if self.ledger.features[self.ledger.place_of(cost.uid)].tracking_uids is not None:
             return False
         grants = self.ledger.tables.grants[self._rows(event, cost)]
         grants = grants[(grants["starts_ns"] <= event.stored_ns) & (event.stored_ns < grants["expires_ns"])]
@@ -134,7 +134,7 @@ class CorrectedUses(NamedTuple):
 
     def _month_row(self, event: Voided, cost: Cost) -> int:
         rows, time_ns = self._rows(event, cost), min(event.time_ns, event.stored_ns)
-        return core.find_month(self.ledger.tables.native, rows[0], time_ns) if rows and cost.has_books else -1
+        return core.find_month(self.ledger.tables.native, rows[0], time_ns) if rows and cost.tracks_usage else -1
 
     def _charged(self, event: Voided, cost: Cost) -> int:
         """Return the overage and the used credits of an event's month."""
@@ -145,5 +145,5 @@ class CorrectedUses(NamedTuple):
     def _include(self, event: Voided, cost: Cost) -> None:
         """Add a cost to the usage that the plan of an event's month includes."""
         if (row := self._month_row(event, cost)) >= 0:
-            month = self.ledger.tables.keep_month(self.offset, row)
+            month = self.ledger.tables.save_month(self.offset, row)
             month["included"] = int128.to_words(number_of(month["included"]) + cost.amount)

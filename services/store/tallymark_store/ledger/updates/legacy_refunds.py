@@ -54,7 +54,7 @@ class Cost(NamedTuple):
 
     uid: int  # of the feature
     amount: int
-    has_books: bool  # whether the feature had books when the event came
+    tracks_usage: bool  # whether the feature had books when the event came
 
 
 def voided_events(
@@ -132,7 +132,7 @@ def cost_at(
             cost = event_cost(
                 record.feature.draws[record.metrics.index(uid)], value, properties, counts=counts
             )
-            return Cost(record.uid, cost, record.books is not None) if cost > 0 else None
+            return Cost(record.uid, cost, record.tracking_uids is not None) if cost > 0 else None
     return None
 
 
@@ -170,7 +170,7 @@ def give_back(
         for row in some:
             had = number_of(grants[row][field])
             if part := min(cost, had):
-                tables.keep_grant(offset, row)[field] = int128.to_words(had - part)
+                tables.save_grant(offset, row)[field] = int128.to_words(had - part)
                 cost -= part
 
 
@@ -181,7 +181,7 @@ class Amended(NamedTuple):
     cost: int
 
 
-def give_back_with_books(
+def give_back_tracked(
     tables: Tables,
     rows: list[int],
     windows: GrantWindows,
@@ -204,7 +204,7 @@ def give_back_with_books(
     month_row = core.find_month(tables.native, rows[0], time_ns) if rows else -1
     if month_row < 0:
         return 0
-    month = tables.keep_month(offset, month_row)
+    month = tables.save_month(offset, month_row)
     included, over = number_of(month["included"]), number_of(month["over"])
     cost, kept = min(cost, limits.VALUE_MAX, included + over), 0
 
@@ -230,7 +230,7 @@ def give_back_with_books(
         int128.to_words(over - less_over),
     )
     if less_over:
-        core.post_overage(
+        core.queue_overage(
             tables.ready(), offset, voided.account, int(month["feature"]), time_ns, -less_over, 0
         )
     return kept
@@ -322,4 +322,4 @@ class _Sources:
             present, past = self._known[row]
             changed = Windows(window, past) if window.period == present.period else Windows(present, window)
             if changed != self._known[row]:
-                self._windows.write(self._tables.keep_grant(offset, row), changed)
+                self._windows.write(self._tables.save_grant(offset, row), changed)

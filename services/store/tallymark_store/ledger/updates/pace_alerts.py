@@ -37,4 +37,4 @@ def apply_alerts(
     for one in alerts:
         notes.replace_alerted(PaceAlerted(offset, one.account, place, append_ns, one.granted))
         amounts = one.used, one.included, one.left, one.start_ns, one.end_ns
-        tables.add_posting((offset, one.account, append_ns, one.runs_out_ns, place, PACE, *amounts))
+        tables.add_pending_event((offset, one.account, append_ns, one.runs_out_ns, place, PACE, *amounts))

@@ -38,7 +38,7 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
         months = [month for month in recount.months if is_sealed or month.end_ns <= marks.until_ns]
         if months:
             changed_ns = min(
-                (time_ns for time_ns, _ in (*recount.postings, *recount.withheld)), default=TIME_END_NS
+                (time_ns for time_ns, _ in (*recount.overage, *recount.withheld)), default=TIME_END_NS
             )
             if (
                 not recount.is_final and fold.rules.version >= V13_TERMS

@@ -93,7 +93,7 @@ def note_if_ended(
     if amount and ended_windows(AccountGrants(ledger, account, place), held.made_ns, used_ns):
         ledger.notes.add(Settled(offset, account, place, held.made_ns, used_ns, amount))
         row = core.first_grant(tables.native, account, place)
-        head = tables.keep_grant(offset, row)
+        head = tables.save_grant(offset, row)
         head["changed_ns"] = max(
             int(head["changed_ns"]), used_ns + 1
         )  # the running interval begins behind it

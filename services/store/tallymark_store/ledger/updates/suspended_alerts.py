@@ -48,14 +48,14 @@ def suspend_marks(
         elif not keeps_row(former, grant) and ledger.has_usage(account, place):
             if former.step_at(append_ns)[2] == grant.step_at(append_ns)[2]:
                 # The new row is unused until the recount, which must not look like a larger amount.
-                book = ledger.tables.keep_grant(offset, next(ledger.tables.chain(account, place)))
+                book = ledger.tables.save_grant(offset, next(ledger.tables.chain(account, place)))
                 book["percent"], book["left"] = 0, limits.VALUE_MAX
             if grant.resumes:
                 _note_book(ledger, account, place, grant.resumes, offset)
 
 
 def _note_book(ledger: Ledger, account: int, place: int, key: int, offset: int) -> None:
-    book = ledger.tables.annex(next(ledger.tables.chain(account, place)))
+    book = ledger.tables.side_row(next(ledger.tables.chain(account, place)))
     percent, percent_high, left, left_low = (int(book[name]) for name in _KEPT)
     ledger.notes.add(Suspended(offset, account, place, key, (percent, percent_high, left, left_low)))
 
@@ -81,7 +81,7 @@ def resume_marks(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inher
     if not is_same_window or window.end_ns <= append_ns:
         return Inherited()
     notes = [one for one in ledger.notes.of(account, place, Suspended) if one.grant == plan.resumes]
-    book = tables.keep_grant(offset, chain[0])
+    book = tables.save_grant(offset, chain[0])
     if notes:
         book["period_start"] = plan.starts_ns
         for name, value in zip(_KEPT, notes[-1].book, strict=True):

@@ -26,7 +26,7 @@ from tallymark_store.ledger.updates.legacy_refunds import (
     Voided,
     cost_of,
     give_back,
-    give_back_with_books,
+    give_back_tracked,
     voided_events,
 )
 
@@ -157,8 +157,8 @@ def _give_back(
     account, kept = voided.account, 0
     draws.review(ledger, [account], place, offset, append_ns)
     rows = list(ledger.tables.chain(account, place))
-    if cost.has_books:
-        kept = give_back_with_books(
+    if cost.tracks_usage:
+        kept = give_back_tracked(
             ledger.tables,
             rows,
             ledger.windows(account, place),

@@ -390,7 +390,7 @@ class DedupIndex:
             file.judge(lo, hi, fingerprints, wants, 0, verdict, original, chosen)
         arena, low = self._arena, _mark(self.table_low)
         if past > low:
-            core.pass_over_renewed_ids(arena.native, words, wants, n, low, past)
+            core.skip_renewed_ids(arena.native, words, wants, n, low, past)
 
     @property
     def memory_bytes(self) -> int:
