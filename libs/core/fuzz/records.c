@@ -50,7 +50,8 @@ static uint64_t write_sets(const uint8_t *pool, const tm_interval *sets, int64_t
     uint8_t *texts = room(text_capacity, 1);
     int64_t *ends = room(count, sizeof *ends);
     const tm_declared_keys none = {.of_metric = room(metrics, sizeof(tm_interval))};
-    tm_write_sets(pool, entries, count, &none, room(text_capacity, 1), room(count, sizeof *ends), texts, ends);
+    tm_write_sets(
+        pool, entries, count, &none, room(text_capacity, 1), room(count, sizeof *ends), texts, ends);
     int32_t *places = room(count + 1, sizeof *places);
     for (int64_t s = 0; s < count; s++) places[s + 1] = (int32_t)ends[s];
     uint8_t *back = room(places[count], 1);

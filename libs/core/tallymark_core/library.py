@@ -105,6 +105,8 @@ class Structure(ctypes.Structure):
         address: of the struct, which lives as long as this object.
     """
 
+    __slots__ = ("_kept", "address")  # without slots, ctypes accepts a misspelled field and leaves NULL
+
     address: int
 
     def __init__(self, *values: Any, **fields: Any) -> None:
@@ -173,7 +175,7 @@ def _structures(text: str) -> dict[str, type[Structure]]:
             elif kind:
                 fields.append((field, found.get(kind.removeprefix("tm_"))))
         if all(kind is not None and "[" not in field for field, kind in fields):
-            found[name] = type(name, (Structure,), {"_fields_": fields})
+            found[name] = type(name, (Structure,), {"_fields_": fields, "__slots__": ()})
     return found
 
 

@@ -86,3 +86,9 @@ def test_only_contiguous_arrays_are_taken():
         core.is_ordered(np.zeros(8, dtype=np.uint64)[::2], 4)
     with pytest.raises(TypeError, match="contiguous"):
         core.structures["schemas"](metrics=np.zeros((4, 4))[:, 1])
+
+
+def test_an_unknown_field_is_refused():
+    """A field that was renamed only in the header would otherwise stay NULL."""
+    with pytest.raises(AttributeError, match="metric_table"):
+        core.structures["schemas"](metric_table=np.zeros(4))

@@ -35,7 +35,8 @@ static void add_balance(tm_account_row *found, balances *list, tm_balance one) {
 
 static bool was_used_up(const tm_ledger *ledger, const tm_grant *grant) {
     const tm_side_row *side_row = side_row_of(ledger, grant - ledger->grants);
-    return side_row->past_ns && side_row->past_amount > 0 && to_wide(side_row->past.used) >= side_row->past_amount;
+    return side_row->past_ns && side_row->past_amount > 0 &&
+           to_wide(side_row->past.used) >= side_row->past_amount;
 }
 
 static int64_t every_of(const tm_ledger *ledger, const tm_grant *grant) {

@@ -94,8 +94,8 @@ int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *mon
 
 /* ---------------------------------------------------------------- postings */
 
-void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time,
-    int64_t value, int64_t withheld) {
+void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature,
+    int64_t time, int64_t value, int64_t withheld) {
     int64_t count = ledger->counters->pending_events, sum, withheld_sum;
     tm_pending_event *last = &ledger->pending_events[max_i64(count - 1, 0)];
     bool is_alike = count > 0 && last->offset == offset && last->kind == PENDING_OVERAGE &&
@@ -141,7 +141,8 @@ static uint32_t percent_of(const feature_balance *found) {
 /* Arm the marks again that a new window or a larger amount has put ahead of the account. */
 static void arm(tm_alert_state *alerts, const feature_balance *found, uint32_t percent, int64_t left) {
     bool is_new = found->period_start != alerts->period_start;
-    if ((is_new || percent < alerts->percent) && percent < alerts->percent_high) alerts->percent_high = percent;
+    if ((is_new || percent < alerts->percent) && percent < alerts->percent_high)
+        alerts->percent_high = percent;
     if (is_new || left > alerts->left) alerts->left_low = max_i64(alerts->left_low, left);
 }
 

@@ -81,7 +81,8 @@ static void write_count(const tm_caps *caps, int64_t offset, tm_count *count, tm
 
 static bool has_room_for(const tm_caps *caps, int64_t counts) {
     const tm_cap_state *state = caps->state;
-    return state->counts + counts <= caps->counts_capacity && state->changes + counts <= caps->changes_capacity &&
+    return state->counts + counts <= caps->counts_capacity &&
+           state->changes + counts <= caps->changes_capacity &&
            state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_capacity &&
            !is_full(&caps->index);
 }

@@ -41,7 +41,8 @@ static void add_to_balance(const tm_ledger *ledger, feature_balance *found, cons
     if (grant->window_end < grant->expires_ns) found->resets = min_i64(found->resets, grant->window_end);
 }
 
-feature_balance balance_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now) {
+feature_balance balance_of(
+    const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now) {
     const tm_feature *allowance = &ledger->features[feature];
     feature_balance found = {.resets = TIME_END, .turns = TIME_END};
     const tm_grant *own = NULL; /* the default allowance */
@@ -71,15 +72,16 @@ feature_balance balance_of(const tm_ledger *ledger, int64_t first, uint64_t acco
 }
 
 void tm_read_balance(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room) {
-    feature_balance found = balance_of(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
+    feature_balance found =
+        balance_of(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
     room[0] = !found.is_granted ? NOTHING : found.left >= ENDLESS ? UNLIMITED : clamped(found.left);
     room[1] = found.is_stale ? now : found.resets;
     room[2] = clamped(found.over);
     room[3] = found.overage_max >= ENDLESS ? UNLIMITED : clamped(found.overage_max);
 }
 
-void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features, int64_t count,
-    int64_t now, int64_t *rooms) {
+void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features,
+    int64_t count, int64_t now, int64_t *rooms) {
     for (int64_t i = 0; i < count; i++)
         if (features[i] >= 0) tm_read_balance(ledger, accounts[i], features[i], now, &rooms[4 * i]);
 }
@@ -110,7 +112,8 @@ static bool has_room(const tm_ledger *ledger, int64_t length) {
            counters->month_changes + 3 <= ledger->month_changes_capacity &&
            counters->usages < ledger->usages_capacity &&
            counters->usage_changes + 2 <= ledger->usage_changes_capacity &&
-           counters->pending_events + 1 + 4 * (int64_t)FEATURE_THRESHOLDS_MAX <= ledger->pending_events_capacity;
+           counters->pending_events + 1 + 4 * (int64_t)FEATURE_THRESHOLDS_MAX <=
+               ledger->pending_events_capacity;
 }
 
 /* Begin the feature's window in the row of a default allowance. `windows.renewed` in Python does the same. */
@@ -124,7 +127,9 @@ static void renew_default(const tm_ledger *ledger, const use *event, int64_t row
         bool is_next =
             is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
         side_row->past = is_next ? own->present : (tm_use){0};
-        side_row->past_ns = is_next ? own->window_end - own->window_start : is_same_rule ? feature->past_ns : 0;
+        side_row->past_ns = is_next        ? own->window_end - own->window_start
+                            : is_same_rule ? feature->past_ns
+                                           : 0;
         side_row->past_amount = is_next && own->terms ? own->amount : feature->amount;
         own->amount = feature->amount;
         own->terms = (uint32_t)feature->rule;
@@ -159,7 +164,8 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
     }
     if (!has_default) return true;
     if (!is_running(&ledger->grants[own], feature, now)) {
-        if (feature->tracks_usage && has_billing_day(ledger, event->account)) return needs_window(ledger, own);
+        if (feature->tracks_usage && has_billing_day(ledger, event->account))
+            return needs_window(ledger, own);
         renew_default(ledger, event, own);
     }
     if (!was_replaced) found->own = own;
@@ -401,7 +407,8 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     add_to(&month->included, event->cost - over);
     add_to(&month->over, over);
     if (over)
-        tm_queue_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
+        tm_queue_overage(
+            ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, 0);
     if (feature->thresholds_hash) check_alerts(ledger, event, grants.first, false);
     return true;
 }

@@ -18,12 +18,12 @@ enum {
 
 /* What the balances of an account say as a whole. */
 typedef struct {
-    wide left;         /* ENDLESS */
+    wide left;             /* ENDLESS */
     wide overage_capacity; /* what soft limits still allow; ENDLESS */
-    int64_t began_ns;  /* when the latest grant or window began; 0: nothing is in force */
-    bool was_used_up;  /* some grant, in this window or the one before */
-    bool is_not_taken; /* overage beyond the maximum shows that no limit stops the account's usage */
-    bool is_replaced;  /* the default allowance */
+    int64_t began_ns;      /* when the latest grant or window began; 0: nothing is in force */
+    bool was_used_up;      /* some grant, in this window or the one before */
+    bool is_not_taken;     /* overage beyond the maximum shows that no limit stops the account's usage */
+    bool is_replaced;      /* the default allowance */
 } summary;
 
 static summary summary_of(const tm_balance *balances, int64_t count, int64_t now) {
@@ -144,14 +144,15 @@ static int64_t cost_of_cell(pricing *value_rates, const tm_cell *cell) {
                        : dimensions->combinations[cell->combination].codes[value_rates->dimension];
     if (code >= CODE_VALUES) {
         const tm_dimension_value *value = &dimensions->values[code - CODE_VALUES];
-        rate =
-            rate_of_value(dimensions->pool, (span){value->start, value->end}, value_rates->rule, value_rates->ledger);
+        rate = rate_of_value(
+            dimensions->pool, (span){value->start, value->end}, value_rates->rule, value_rates->ledger);
     }
     wide amount = value_rates->rule->counts ? cell->count : to_wide((tm_total){cell->lo, cell->hi});
     return amount > 0 ? clamped((wide)clamped(amount) * rate) : 0;
 }
 
-static wide cost_of_day(pricing *value_rates, const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
+static wide cost_of_day(
+    pricing *value_rates, const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
     wide cost = 0;
     int64_t row = find_unit_in_memory(fold, schemas, unit);
     if (row >= 0 || fold->file_count == 0) {

@@ -44,13 +44,15 @@ static tm_interval window_of(const search *at, const tm_boundary_rule *term) {
         if (own) zone = own;
         return anchored_window(zone, local_days(zone, term->anchor_ns, false).start, every, at->time);
     }
-    if (!is_plan && term->kind == BOUNDARY_GRANT) return anchored_window(zone, term->anchor_ns, every, at->time);
+    if (!is_plan && term->kind == BOUNDARY_GRANT)
+        return anchored_window(zone, term->anchor_ns, every, at->time);
     return every == EVERY_DAY ? local_days(zone, at->time, false)
                               : local_months(zone, at->time, every == EVERY_YEAR);
 }
 
 /* `kept` are the `count` windows of the grant that don't follow from the calendar. */
-static void cut_by_grant(search *at, const tm_boundary_rule *term, const tm_boundary_rule *kept, int64_t count) {
+static void cut_by_grant(
+    search *at, const tm_boundary_rule *term, const tm_boundary_rule *kept, int64_t count) {
     if (at->time < term->period.start || at->time >= term->period.end) return;
     if (term->kind == BOUNDARY_DEFAULT && at->is_replaced) return;
     at->is_replaced |= term->kind == BOUNDARY_GRANT && takes_place_of_default(term->every);
@@ -84,8 +86,8 @@ static void cut_by_rows(search *at, int64_t first, const tm_feature_boundaries *
     for (int64_t row = first; row >= 0; row = next_grant(at->ledger, row)) {
         const tm_grant *grant = &at->ledger->grants[row];
         if (grant->every == EVERY_DEFAULT) continue;
-        tm_boundary_rule term = {
-            BOUNDARY_GRANT, {grant->starts_ns, grant->expires_ns}, grant->every, grant->starts_ns, feature->zone};
+        tm_boundary_rule term = {BOUNDARY_GRANT, {grant->starts_ns, grant->expires_ns}, grant->every,
+            grant->starts_ns, feature->zone};
         applies_ns = min_i64(applies_ns, grant->starts_ns);
         cut_to(at, term.period);
         cut_by_grant(at, &term, NULL, 0);
@@ -125,7 +127,8 @@ static bool needs_outline(const tm_ledger *ledger, int64_t first) {
 
 bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interval *found) {
     if (!ledger->counters->has_boundary_rules) return false;
-    tm_chain_boundaries outline = first < ledger->chain_boundary_count ? ledger->chain_boundaries[first] : (tm_chain_boundaries){0};
+    tm_chain_boundaries outline =
+        first < ledger->chain_boundary_count ? ledger->chain_boundaries[first] : (tm_chain_boundaries){0};
     if (!outline.terms.end && needs_outline(ledger, first)) return false;
     const tm_grant *head = &ledger->grants[first];
     const tm_feature_boundaries *feature = &ledger->feature_boundaries[head->feature];

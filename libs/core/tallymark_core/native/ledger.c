@@ -122,7 +122,8 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
     int64_t base_offset, const tm_ledger *ledger) {
     const tm_ledger_counters *counters = ledger->counters;
     for (; done < count; done++) {
-        if (counters->grants >= ledger->grants_capacity || counters->changes + 3 > ledger->changes_capacity) break;
+        if (counters->grants >= ledger->grants_capacity || counters->changes + 3 > ledger->changes_capacity)
+            break;
         if (is_full(&ledger->index)) break;
         if (!makes_grant(data, columns, events[done])) continue;
         tm_whole_grant made = patterns[pattern_of[done]];

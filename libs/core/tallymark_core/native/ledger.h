@@ -85,7 +85,8 @@ static inline bool has_billing_day(const tm_ledger *ledger, uint64_t account) {
 /* There is room for the grant, and for two changes. */
 int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant *whole);
 
-feature_balance balance_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
+feature_balance balance_of(
+    const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
 
 /* Return the rate of events whose priced dimension has a value. */
 int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);

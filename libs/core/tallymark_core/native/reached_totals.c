@@ -8,9 +8,9 @@
 #include "calendar.h"
 #include "units.h"
 
-int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count, int64_t metric, int64_t time,
-    int64_t offset, int64_t append_ns, const tm_schemas *schemas, const tm_dimensions *dimensions,
-    const tm_fold *fold, const tm_billings *billings) {
+int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count, int64_t metric,
+    int64_t time, int64_t offset, int64_t append_ns, const tm_schemas *schemas,
+    const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings) {
     crossing found = {period_of(schemas, metric, time), offset, append_ns};
     const tm_threshold *thresholds = &schemas->thresholds[metric * THRESHOLD_POSITIONS_MAX];
     int64_t start = found.period.start, key = cell_key(metric, PERIOD);

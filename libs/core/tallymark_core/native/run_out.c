@@ -19,11 +19,11 @@ typedef struct {
     int64_t start;
     int64_t end;
     bool is_replaced;
-    wide left;           /* ENDLESS */
-    wide overage_capacity;   /* ENDLESS */
-    int64_t windows_end; /* of the longest running window */
-    bool has_credits;    /* a one-time grant has something left */
-    bool is_covered;     /* one allowance alone covers the pace, in this window and in all later ones */
+    wide left;             /* ENDLESS */
+    wide overage_capacity; /* ENDLESS */
+    int64_t windows_end;   /* of the longest running window */
+    bool has_credits;      /* a one-time grant has something left */
+    bool is_covered;       /* one allowance alone covers the pace, in this window and in all later ones */
 } step;
 
 bool is_default_replaced(const tm_balance *balances, int64_t count, int64_t time) {

@@ -359,8 +359,8 @@ TM_LONG int64_t tm_truncate_ids(const tm_shards *table, int64_t number, uint64_t
 /* Forget entries that one of the same key with `lowest <= mark < past` has renewed. Return how many. */
 TM_LONG int64_t tm_drop_renewed_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past);
 /* Clear `wants` of the entries of a file whose keys the table has with `lowest <= mark < past`. */
-TM_LONG void tm_skip_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants,
-    int64_t count, uint64_t lowest, uint64_t past);
+TM_LONG void tm_skip_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants, int64_t count,
+    uint64_t lowest, uint64_t past);
 /* Add a shard's entries to two sums of hashes, which don't depend on order; with `has_renewed` only the
  * newest of a key. */
 TM_LONG void tm_digest_ids(
@@ -833,8 +833,8 @@ typedef struct {
 
 /* Compare the totals [first, count) of the billing period that contains `time` with the metric's thresholds,
  * and write alert records; in reached_totals.c. Return as `tm_fold_events` does. */
-TM_LONG int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count, int64_t metric,
-    int64_t time, int64_t offset, int64_t append_ns, const tm_schemas *schemas,
+TM_LONG int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count,
+    int64_t metric, int64_t time, int64_t offset, int64_t append_ns, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings);
 
 /* A small event batch among others in one buffer; all positions are in the buffer. */
@@ -901,14 +901,14 @@ typedef struct {
 
 /* What the ledger knows of an account and a feature as a whole. The first grant of their chain has it. */
 typedef struct {
-    int64_t left;          /* at the last review, as in the next field */
-    int64_t period_start;  /* of the recurring grant whose window began last */
-    int64_t left_low;      /* marks of what is left are armed up to this amount */
-    int64_t due_ns;        /* when time alone may reach a mark; 0: never */
-    uint32_t percent;      /* of the recurring grants that was used at the last review */
-    uint32_t percent_high; /* marks in percent are armed above this */
-    uint32_t thresholds_hash;        /* as the feature had them at the last review; 0: there was no review */
-    uint32_t month;        /* the row of the newest month, plus one */
+    int64_t left;             /* at the last review, as in the next field */
+    int64_t period_start;     /* of the recurring grant whose window began last */
+    int64_t left_low;         /* marks of what is left are armed up to this amount */
+    int64_t due_ns;           /* when time alone may reach a mark; 0: never */
+    uint32_t percent;         /* of the recurring grants that was used at the last review */
+    uint32_t percent_high;    /* marks in percent are armed above this */
+    uint32_t thresholds_hash; /* as the feature had them at the last review; 0: there was no review */
+    uint32_t month;           /* the row of the newest month, plus one */
 } tm_alert_state;
 
 /* What a recount needs of an account and a feature as a whole. The first grant of their chain has it. */
@@ -1053,24 +1053,24 @@ typedef struct {
     tm_interval window; /* that has the append time */
     uint64_t uid;
     int64_t tracks_usage; /* if not, the other fields are 0 */
-    int64_t rule;      /* stands for the way in which the allowance's windows follow each other; above 0 */
-    int64_t past_ns;   /* the length of the window before */
+    int64_t rule;         /* stands for the way in which the allowance's windows follow each other; above 0 */
+    int64_t past_ns;      /* the length of the window before */
     int64_t overage_max;
-    tm_interval month;                   /* of accounts without a billing day, that has the append time */
-    int64_t thresholds_hash;                       /* stands for the marks and the allowance; 0: there is no mark */
+    tm_interval month;       /* of accounts without a billing day, that has the append time */
+    int64_t thresholds_hash; /* stands for the marks and the allowance; 0: there is no mark */
     int64_t percents[FEATURE_THRESHOLDS_MAX]; /* rising, and 0 behind the last one */
     int64_t belows[FEATURE_THRESHOLDS_MAX];   /* falling */
-    int64_t is_recounted;                /* whether the ledger keeps usage rows of the feature */
-    int64_t changed_ns;                  /* when the feature began, or its default allowance changed */
-    int64_t unmeasured_ns;               /* usage rows may lack events that were stored before this instant */
-    int64_t withholds_ns;                /* overage that isn't payable is withheld from this event time on */
+    int64_t is_recounted;                     /* whether the ledger keeps usage rows of the feature */
+    int64_t changed_ns;                       /* when the feature began, or its default allowance changed */
+    int64_t unmeasured_ns; /* usage rows may lack events that were stored before this instant */
+    int64_t withholds_ns;  /* overage that isn't payable is withheld from this event time on */
 } tm_feature;
 
 enum {
     BOUNDARY_INSTANT, /* intervals end at `period.start` */
     BOUNDARY_WINDOW,  /* a window that doesn't follow the calendar, of the next term of a later kind */
     BOUNDARY_GRANT,   /* a grant is in force during `period` */
-    BOUNDARY_DEFAULT  /* so is the default allowance, unless a grant among the earlier terms takes its place */
+    BOUNDARY_DEFAULT /* so is the default allowance, unless a grant among the earlier terms takes its place */
 };
 
 /* Something that divides event time into intervals. */
@@ -1117,10 +1117,10 @@ typedef struct {
     int64_t usage_changes;
     int64_t need_source; /* terms are needed for a usage row of this source, in place of a month; -1: none */
     int64_t has_stale;   /* whether some account may be due for a recount; the leader clears it */
-    int64_t has_boundary_rules;   /* whether the ledger's fields from `terms` on are up to date */
+    int64_t has_boundary_rules; /* whether the ledger's fields from `terms` on are up to date */
     int64_t
         needs_tranches; /* whether the chain `need` lacks the tranches of its grants in force at `need_ns` */
-    int64_t side_rows;    /* the last one in use */
+    int64_t side_rows;  /* the last one in use */
 } tm_ledger_counters;
 
 #define CHANGE_HINTS 4096
@@ -1136,9 +1136,9 @@ typedef struct {
 typedef struct {
     tm_grant *grants;
     int64_t grants_capacity;
-    tm_side_row *side_rows; /* one more than `grants_capacity`; the first one stays empty */
-    uint32_t
-        *side_row_index; /* by the row of a grant; a row that is taken back keeps its annex for the next grant */
+    tm_side_row *side_rows;   /* one more than `grants_capacity`; the first one stays empty */
+    uint32_t *side_row_index; /* by the row of a grant; a row that is taken back keeps its annex for the next
+                                 grant */
     tm_index index;
     tm_grant_change *changes;
     int64_t changes_capacity;
@@ -1214,7 +1214,7 @@ typedef struct {
     tm_interval per; /* in `rule_texts`, as the next two fields; an end of 0: there is none */
     tm_interval where_key;
     tm_interval where_value;
-    tm_interval amounts;                 /* of named values, ordered as prices are */
+    tm_interval amounts;                      /* of named values, ordered as prices are */
     int64_t percents[FEATURE_THRESHOLDS_MAX]; /* rising, and 0 behind the last one */
 } tm_cap;
 
@@ -1392,7 +1392,8 @@ TM_LONG int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *account
 /* Write four numbers: what an account has left of a feature (UNLIMITED; NOTHING without a grant or a default
  * allowance in force), when some amount is there anew, the overage, and the highest overage (UNLIMITED).
  * Where the second number is `now`, a window is over and the other numbers say nothing. */
-TM_QUICK void tm_read_balance(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room);
+TM_QUICK void tm_read_balance(
+    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room);
 /* Do the same for each of some accounts with its feature; for a feature below 0 nothing is written. */
 TM_LONG void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features,
     int64_t count, int64_t now, int64_t *rooms);

@@ -93,9 +93,9 @@ int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, cons
     return list.count;
 }
 
-int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns,
-    const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold, const tm_billings *billings,
-    tm_wanted_units *wanted, int64_t room) {
+int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
+    const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
+    const tm_billings *billings, tm_wanted_units *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
     latest_starts latest = latest_starts_of(fold);
     for (int64_t b = 0; b < count; b++) {

@@ -110,7 +110,8 @@ def check_cap(cap: Cap) -> None:
     marks = cap.alert_at_percent
     if len(marks) > limits.FEATURE_THRESHOLDS_MAX or len(set(marks)) < len(marks):
         raise _invalid(
-            cap, f"alert_at_percent has at most {limits.FEATURE_THRESHOLDS_MAX} thresholds, without duplicates"
+            cap,
+            f"alert_at_percent has at most {limits.FEATURE_THRESHOLDS_MAX} thresholds, without duplicates",
         )
     if not all(1 <= mark <= limits.FEATURE_PERCENT_MAX for mark in marks):
         raise _invalid(cap, f"the thresholds of alert_at_percent must be 1 to {limits.FEATURE_PERCENT_MAX}")

@@ -24,8 +24,8 @@ from tallymark_protocol.definitions.features import (
     grants_schema,
     overage_and_alert_schemas,
     own_metrics,
-    without_tracking,
     without_prices,
+    without_tracking,
 )
 from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import (
@@ -177,7 +177,9 @@ class FeatureAdmin:
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(feature.code)
             old = feature_of(item)
-            if old.feature == feature and (old.tracking_uids is not None or not await self._can_track_usage(feature)):
+            if old.feature == feature and (
+                old.tracking_uids is not None or not await self._can_track_usage(feature)
+            ):
                 return feature
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
             if caller is not None and _readable(old.feature, caller) != old.feature:
@@ -207,7 +209,9 @@ class FeatureAdmin:
                     code=ErrorCode.INVALID_SCHEMA,
                 )
             tracking = (
-                () if old.tracking_uids else await self._create_tracking_metrics(feature, decimals, unchanged(item))
+                ()
+                if old.tracking_uids
+                else await self._create_tracking_metrics(feature, decimals, unchanged(item))
             )
             if tracking is None:
                 continue

@@ -76,7 +76,9 @@ class Measurement:
             if one.part.subtracts
         }
         # Those of the overage and of its withheld part; -1 before the metric's first event.
-        self._tracking_slots = [schemas.slot_of_uid(uid) for uid in ledger.features[place].tracking_uids or ()]
+        self._tracking_slots = [
+            schemas.slot_of_uid(uid) for uid in ledger.features[place].tracking_uids or ()
+        ]
         self._stored = _rows_of(ledger.tables, list(times), place)
         self._measured_ns = {account: ledger.measured_ns(account, place) for account in times}
         self._rows: defaultdict[int, list[UsageRow]] = defaultdict(list)

@@ -25,9 +25,9 @@ from tallymark_store.ledger.storage.starting_points import ShedSummaries
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 from tallymark_store.ledger.storage.tables import (
     EARLIER_SIDE_ROW,
-    SAVED_SIDE_ROW,
     MONTH,
     PENDING_EVENT,
+    SAVED_SIDE_ROW,
     USAGE,
     Rows,
     with_fields,
@@ -127,7 +127,9 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     ledger.tables.fill(
         np.asarray(parts["ledger.grants"]), side_rows, months, usages, pending_events, len(ledger.features)
     )
-    ledger.pending_events = PendingEvents(ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little"))
+    ledger.pending_events = PendingEvents(
+        ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little")
+    )
     ledger.reservations.load(bytes(parts["ledger.reservations"]))
     if "ledger.counts" in parts:
         counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])

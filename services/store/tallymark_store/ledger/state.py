@@ -472,7 +472,9 @@ class Ledger:
     def is_stale(self, account: int, place: int) -> bool:
         """Return whether the recount of an account's feature is due."""
         first = core.first_grant(self.tables.native, account, place)
-        return first >= 0 and place in self.versions.beginnings and bool(self.tables.side_row(first)["is_stale"])
+        return (
+            first >= 0 and place in self.versions.beginnings and bool(self.tables.side_row(first)["is_stale"])
+        )
 
     def stale(self) -> list[tuple[int, int]]:
         """Return all accounts whose recounts are due, each with the place of the feature."""

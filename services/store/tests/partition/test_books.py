@@ -78,7 +78,9 @@ class Run:
 
     def __init__(self, seed, default, *, tracks_usage=True, version=V12_PLANS_AND_BILLS - 1):
         self.rng, self.driver, self.now = random.Random(seed), Driver(seed=seed), BASE
-        self.feature = feature_of(default) if tracks_usage else Feature("api", [Draw("tokens", RATE)], default)
+        self.feature = (
+            feature_of(default) if tracks_usage else Feature("api", [Draw("tokens", RATE)], default)
+        )
         self.accounts = [model.Account(self.feature) for _ in ACCOUNTS]
         # events that can be voided, each with its offset, its append time and the model's note
         self.used = []
@@ -145,7 +147,10 @@ class Run:
             rows = event_rows(waiting)
             codes = {key: self.codes[key] for key in set(metric_keys(rows).tolist())}
             self.driver.take(
-                0, pending_event_record(self.partition, rows, codes, pending_events.posted + len(waiting), self.now)
+                0,
+                pending_event_record(
+                    self.partition, rows, codes, pending_events.posted + len(waiting), self.now
+                ),
             )
 
     def wait(self, length_ns):

@@ -84,7 +84,9 @@ class Caps:
         """Go by other features, of which those with some uids have caps, and assign every account's rules again."""
         self._features, self.is_exact = features, is_exact
         self.places = frozenset(
-            place for place, one in enumerate(features) if one.uid in uids and one.tracking_uids and not one.deleted
+            place
+            for place, one in enumerate(features)
+            if one.uid in uids and one.tracking_uids and not one.deleted
         )
         self._forget_rules()
         for place in sorted(self.places):

@@ -34,7 +34,9 @@ _SWEPT_MIN: Final = 1_024  # counts below which no sweep is worth its time
 # An account's caps: of each plan and its overrides; of the feature, the default plan, the account and the
 # customer.
 _HELD_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4)
-_SPARE: Final = 2 * _HELD_MAX + limits.CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX  # counts that one event may change
+_SPARE: Final = (
+    2 * _HELD_MAX + limits.CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX
+)  # counts that one event may change
 
 
 def kept(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from tallymark_core.layouts import FeatureBoundaries, LedgerCounters, ChainBoundaries, BoundaryRule
+from tallymark_core.layouts import BoundaryRule, ChainBoundaries, FeatureBoundaries, LedgerCounters
 from tallymark_protocol.definitions.features import EVERY, EVERY_PLAN
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.ledger.grants.windows import NOTHING, DefaultAllowance, GrantWindows

@@ -135,7 +135,9 @@ class _Recounter(Replayer):
         if spans := self._unmeasured:
             unmeasured = Period(min(one.start_ns for one in spans), max(one.end_ns for one in spans))
         months, changed = self._recounted_months(stored, sealed_ns)
-        has_changed = bool(changed or unmeasured or self._overage_changes.over or self._overage_changes.withheld)
+        has_changed = bool(
+            changed or unmeasured or self._overage_changes.over or self._overage_changes.withheld
+        )
         shedding, kept, row_count = None, self._result, max(len(self._result), len(self._stored))
         if reach is not None or self._point != self._reach.start:
             replayed = Replayed(self._points, self._point, sorted(self._result), months, self._notes)

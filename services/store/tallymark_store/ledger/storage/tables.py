@@ -52,7 +52,9 @@ SIDE_ROW: Final = np.dtype(
     ]
 )
 WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *SIDE_ROW.descr])
-SAVED_SIDE_ROW: Final = np.dtype([("row", "<i8"), *SIDE_ROW.descr])  # checkpoints have the annexes that aren't 0
+SAVED_SIDE_ROW: Final = np.dtype(
+    [("row", "<i8"), *SIDE_ROW.descr]
+)  # checkpoints have the annexes that aren't 0
 EARLIER_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])  # of a ledger that recounts no feature
 MONTH: Final = np.dtype(
     [
@@ -419,7 +421,11 @@ class Tables:
         self.counters[LedgerCounters.MONTHS] = core.earlier_months(self.native, applied, self._months.array)
         self.counters[LedgerCounters.USAGES] = core.earlier_usages(self.native, applied, self._usages.array)
         self.counters[LedgerCounters.HAS_STALE] = 1
-        for counter in (LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES, LedgerCounters.PENDING_EVENTS):
+        for counter in (
+            LedgerCounters.MONTH_CHANGES,
+            LedgerCounters.USAGE_CHANGES,
+            LedgerCounters.PENDING_EVENTS,
+        ):
             self.counters[counter] = self._below(counter, applied)
 
     # ------------------------------------------------------------ checkpoints
@@ -464,7 +470,13 @@ class Tables:
         return copy
 
     def fill(
-        self, grants: Rows, side_rows: Rows, months: Rows, usages: Rows, pending_events: Rows, feature_count: int
+        self,
+        grants: Rows,
+        side_rows: Rows,
+        months: Rows,
+        usages: Rows,
+        pending_events: Rows,
+        feature_count: int,
     ) -> None:
         """Take the rows of a checkpoint. Raises ValueError where they don't fit together."""
         if side_rows.dtype == EARLIER_SIDE_ROW:

@@ -107,7 +107,9 @@ def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: i
             _apply_month(ledger, first, month, offset)
     pending_events = [(time_ns, value, 0) for time_ns, value in recount.overage]
     pending_events += [(time_ns, 0, value) for time_ns, value in recount.withheld]
-    for pending_event in sorted(pending_events, key=itemgetter(0)):  # the core merges neighbours with the same time
+    for pending_event in sorted(
+        pending_events, key=itemgetter(0)
+    ):  # the core merges neighbours with the same time
         core.queue_overage(tables.ready(), offset, account, place, *pending_event)
     head = tables.save_grant(offset, first)
     head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final

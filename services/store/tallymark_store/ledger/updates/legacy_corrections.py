@@ -134,7 +134,9 @@ class CorrectedUses(NamedTuple):
 
     def _month_row(self, event: Voided, cost: Cost) -> int:
         rows, time_ns = self._rows(event, cost), min(event.time_ns, event.stored_ns)
-        return core.find_month(self.ledger.tables.native, rows[0], time_ns) if rows and cost.tracks_usage else -1
+        return (
+            core.find_month(self.ledger.tables.native, rows[0], time_ns) if rows and cost.tracks_usage else -1
+        )
 
     def _charged(self, event: Voided, cost: Cost) -> int:
         """Return the overage and the used credits of an event's month."""
