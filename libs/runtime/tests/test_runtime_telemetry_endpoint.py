@@ -10,7 +10,8 @@ import pytest
 import uvloop
 
 from tallymark_runtime.admission.connections import Admission, Limit
-from tallymark_runtime.monitoring.endpoint import REQUEST_BYTES_MAX, Endpoint
+from tallymark_runtime.http.probe_connection import REQUEST_BYTES_MAX
+from tallymark_runtime.monitoring.endpoint import Endpoint
 from tallymark_runtime.monitoring.readiness import Readiness
 from tallymark_runtime.monitoring.telemetry import Family, Telemetry
 from tallymark_runtime.system.clock import ManualClock
@@ -115,6 +116,7 @@ def test_the_endpoint_answers_head_and_older_clients(run):
             assert headers["content-length"] == full[1]["content-length"]
             assert (await _ask(endpoint, b"GET /readyz HTTP/1.0\r\n\r\n"))[::2] == (200, b"ready\n")
             assert (await _ask(endpoint, _get("/readyz"), eof=True))[::2] == (200, b"ready\n")
+            assert (await _ask(endpoint, b"GET /readyz HTTP/1.0\n\n"))[::2] == (200, b"ready\n")
 
     run(main)
 

@@ -34,12 +34,6 @@ PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 # A decoded body takes ten times its size, so few large ones are at work at once. The others wait.
 LARGE_BODY_BYTES: Final = 64 * 1024
 LARGE_BODIES_AT_ONCE: Final = 8  # half of them for one caller
-LINE_BYTES_MAX: Final = 8 * 1024  # of a request's first line, and of each header
-HEADERS_MAX: Final = 64
-HEAD_BYTES_MAX: Final = 64 * 1024  # of the first line and all headers
-IDLE_SECONDS: Final = 75.0  # a connection without a request, or with half of one, is closed after so long
-# For which the rest of a refused body is read, so that its sender gets the answer.
-LINGER_SECONDS: Final = 2.0
 CONNECT_SECONDS: Final = 5.0  # for which the first requests wait for a gateway
 CALL_SECONDS: Final = 25.0  # for the cluster to answer, retries included
 GATE_SECONDS: Final = 1.0  # for which a proxy's sub-request waits for the cluster
@@ -57,7 +51,6 @@ ANSWER_WAIT_SECONDS: Final = 25.0  # for the turn to make one
 LONG_BYTES: Final = 64 * 1024  # from which on an answer waits for its reader in the server's memory
 # Of such answers, half of it for one caller; others wait, or get the status 429.
 UNREAD_BYTES_MAX: Final = 64 * 1024 * 1024
-STALL_SECONDS: Final = 10.0  # a reader that reads nothing for so long is hung up on
 PAGE_MAX: Final = 10_000  # rows of a page
 SHORT_PAGE: Final = 1_000  # up to which a page doesn't wait for long answers
 VIEW_METRICS_MAX: Final = 50  # of a customer's view

@@ -39,11 +39,10 @@ from tallymark_api.requests.route import Answer, ApiContext
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_api.routes.otlp import endpoints as otlp_routes
 from tallymark_api.server import gate
-from tallymark_api.server.connection import DateAndClockHeaders, DateHeader, HttpConnection, header_lines
 from tallymark_api.server.executor import Executor
+from tallymark_api.server.handlers import date_lines, describe_fault, is_urgent
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins, headers_of_refusal
-from tallymark_api.server.request import Request
 from tallymark_api.server.router import Router
 from tallymark_api.stripe.follower import StripeFollower
 from tallymark_api.uploads.messages import Way
@@ -53,18 +52,19 @@ from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.rules.access import Permissions
 from tallymark_runtime.admission.connections import Admission
-from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.auth.access import Guard
 from tallymark_runtime.auth.delegation import CallersRights
 from tallymark_runtime.cluster.catalog import NodeCatalog
 from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.http.connection import Handlers, HttpConnection, header_lines
+from tallymark_runtime.http.request import Request
+from tallymark_runtime.http.server import HttpServer
 from tallymark_runtime.network.listeners import is_inherited
 from tallymark_runtime.system.clock import Clock, TestClock, machine_clock
 
 _log = logging.getLogger(__name__)
 
-_SWEEP_SECONDS: Final = 5.0
 _SHUTDOWN_SECONDS: Final = 10.0  # for the requests in progress to end
 _NOT_STORED: Final = b"Cache-Control: no-store\r\n"
 _FOR_ALL_SITES: Final = header_lines(
@@ -115,9 +115,8 @@ class ApiService:
         self._around: ApiContext | None = None  # None until a gateway is connected to
         self._gate: gate.Gate  # as soon as `_around` is there
         self._gate_faults = gate.Faults()
-        self._listener: Listener | None = None
-        self._connections: set[HttpConnection] = set()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._server: HttpServer | None = None
+        self._connecting: asyncio.Task[None] | None = None
         self._is_closing = False
         self._router = Router(ROUTES + OTHER_ROUTES)
         self._pages = {
@@ -133,7 +132,7 @@ class ApiService:
     @property
     def connection_count(self) -> int:
         """The number of connections."""
-        return len(self._connections)
+        return 0 if self._server is None else len(self._server.connections)
 
     @property
     def pending_bytes(self) -> int:
@@ -148,40 +147,32 @@ class ApiService:
 
     async def start(self, listening: socket.socket) -> None:
         """Serve the callers of a socket that listens, and connect to a gateway as soon as there is one."""
-        loop = asyncio.get_running_loop()
         await self._metrics.start()
         await self._nodes.start()
         if (stripe := self._config.stripe) is not None:
             library = await asyncio.to_thread(importlib.import_module, "tallymark_api.stripe.library")
             self.stripe = StripeFollower(stripe, library.StripeReader(stripe), self._coordinator, self._clock)
-        clock = self._clock
-        date = DateAndClockHeaders(clock) if isinstance(clock, TestClock) else DateHeader(clock.now_ns)
-        self._listener = Listener(
-            self._guard.admission or Admission(),
-            lambda: HttpConnection(
-                self._handle, self._identify, self._connections, date, self._handle_at_once
-            ),
-            self._guard.context,
-            self._guard.stranger,
+        handlers = Handlers(
+            self._handle,
+            self._identify,
+            self._handle_at_once,
+            is_urgent,
+            describe_fault,
+            date_lines(self._clock),
         )
-        self._listener.serve(listening, is_shared=is_inherited(self._config.listen))
-        self._tasks.append(loop.create_task(self._connect()))
-        self._tasks.append(loop.create_task(self._sweep()))
+        guard = self._guard
+        self._server = HttpServer(handlers, guard.admission or Admission(), guard.context, guard.stranger)
+        self._server.serve(listening, is_shared=is_inherited(self._config.listen))
+        self._connecting = asyncio.create_task(self._connect())
 
     async def close(self) -> None:
         """Finish the requests in progress, then stop. Call it once."""
         self._is_closing = True
-        if self._listener is not None:
-            self._listener.close()
-        requests = [connection.task for connection in self._connections if connection.task is not None]
-        for connection in self._connections:
-            connection.close()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_SHUTDOWN_SECONDS):
-                await asyncio.gather(*requests, return_exceptions=True)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._server is not None:
+            await self._server.shut_down(_SHUTDOWN_SECONDS)
+        if self._connecting is not None:
+            self._connecting.cancel()
+            await asyncio.gather(self._connecting, return_exceptions=True)
         self._readers.close()
         if self.stripe is not None:
             await self.stripe.close()
@@ -260,19 +251,6 @@ class ApiService:
         if self._around is None or self._is_closing:
             raise UnavailableError(self.problem() or "the server is stopping")
         return self._around
-
-    # ------------------------------------------------------------ connections
-
-    async def _sweep(self) -> None:
-        """Close connections on which no request has come, or only half of one, for long."""
-        while True:
-            await asyncio.sleep(_SWEEP_SECONDS)
-            now = asyncio.get_running_loop().time()
-            for connection in self._connections:
-                if now - connection.quiet_since > limits.IDLE_SECONDS:
-                    connection.abort()
-                elif connection.task is None:
-                    connection.control_flow()  # counts a short response that its client doesn't read
 
     # ------------------------------------------------------------ requests
 

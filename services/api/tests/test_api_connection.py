@@ -9,13 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallymark_api import limits
-from tallymark_api.server.connection import DateHeader, HttpConnection
-from tallymark_api.server.request import BodyError
-from tallymark_api.server.request_parser import RequestParser
+from tallymark_api.server.handlers import describe_fault
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.admission.callers import OPEN_CALLERS
 from tallymark_runtime.admission.connections import Admission, AdmittedConnection, Limit
+from tallymark_runtime.http import limits
+from tallymark_runtime.http.connection import DateHeader, Handlers, HttpConnection
+from tallymark_runtime.http.request import BodyError
+from tallymark_runtime.http.request_parser import RequestParser
 
 GET = b"GET /a?b=c+d&e=%C3%BC&&f HTTP/1.1\r\nHost: localhost\r\n\r\n"
 POST = b"POST /b HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nhello"
@@ -74,7 +75,9 @@ async def echo(connection, request):
 
 
 def connect(handle=echo, admission=None):
-    connection = HttpConnection(handle, lambda _: None, set(), DateHeader(lambda: 0))
+    connection = HttpConnection(
+        Handlers(handle, describe_fault=describe_fault, date=DateHeader(lambda: 0).line), set()
+    )
     admitted, transport = (
         AdmittedConnection(admission or Admission(), lambda: connection, OPEN_CALLERS),
         Transport(),

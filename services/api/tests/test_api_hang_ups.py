@@ -10,7 +10,7 @@ import pytest
 
 from tallymark_api.requests.route import Reading
 from tallymark_api.routes.metering.events import SentEvents
-from tallymark_api.server.connection import HttpConnection
+from tallymark_runtime.http.connection import HttpConnection
 
 pytestmark = pytest.mark.ci
 

@@ -10,6 +10,7 @@ from tallymark_api.requests.large_responses import LongAnswers, Pieces, with_row
 from tallymark_documents.problems import ProblemError
 from tallymark_documents.usage import Usage, UsageRow
 from tallymark_protocol.errors import BackpressureError
+from tallymark_runtime.http import limits as http_limits
 
 SECONDS = 30  # the longest wait for the server
 DAY = "from=2026-11-01T00:00:00Z&to=2026-11-02T00:00:00Z"
@@ -113,7 +114,7 @@ async def test_one_callers_excess_stops_nobody_else():
 
 async def test_a_reader_that_reads_nothing_is_hung_up_on(monkeypatch):
     """After a while without a piece."""
-    monkeypatch.setattr(limits, "STALL_SECONDS", 0.0)
+    monkeypatch.setattr(http_limits, "STALL_SECONDS", 0.0)
     reader = Reader()
     answers = LongAnswers()
     await answers.write(reader, Pieces([bytes(limits.UNREAD_BYTES_MAX)]), "slow")

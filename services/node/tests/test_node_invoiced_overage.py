@@ -8,7 +8,6 @@ import time
 
 import msgspec
 import pytest
-from aiohttp import web
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
 from tallymark_api import limits
@@ -360,8 +359,7 @@ async def test_a_sender_of_adjustments_reports_only_payable_overage(shop):
 
 async def test_a_report_that_arrived_in_time_is_not_listed_when_its_lost_response_is_made_up_for(shop):
     async def fail(request):
-        if request.method == "POST":
-            raise web.HTTPInternalServerError
+        return (500, {}) if request.method == "POST" else None
 
     await shop.subscribe("acme")
     await shop.at("02-05T14:30")

@@ -15,7 +15,6 @@ import aiohttp
 import msgspec
 import pytest
 import stripe as library
-from aiohttp import web
 from click.testing import CliRunner
 
 from tallymark import (
@@ -320,9 +319,7 @@ async def test_what_does_not_match_is_shown_until_it_is_resolved(scene):
 
 async def test_signals_wait_while_stripe_fails(scene):
     async def fail(_):
-        raise web.HTTPUnauthorized(
-            text=json.dumps({"error": {"message": f"Expired API Key provided: {KEY}"}})
-        )
+        return 401, {"error": {"message": f"Expired API Key provided: {KEY}"}}
 
     scene.stand_in.on_response = fail
     scene.stripe.subscribe(scene.stripe.customer(), {"price_pro": 1}, reference="acme")

@@ -18,6 +18,7 @@ from tallymark_documents.problems import problem
 from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore
+from tallymark_runtime.http import limits as http_limits
 
 _encoder: Final = msgspec.json.Encoder()
 _ROWS: Final = 128  # of a piece
@@ -125,9 +126,9 @@ class LongAnswers:
         size = body.size
         self._unread[caller] += size
         try:
-            async with asyncio.timeout(limits.IDLE_SECONDS):
+            async with asyncio.timeout(http_limits.IDLE_SECONDS):
                 for piece in body:
-                    async with asyncio.timeout(limits.STALL_SECONDS):
+                    async with asyncio.timeout(http_limits.STALL_SECONDS):
                         await reader.write(piece)
         except TimeoutError:
             reader.abort()

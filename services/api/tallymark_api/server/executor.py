@@ -19,10 +19,8 @@ from tallymark_api import limits
 from tallymark_api.requests.large_responses import LongAnswers, Pieces
 from tallymark_api.requests.metric_cache import MetricCache
 from tallymark_api.requests.route import SIGNED, Answer, ApiContext, Call, Repeats, Route
-from tallymark_api.server.connection import HttpConnection
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.permissions import check_rights, read_and_check, without_others
-from tallymark_api.server.request import BodyError, Request
 from tallymark_api.server.validation import CheckedRoute
 from tallymark_documents.problems import ProblemError, problem, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
@@ -34,6 +32,8 @@ from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.auth.access import ANYBODY, Caller, Guard
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster.move_switch import Moving
+from tallymark_runtime.http.connection import HttpConnection
+from tallymark_runtime.http.request import BodyError, Request
 
 _CREDENTIALS: Final = (KEY_PREFIX, TOKEN_PREFIX)  # whoever shows one of these is held to it
 _KEYS_MAX: Final = 256  # whose callers are remembered

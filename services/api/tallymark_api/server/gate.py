@@ -23,7 +23,6 @@ from tallymark_api import limits
 from tallymark_api.requests.route import ApiContext, Need, Permit
 from tallymark_api.server.gate_queues import GateQueues
 from tallymark_api.server.permissions import check, check_rights
-from tallymark_api.server.request import Request
 from tallymark_documents import values
 from tallymark_documents.problems import Problem, ProblemError, problem, problem_of
 from tallymark_protocol.definitions.features import grants_metric
@@ -31,6 +30,7 @@ from tallymark_protocol.errors import NotFoundError, TallymarkError
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.access import Permissions, Right
 from tallymark_protocol.values.keys import KEY_PREFIX
+from tallymark_runtime.http.request import Request
 
 PREFIX: Final = "/v1/gate/"
 NAME: Final = f"GET {PREFIX}{{metric}}"  # in telemetry

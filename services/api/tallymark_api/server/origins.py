@@ -11,9 +11,9 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from tallymark_api.server.request import Request
 from tallymark_documents.problems import problem
 from tallymark_protocol.values.keys import TOKEN_PREFIX
+from tallymark_runtime.http.request import Request
 
 _VIEW_PATH: Final = "/v1/customer-view"  # the route of the usage component
 _FOREIGN_SITES: Final = frozenset({"cross-site", "same-site"})

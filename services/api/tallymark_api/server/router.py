@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from tallymark_api.requests.route import Route
-from tallymark_api.server.request import Request
 from tallymark_api.server.validation import CheckedRoute
 from tallymark_documents.problems import problem
+from tallymark_runtime.http.request import Request
 
 
 class Router:

@@ -7,25 +7,40 @@ import contextlib
 import datetime as dt
 import hmac
 import json
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
+from urllib.parse import parse_qsl
 
 import aiohttp
-from aiohttp import web
 
 from tallymark_node.stand_in.account import Object, StripeAccount
 from tallymark_node.stand_in.api import KEY, LISTS, Api
 from tallymark_protocol.rules.clock_times import TEST_CLOCK_HEADER
+from tallymark_runtime.admission.callers import OPEN_CALLERS
+from tallymark_runtime.admission.connections import Admission
+from tallymark_runtime.http.connection import PLAIN_TEXT, DateHeader, Handlers, HttpConnection
+from tallymark_runtime.http.request import BodyError, Request
+from tallymark_runtime.http.server import HttpServer
 from tallymark_runtime.system.clock import RealClock
 from tallymark_runtime.system.randomness import secret_bytes
 
 __all__ = ["KEY", "LISTS", "WEBHOOK_SECRET", "StandIn", "serve"]
+
+_log = logging.getLogger(__name__)
 
 WEBHOOK_SECRET: Final = "whsec_stand_in"  # noqa: S105 - the stand-in's is public
 
 _EVENT_NAME: Final = "api_requests"  # of the meter for which each subscription of an action has a price
 _METERED_PRICE: Final = f"price_{_EVENT_NAME}"
 _TICK_S: Final = 1.0  # between two looks at the clock
+_BODY_BYTES_MAX: Final = 1024 * 1024
+_SHUTDOWN_S: Final = 0.1  # for the requests in progress to end
+_JSON: Final = b"Content-Type: application/json; charset=utf-8\r\n"
+
+
+class _TextError(Exception):
+    """Refuses a request with a status and a plain text, its two arguments."""
 
 
 class StandIn:
@@ -41,7 +56,7 @@ class StandIn:
         url: where it listens.
         ahead_s: by how much the account's time is ahead of the machine's, to follow the server's test clock.
         on_response: awaited between reading the objects and sending them, for tests that delay or fail a
-            response.
+            response. It may return a status and a document to send instead.
     """
 
     def __init__(self, account: StripeAccount, webhook_url: str = "", *, keeps_time: bool = False) -> None:
@@ -50,22 +65,21 @@ class StandIn:
         self.keeps_time = keeps_time
         self.url = ""
         self.webhook_url = webhook_url
-        self.on_response: Callable[[web.BaseRequest], Awaitable[None]] | None = None
-        self._runner = web.ServerRunner(web.Server(self._handle), shutdown_timeout=0.1)
+        self.on_response: Callable[[Request], Awaitable[tuple[int, Object] | None]] | None = None
+        handlers = Handlers(self._handle, date=DateHeader(RealClock().now_ns).line)
+        self._server = HttpServer(handlers, Admission(), None, lambda: OPEN_CALLERS)
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=20))
         self._customers: dict[str, str] = {}  # by the account that an action has named
         self.ahead_s = 0
 
     async def start(self, port: int = 0) -> None:
         """Listen. Raises OSError."""
-        await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", port).start()
-        self.url = f"http://127.0.0.1:{self._runner.addresses[0][1]}"
+        self.url = "http://" + await self._server.start(f"127.0.0.1:{port}")
 
     async def close(self) -> None:
         """Stop."""
         await self._session.close()
-        await self._runner.cleanup()
+        await self._server.shut_down(_SHUTDOWN_S)
 
     async def deliver(self, event: Object) -> int:
         """Post an event, signed as in https://docs.stripe.com/webhooks#verify-manually.
@@ -101,25 +115,36 @@ class StandIn:
                         self.ahead_s = ahead_s
         self.account.catch_up()
 
-    async def _handle(self, request: web.BaseRequest) -> web.Response:
+    async def _handle(self, connection: HttpConnection, request: Request) -> None:
+        request.finishes = True  # as at Stripe, a request takes effect although its client has gone
+        try:
+            body = await connection.read_body(request, _check_size)
+            connection.respond(request, *await self._response_to(request, body.decode(errors="replace")))
+        except BodyError as error:
+            connection.respond(request, 400, PLAIN_TEXT, f"{error}\n".encode())
+        except _TextError as error:
+            connection.respond(request, error.args[0], PLAIN_TEXT, error.args[1].encode())
+        except Exception:
+            _log.exception("a request failed with an internal error")
+            connection.respond(request, 500, PLAIN_TEXT, b"internal error\n")
+
+    async def _response_to(self, request: Request, body: str) -> tuple[int, bytes, bytes]:
+        """Return the status, the header lines and the body."""
         is_action = request.method == "POST" and not request.path.startswith("/v1/")
         if is_action or self.keeps_time:
             await self.catch_up()
         if is_action:
-            text = self._act(
-                request.path, {name: str(value) for name, value in (await request.post()).items()}
-            )
+            text = self._act(request.path, dict(parse_qsl(body.rstrip(), keep_blank_values=True)))
             for kind, status in await self.deliver_all():
                 text += f"\nsent {kind}: {status or f'no response from {self.webhook_url}'}"
-            return web.Response(text=f"{text}\n")
-        body = (await request.read()).decode(errors="replace")
+            return 200, PLAIN_TEXT, f"{text}\n".encode()
         status, document = self.api.respond(
-            request.method, request.raw_path, request.headers.get("Authorization", ""), body
+            request.method, request.target, request.headers.get("Authorization", ""), body
         )
-        response = web.json_response(document, status=status)
-        if self.on_response is not None and status == 200:
-            await self.on_response(request)
-        return response
+        encoded = json.dumps(document)  # now: the objects may change while `on_response` waits
+        if self.on_response is not None and status == 200 and (other := await self.on_response(request)):
+            status, encoded = other[0], json.dumps(other[1])
+        return status, _JSON, encoded.encode()
 
     # ------------------------------------------------------------ what a customer does
 
@@ -132,7 +157,7 @@ class StandIn:
             and len(quantity) < 7
         )
         if not is_valid or ("price" in form) != (path in {"/subscribe", "/buy"}):
-            raise web.HTTPBadRequest(text=_ACTIONS.format(url=self.url))
+            raise _TextError(400, _ACTIONS.format(url=self.url))
         _create_meter(stripe)
         customer = self._customers[name] = self._customers.get(name) or stripe.customer()
         own = {
@@ -155,7 +180,7 @@ class StandIn:
         elif path == "/usage":
             return self._usage_of(name, customer)
         else:
-            raise web.HTTPNotFound(text=f"there is nothing to {path[1:]}\n{_ACTIONS.format(url=self.url)}")
+            raise _TextError(404, f"there is nothing to {path[1:]}\n{_ACTIONS.format(url=self.url)}")
         return f"{name} is the customer {customer}"
 
     def _usage_of(self, name: str, customer: str) -> str:
@@ -165,6 +190,11 @@ class StandIn:
             for one in self.account.invoices.usage[customer]
         ]
         return "\n".join([f"reported for {name}: {total:,}", *lines])
+
+
+def _check_size(size: int) -> None:
+    if size > _BODY_BYTES_MAX:
+        raise _TextError(413, f"the body has over {_BODY_BYTES_MAX} bytes\n")
 
 
 def _shown(time_s: int) -> str:

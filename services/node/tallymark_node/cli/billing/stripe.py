@@ -127,6 +127,7 @@ def stripe_stand_in(port: int, api: str) -> None:
     """Run a stand-in for Stripe on this machine, to try subscriptions and credit packs without a Stripe account."""
     import asyncio
     import contextlib
+    import os
 
     from tallymark_node.stand_in.server import serve
 
@@ -135,5 +136,7 @@ def stripe_stand_in(port: int, api: str) -> None:
             asyncio.run(serve(port, api.rstrip("/") + "/v1/stripe/webhook", click.echo))
         except OSError as error:
             raise Failure(
-                f"can't listen on port {port}: {error.strerror}; choose another --port", STATUS_REFUSED
+                f"can't listen on port {port}: {os.strerror(error.errno or 0).lower()}; choose another "
+                "--port",
+                STATUS_REFUSED,
             ) from None

@@ -1,11 +1,11 @@
-"""An HTTP request as it has arrived: its target, its headers, and its body, which may still be on its way."""
+"""An HTTP request: its target, its headers, and its body, which may still be arriving."""
 
 from __future__ import annotations
 
 import asyncio
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote, unquote_plus
 
 from multidict import CIMultiDict
@@ -13,7 +13,6 @@ from multidict import CIMultiDict
 from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.admission.callers import OPEN_CALLERS
-from tallymark_runtime.auth.access import ANYBODY
 
 _PACKED_BYTES: Final = 16 * 1024  # that are given to zlib at once: it copies what follows each gzip member
 _UNPACKED_BYTES: Final = 64 * 1024  # that are taken from zlib at once
@@ -33,15 +32,15 @@ class Request:
         raw_path: the path, with its percent escapes.
         raw_query: what follows the `?`, with its percent escapes.
         keeps_alive: whether the connection takes another request after this one.
-        expects_invitation: whether the client waits for `100 Continue` before it sends the body.
+        expects_continue: whether the client waits for `100 Continue` before it sends the body.
         finishes: whether the request continues when its client disconnects, provided that the body has
             arrived.
         unread: the bytes of the body that have arrived and aren't read yet; None once the body is discarded.
         is_complete: whether the whole body has arrived.
         fault: why the rest of the body will never arrive; "" if it may.
-        eviction: why the body was dropped to make room; "" if it wasn't.
+        eviction: why the body was dropped to free memory; "" if it wasn't.
         held_bytes: the memory of the head, and of the body while `read` runs.
-        caller: what the request's credential has proved.
+        caller: what the request's credential has proved, if `Handlers.identify` checks credentials.
         caller_id: for whom the request counts.
     """
 
@@ -51,7 +50,7 @@ class Request:
         "caller",
         "caller_id",
         "eviction",
-        "expects_invitation",
+        "expects_continue",
         "fault",
         "finishes",
         "headers",
@@ -73,7 +72,7 @@ class Request:
         self.headers = headers
         self.is_http_1_0 = is_http_1_0
         self.keeps_alive = keeps_alive
-        self.expects_invitation = (
+        self.expects_continue = (
             "Expect" in headers and not is_http_1_0 and headers["Expect"].lower() == "100-continue"
         )
         self.finishes = False
@@ -82,7 +81,7 @@ class Request:
         self.fault = ""
         self.eviction = ""
         self.held_bytes = 0
-        self.caller = ANYBODY
+        self.caller: Any = None
         self.caller_id = OPEN_CALLERS
         self._body = bytearray()  # what `read` has so far
         self._arrival: asyncio.Future[None] | None = None
@@ -130,7 +129,7 @@ class Request:
 
         Raises:
             BodyError: the body is malformed.
-            BackpressureError: the body was dropped to make room.
+            BackpressureError: the body was dropped to free memory.
         """
         encoding = self.headers.get("Content-Encoding", "").lower()
         if encoding in _UNSUPPORTED:

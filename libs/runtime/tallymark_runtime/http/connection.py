@@ -1,4 +1,4 @@
-"""A client's HTTP/1.1 connection: runs its requests one after another, writes their responses, and applies flow control."""
+"""A client's connection: runs its requests in order, writes their responses, and applies flow control."""
 
 from __future__ import annotations
 
@@ -8,39 +8,32 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
-import msgspec
 from multidict import CIMultiDict
 
-from tallymark_api import limits
-from tallymark_api.server.request import Request
-from tallymark_api.server.request_parser import RequestParser
-from tallymark_documents.problems import problem
-from tallymark_protocol.periods.instants import rfc3339
-from tallymark_protocol.rules.clock_times import TEST_CLOCK_HEADER
 from tallymark_runtime.admission.callers import CallerKind
 from tallymark_runtime.admission.connections import AdmittedConnection
-from tallymark_runtime.system.clock import TestClock
+from tallymark_runtime.http import limits
+from tallymark_runtime.http.request import Request
+from tallymark_runtime.http.request_parser import RequestParser
 
 _UNDER_WAY: Final = math.inf
 # The parser gets bytes up to the first blank line between these two positions, so few pipelined requests wait
 # parsed.
 _PARSED_BYTES_MIN: Final = 512
 _PARSED_BYTES_MAX: Final = 16 * 1024
-# With these headers, few bytes can take long to read.
-_COSTLY_HEADERS: Final = ("Transfer-Encoding", "Content-Encoding")
 _DATE_S: Final = 0.25
 _STATUS_PREFIX: Final = b"HTTP/1.1 "
 # One delay for each further byte of the prefix.
 _PROBE_DELAYS_S: Final = (0.001, 0.004, 0.02, 0.05, 0.2, 0.5, 2.0, 5.0)
 _FIRST_PROBE_DELAY_S: Final = 1.0
 _UNREAD_BYTES_MAX: Final = 64 * 1024  # of a body; beyond it the socket isn't read
+_COPIED_BYTES_MAX: Final = 64 * 1024  # a longer body isn't copied to join its head
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
 }
-
-Handler = Callable[["HttpConnection", Request], Awaitable[None]]
+PLAIN_TEXT: Final = b"Content-Type: text/plain; charset=utf-8\r\n"
 
 
 def header_lines(headers: Mapping[str, str]) -> bytes:
@@ -65,29 +58,35 @@ class DateHeader:
         return self._line
 
 
-class DateAndClockHeaders(DateHeader):
-    """The machine's `Date`, and the time of a test clock."""
+class Handlers(NamedTuple):
+    """What a server's user decides.
 
-    def __init__(self, clock: TestClock) -> None:
-        super().__init__(clock.machine.now_ns)
-        self._test_clock = clock
+    Attributes:
+        handle: answers a request with `respond`, or with `begin` and `write`. It raises nothing.
+        identify: sets the caller of a request.
+        handle_at_once: may answer a complete request with `respond`, which saves its task, and returns
+            whether it has.
+        is_urgent: returns whether the first request of an anonymous connection runs before the work of other
+            anonymous connections (`AdmittedConnection.is_new`).
+        describe_fault: returns the headers and the body of the response to a malformed request, given the
+            status and the reason.
+        date: returns the header lines that end the head of every response.
+    """
 
-    def line(self) -> bytes:
-        """Return both headers' lines."""
-        now = rfc3339(self._test_clock.now_ns() // 1_000 * 1_000)
-        return super().line() + f"{TEST_CLOCK_HEADER}: {now}\r\n".encode()
+    handle: Callable[[HttpConnection, Request], Awaitable[None]]
+    identify: Callable[[Request], None] = lambda _: None
+    handle_at_once: Callable[[HttpConnection, Request], bool] = lambda *_: False
+    is_urgent: Callable[[Request], bool] = lambda _: False
+    describe_fault: Callable[[int, str], tuple[bytes, bytes]] = lambda _, fault: (PLAIN_TEXT, fault.encode())
+    date: Callable[[], bytes] = bytes
 
 
 class HttpConnection(asyncio.Protocol):
     """A client's connection.
 
     Args:
-        handle: answers a request with `respond`, or with `begin` and `write`. It raises nothing.
-        identify: sets the caller of a request.
-        connections: the open connections, which this one joins and leaves.
-        date: of the responses.
-        handle_at_once: may answer a complete request with `respond`, which saves its task, and returns
-            whether it has.
+        handlers: answer the requests.
+        connections: the open connections, which this connection joins and leaves.
 
     Attributes:
         connected: whether the connection is open.
@@ -97,18 +96,8 @@ class HttpConnection(asyncio.Protocol):
             `finishes`.
     """
 
-    def __init__(
-        self,
-        handle: Handler,
-        identify: Callable[[Request], None],
-        connections: set[HttpConnection],
-        date: DateHeader,
-        handle_at_once: Callable[[HttpConnection, Request], bool] = lambda *_: False,
-    ) -> None:
-        self._handle_at_once = handle_at_once
-        self._date = date
-        self._handle = handle
-        self._identify = identify
+    def __init__(self, handlers: Handlers, connections: set[HttpConnection]) -> None:
+        self._handlers = handlers
         self._connections = connections
         self._loop = asyncio.get_running_loop()
         self._transport: AdmittedConnection
@@ -136,7 +125,7 @@ class HttpConnection(asyncio.Protocol):
         self._connections.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        """End the request in progress: its client may send it again, or another one, which it must not disturb."""
+        """Cancel the request in progress, which must not disturb a retry or the client's next request."""
         self.connected = False
         self._parser.stop("the client has disconnected")
         self._parser.requests.clear()
@@ -267,13 +256,13 @@ class HttpConnection(asyncio.Protocol):
     def _start(self) -> None:
         request = self._request = self._parser.requests.popleft()
         self.quiet_since, self._has_responded = _UNDER_WAY, False
-        self._identify(request)
+        self._handlers.identify(request)
         if request.caller_id is not self._transport.caller:
             self._transport.identify(request.caller_id)
         elif self._transport.is_new and request.caller_id.kind is CallerKind.ANONYMOUS:
-            self._transport.is_new = _is_urgent(request)
+            self._transport.is_new = self._handlers.is_urgent(request)
         may_skip_task = request.is_complete and request.keeps_alive and self._drained is None
-        if may_skip_task and self._handle_at_once(self, request):
+        if may_skip_task and self._handlers.handle_at_once(self, request):
             self._request, self.quiet_since = None, self._loop.time()
         else:
             self.task = self._transport.create_task(self._serve(request))
@@ -284,10 +273,10 @@ class HttpConnection(asyncio.Protocol):
         Raises:
             BodyError, BackpressureError: as `Request.read` does.
         """
-        if request.expects_invitation and not request.is_complete and self.connected:
+        if request.expects_continue and not request.is_complete and self.connected:
             # curl waits for this above 1 MB, and sends the body after a second anyway.
             self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        request.expects_invitation = False
+        request.expects_continue = False
 
         def on_progress(size: int) -> None:
             check_size(size)
@@ -302,7 +291,7 @@ class HttpConnection(asyncio.Protocol):
 
     async def _serve(self, request: Request) -> None:
         try:
-            await self._handle(self, request)
+            await self._handlers.handle(self, request)
             if not request.is_complete or self._drained is not None:
                 await self._finish(request)
         except BaseException:
@@ -310,7 +299,7 @@ class HttpConnection(asyncio.Protocol):
             raise
         self.quiet_since = self._loop.time()
         if not request.keeps_alive or not self.connected:
-            self._transport.close()
+            self._hang_up()
             return
         self._request = self.task = None
         if self._input_bytes or self._has_eof or self._parser.requests or self._parser.fault:
@@ -338,9 +327,7 @@ class HttpConnection(asyncio.Protocol):
     def _refuse(self, status: int, fault: str) -> None:
         """Answer bytes that are no request. They are the client's fault, and don't fill this server's log."""
         request = Request("GET", "/", CIMultiDict(), is_http_1_0=False, keeps_alive=False)
-        found = problem(status, "malformed", f"this isn't a valid HTTP request: {fault:.200}").problem
-        headers = header_lines({"Content-Type": "application/problem+json"})
-        self.respond(request, status, headers, msgspec.json.encode(found) + b"\n")
+        self.respond(request, status, *self._handlers.describe_fault(status, fault))
         self.close()
 
     # ------------------------------------------------------------ responses
@@ -352,7 +339,7 @@ class HttpConnection(asyncio.Protocol):
             return
         if request.method == "HEAD":
             self._transport.write(head)
-        elif len(body) <= limits.LONG_BYTES:
+        elif len(body) <= _COPIED_BYTES_MAX:
             self._transport.write(head + body)
         else:  # a page, which all its readers share
             self._transport.writelines((head, body))
@@ -364,7 +351,7 @@ class HttpConnection(asyncio.Protocol):
             self._transport.write(head)
 
     def _unsent_head(self, request: Request, status: int, headers: bytes, length: int) -> bytes:
-        if request.expects_invitation and not request.is_complete:
+        if request.expects_continue and not request.is_complete:
             request.keeps_alive = False  # the client may send another request in place of the body
         if not request.keeps_alive:
             headers += b"Connection: close\r\n"
@@ -372,7 +359,7 @@ class HttpConnection(asyncio.Protocol):
             headers += b"Connection: keep-alive\r\n"
         if status != 204:
             headers += b"Content-Length: %d\r\n" % length
-        head = b"%b%b%b\r\n" % (_STATUS_LINES[status], headers, self._date.line())
+        head = b"%b%b%b\r\n" % (_STATUS_LINES[status], headers, self._handlers.date())
         self._has_responded, self._transport.is_new = True, False
         if self._has_eof:
             self._stop_probing()
@@ -393,16 +380,12 @@ class HttpConnection(asyncio.Protocol):
             self._request.keeps_alive = False
         else:
             self.connected = False
-            self._transport.close()
+            self._hang_up()
+
+    def _hang_up(self) -> None:
+        self._transport.close()
 
     def abort(self) -> None:
         """Close the connection at once, and drop what isn't sent yet."""
         self.connected = False
         self._transport.abort()
-
-
-def _is_urgent(request: Request) -> bool:
-    """Return whether a request without a key may be a signed webhook or a health check, and costs little to read."""
-    return request.method in {"POST", "OPTIONS"} and not any(
-        map(request.headers.__contains__, _COSTLY_HEADERS)
-    )

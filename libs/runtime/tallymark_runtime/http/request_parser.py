@@ -1,4 +1,4 @@
-"""Turns a connection's bytes into requests, with the parser of httptools (llhttp), and bounds what that parser buffers."""
+"""Parses a connection's bytes into requests with httptools (llhttp), and bounds what llhttp buffers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Final
 import httptools
 from multidict import CIMultiDict
 
-from tallymark_api import limits
-from tallymark_api.server.request import Request
+from tallymark_runtime.http import limits
+from tallymark_runtime.http.request import Request
 
 # The parser buffers a header's name and value, and skips chunk extensions, without a callback.
 _SILENT_BYTES_MAX: Final = 2 * limits.LINE_BYTES_MAX + 64
