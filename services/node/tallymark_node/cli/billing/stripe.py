@@ -36,9 +36,9 @@ async def check_stripe(options: Options, compare: bool, api: str) -> int | None:
     from tallymark_node import output
 
     if compare:
-        await asyncio.to_thread(_request, options, api, "POST", "/v1/stripe/compare")
+        await _request(options, api, "POST", "/v1/stripe/compare")
     while True:
-        found = await asyncio.to_thread(_request, options, api, "GET", "/v1/stripe")
+        found = await _request(options, api, "GET", "/v1/stripe")
         if not (compare and found["comparing"]):
             break
         await asyncio.sleep(_POLL_S)
@@ -74,12 +74,12 @@ def _show(found: dict[str, Any]) -> None:
         output.line(f"and {more:,} more")
 
 
-def _request(options: Options, api: str, method: str, path: str) -> Any:
+async def _request(options: Options, api: str, method: str, path: str) -> Any:
     """Return the document of a response, with the key and the authority that the SDK would use."""
-    import contextlib
-    import http.client
     import json
     from urllib.parse import urlsplit
+
+    import aiohttp
 
     from tallymark.connections.credentials import identity_for
 
@@ -90,24 +90,24 @@ def _request(options: Options, api: str, method: str, path: str) -> Any:
         raise click.UsageError(
             f"--api must be a URL such as http://localhost:7080, not {api!r:.100}"
         ) from None
-    host, address = url.hostname or "", url.netloc if url.port else f"{url.netloc}:{port}"
+    address = url.netloc if url.port else f"{url.netloc}:{port}"
     key, context = identity_for([] if url.scheme == "https" else [address], None, None)[:2]
-    if url.scheme == "https":
-        connection: http.client.HTTPConnection = http.client.HTTPSConnection(
-            host, port, timeout=options.timeout, context=context
-        )
-    elif context is not None:
+    if url.scheme != "https" and context is not None:
         raise click.UsageError("TALLYMARK_CA is set, so --api must begin with https://")
-    else:
-        connection = http.client.HTTPConnection(host, port, timeout=options.timeout)
     try:
-        with contextlib.closing(connection):
-            headers = {"Authorization": f"Bearer {key}"} if key else {}
-            connection.request(method, url.path.rstrip("/") + path, headers=headers)
-            response = connection.getresponse()
-            document = json.loads(response.read() or "{}")
-    except (OSError, ValueError, http.client.HTTPException) as error:
-        text = f"no HTTP API of Tallymark answers at {api} ({error}); give its address with --api"
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=options.timeout)) as session,
+            session.request(
+                method,
+                f"{url.scheme}://{address.rpartition('@')[2]}{url.path.rstrip('/')}{path}",
+                headers={"Authorization": f"Bearer {key}"} if key else {},
+                ssl=context or True,
+                allow_redirects=False,
+            ) as response,
+        ):
+            document = json.loads(await response.read() or "{}")
+    except (OSError, ValueError, aiohttp.ClientError) as error:
+        text = f"no HTTP API of Tallymark answers at {api} ({str(error) or 'timed out'}); give its address with --api"
         raise Failure(text, STATUS_UNAVAILABLE, as_json=options.as_json, code="unavailable") from None
     if response.status >= 300:
         status = STATUS_UNAVAILABLE if response.status >= 500 else STATUS_REFUSED
