@@ -1,15 +1,18 @@
-"""Converts the JSON document of a new event into the SDK's `Event`."""
+"""Converts a new event's JSON document into the SDK's `Event`, and a stored event into its document."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
-from tallymark import Event, OperationType
+import msgspec
+
+from tallymark import Event, OperationType, StoredEvent
 from tallymark_documents import values
-from tallymark_documents.usage import NewEvent
+from tallymark_documents.usage import EventOut, NewEvent
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, MetricSchema
-from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 # Looking a member of an enum up takes longer than all else that is done for a usual event.
 _COUNT: Final = AggType.COUNT
@@ -61,3 +64,25 @@ def event_of(item: NewEvent, schema: MetricSchema, identifier: str | None) -> Ev
 
 def _no_value(schema: MetricSchema) -> InvalidRequestError:
     return InvalidRequestError(f"it needs a value: metric {schema.code} is not a count of events")
+
+
+def event_out(
+    event: StoredEvent, decimals: Mapping[str, int | None], *, is_voided: bool = False, copy_of: str = ""
+) -> EventOut:
+    """Return an event as documents have it."""
+    value: Any = event.value
+    return EventOut(
+        account=event.account,
+        metric=event.metric_code,
+        value=value if isinstance(value, str) else values.shown(value, decimals.get(event.metric_code)),
+        time=rfc3339(event.timestamp_ns),
+        stored_at=rfc3339(event.stored_at_ns),
+        id=None if event.id is None else event.id_text,
+        properties=event.properties,
+        operation=event.operation_type.name.lower(),
+        place=f"{event.partition}:{event.offset}",
+        load=event.load or msgspec.UNSET,
+        voided=is_voided or msgspec.UNSET,
+        copy_of=copy_of or msgspec.UNSET,
+        correction=event.correction or msgspec.UNSET,
+    )

@@ -2,110 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import msgspec
-from msgspec import Meta
-
 from tallymark_api import limits
 from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Route
-from tallymark_documents.capacity import CapacityOut, capacity_document
+from tallymark_documents.cluster import ClusterOut, cluster_out
 from tallymark_protocol.messages import ClusterInfo, ClusterStatus
-
-
-class StoreOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A store."""
-
-    id: str
-    address: str
-    zone: str
-    is_up: bool
-    is_draining: Annotated[bool, Meta(description="Whether the store's replicas are moving to other stores.")]
-    is_full: Annotated[bool, Meta(description="Whether the store's disk is too full for more events.")]
-    copies: Annotated[int, Meta(description="The number of replicas on the store.")]
-    leads: Annotated[int, Meta(description="The number of partitions that the store leads.")]
-    log_bytes: int
-    free_bytes: Annotated[
-        int | None, Meta(description="Free disk space; null if the store didn't report it.")
-    ]
-    queued_bytes: Annotated[
-        int, Meta(description="The size of the events that wait to be written or counted.")
-    ]
-    syncs: Annotated[
-        int, Meta(description="How often the store has synced its log to disk since it started.")
-    ]
-    sync_ns: Annotated[int, Meta(description="The total duration of those syncs.")]
-    capacity: Annotated[CapacityOut | None, Meta(description="Null if the store didn't report it.")]
-    error: Annotated[str, Meta(description="Why the store didn't respond.")]
-
-
-class PartitionOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A partition, which holds a subset of the accounts."""
-
-    partition: int
-    leader: Annotated[
-        str, Meta(description="The store that leads the partition; empty if there is no leader.")
-    ]
-    members: Annotated[list[str], Meta(description="The stores that have a replica.")]
-    events: Annotated[
-        int, Meta(description="The number of stored events, including the cluster's few control records.")
-    ]
-    behind: Annotated[
-        dict[str, int], Meta(description="For each lagging store, how many events its replica is behind.")
-    ]
-    error: str
-
-
-class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of the cluster."""
-
-    stores: list[StoreOut]
-    partitions: list[PartitionOut]
-    events: Annotated[
-        int,
-        Meta(
-            description="The number of events in all partitions. Compare two responses to get the ingest rate."
-        ),
-    ]
 
 
 async def show(context: ApiContext, _: Call) -> Answer:
     """Return the state of the cluster."""
     info: ClusterInfo = await context.client._call(ClusterStatus(), ClusterInfo, limits.CALL_SECONDS)
-    stores = [
-        StoreOut(
-            id=store.node_id,
-            address=store.address,
-            zone=store.zone,
-            is_up=store.is_up,
-            is_draining=store.is_draining,
-            is_full=store.is_full,
-            copies=store.held,
-            leads=store.led,
-            log_bytes=store.log_bytes,
-            free_bytes=None if store.free_bytes < 0 else store.free_bytes,
-            queued_bytes=store.queued_bytes,
-            syncs=store.syncs,
-            sync_ns=store.sync_ns,
-            capacity=None if store.capacity is None else capacity_document(store.capacity),
-            error=store.error,
-        )
-        for store in info.stores
-    ]
-    partitions = [
-        PartitionOut(
-            partition=part.partition,
-            leader=part.leader,
-            members=part.members,
-            events=part.high_watermark,
-            behind={node: lag for node, lag in part.lags.items() if lag},
-            error=part.error,
-        )
-        for part in info.partitions
-    ]
-    return Answer(
-        200, ClusterOut(stores=stores, partitions=partitions, events=sum(p.events for p in partitions))
-    )
+    return Answer(200, cluster_out(info))
 
 
 ROUTES = [

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import Key, NotAllowedError
+from tallymark import NotAllowedError
 from tallymark_api import limits
 from tallymark_api.requests.route import (
     ADMINISTERING,
@@ -22,8 +22,8 @@ from tallymark_api.requests.route import (
     nothing,
 )
 from tallymark_documents import values
+from tallymark_documents.keys import KeyOut, KeysOut, TokenOut, key_out
 from tallymark_protocol.limits import TOKEN_SECONDS_MAX
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.rules.access import Right
 
 RightName = Literal["ingest", "read", "manage", "credit", "admin"]
@@ -39,25 +39,6 @@ class NewKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expires_in: Annotated[int, Meta(description="Seconds.", ge=1, le=10**9)] | None = None  # null: never
 
 
-class KeyOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A key. Its `secret` is returned only on creation; callers send it as `Authorization: Bearer …`."""
-
-    name: str
-    allow: list[str]
-    accounts: list[str]
-    metrics: list[str]
-    created_at: str
-    expires_at: str | None
-    secret: str | msgspec.UnsetType = msgspec.UNSET
-
-
-class KeysOut(msgspec.Struct, frozen=True):
-    """All keys, by name. `required`: whether the cluster serves only callers with a key."""
-
-    keys: list[KeyOut]
-    required: bool
-
-
 class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A customer token to issue."""
 
@@ -66,15 +47,6 @@ class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sets_caps: Annotated[
         bool, Meta(description="Whether the customer may set caps. Needs the right `credit`.")
     ] = False
-
-
-class TokenOut(msgspec.Struct, frozen=True):
-    """A customer token.
-
-    It reads the totals of one account, and is valid only as long as the key that issued it.
-    """
-
-    token: str
 
 
 class RightsOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,22 +61,10 @@ class RightsOut(msgspec.Struct, frozen=True, kw_only=True):
     ]
 
 
-def _document(key: Key) -> KeyOut:
-    return KeyOut(
-        name=key.name,
-        allow=key.allow,
-        accounts=key.accounts,
-        metrics=key.metric_codes,
-        created_at=rfc3339(to_ns(key.created_at)),
-        expires_at=values.shown_instant(key.expires_at),
-        secret=key.secret or msgspec.UNSET,
-    )
-
-
 async def list_keys(context: ApiContext, _: Call) -> Answer:
     """Return all keys."""
     found = await context.client.keys.list(timeout=limits.CALL_SECONDS)
-    return Answer(200, KeysOut([_document(key) for key in found], found.required))
+    return Answer(200, KeysOut([key_out(key) for key in found], found.required))
 
 
 async def create_key(context: ApiContext, call: Call) -> Answer:
@@ -119,7 +79,7 @@ async def create_key(context: ApiContext, call: Call) -> Answer:
         timeout=limits.CALL_SECONDS,
         _seed=call.seed,
     )
-    return Answer(201, _document(made))
+    return Answer(201, key_out(made))
 
 
 async def revoke_key(context: ApiContext, call: Call) -> Answer:

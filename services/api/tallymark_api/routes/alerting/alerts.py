@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta
 
-from tallymark import Alert
 from tallymark_api import limits
 from tallymark_api.requests.cursors import positions_of, text_of_positions
 from tallymark_api.requests.periods import listed_range
 from tallymark_api.requests.route import Answer, ApiContext, Call, Route
 from tallymark_api.routes.metering.event_lists import CURSOR, READING, is_short_page, shown_decimals
 from tallymark_documents import values
-from tallymark_documents.periods import PeriodParams, interval
-from tallymark_documents.usage import AlertOut, Alerts
-from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_documents.alerts import alert_out
+from tallymark_documents.periods import PeriodParams
+from tallymark_documents.usage import Alerts
+from tallymark_protocol.periods.instants import rfc3339
 
 
 class AlertParams(PeriodParams, frozen=True, kw_only=True):
@@ -45,32 +45,6 @@ async def list_alerts(context: ApiContext, call: Call) -> Answer:
     decimals = await shown_decimals(context, params.whole, {alert.metric_code for alert in page})
     return Answer(
         200, Alerts([alert_out(alert, decimals) for alert in page], text_of_positions(page.next), page.more)
-    )
-
-
-def alert_out(alert: Alert, decimals: dict[str, int | None]) -> AlertOut:
-    """Return an alert as documents have it."""
-    places = decimals.get(alert.metric_code)
-    of_feature: dict[str, Any] = {}
-    if alert.feature is not None:
-        amounts = {"used": alert.used, "included": alert.included, "left": alert.left}
-        of_feature = {"feature": alert.feature} | {
-            name: values.shown_amount(amount, places) for name, amount in amounts.items()
-        }
-    if alert.cap is not None:
-        of_feature |= {"cap": alert.cap, "cap_value": alert.cap_value}
-    if alert.runs_out_at is not None:
-        of_feature["runs_out_at"] = values.shown_instant(alert.runs_out_at)
-    return AlertOut(
-        id=alert.id,
-        account=alert.account,
-        metric=alert.metric_code,
-        threshold=alert.threshold_code,
-        threshold_value=values.shown(alert.threshold_value, places),
-        value=values.shown(alert.value_at_cross, places),
-        period=interval(alert.period),
-        triggered_at=rfc3339(to_ns(alert.triggered_at)),
-        **of_feature,
     )
 
 

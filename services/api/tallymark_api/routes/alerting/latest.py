@@ -12,10 +12,11 @@ from tallymark_api import limits
 from tallymark_api.otlp.warnings import TelemetryNote
 from tallymark_api.requests.rejections import RefusedRequest
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
-from tallymark_api.routes.alerting.alerts import alert_out
-from tallymark_api.routes.metering.event_lists import READING, decimals_of, event_out
+from tallymark_api.routes.metering.event_lists import READING, decimals_of
 from tallymark_api.routes.metering.events import code_of
 from tallymark_documents import values
+from tallymark_documents.alerts import alert_out
+from tallymark_documents.events import event_out
 from tallymark_documents.usage import AlertOut, EventOut
 from tallymark_protocol.limits import LATEST_EVENTS_MAX, LATEST_REACH
 from tallymark_protocol.rules.access import Right

@@ -7,15 +7,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from tallymark import Webhook
 from tallymark.cluster.webhooks import secret_of
 from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Route
-from tallymark_api.routes.alerting.alerts import alert_out
 from tallymark_api.routes.metering.event_lists import decimals_of
-from tallymark_documents.usage import AlertOut
+from tallymark_documents.alerts import DeadLetterOut, WebhookOut, alert_out, webhook_out
 from tallymark_protocol.limits import WEBHOOK_DEAD_LETTERS_MAX
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 
 class NewWebhook(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -31,34 +28,10 @@ class NewWebhook(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     from_start: Annotated[bool, Meta(description="Also post all earlier alerts.")] = False
 
 
-class WebhookOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A webhook. Its `secret`, which receivers use to verify alerts, is returned only on creation."""
-
-    id: str
-    url: str
-    accounts: list[str]
-    metrics: list[str]
-    description: str
-    created_at: str
-    pending: int  # failed deliveries that will be tried again
-    dead: int  # alerts that could not be delivered
-    paused: str  # why new alerts aren't tried; "" while they are
-    last_error: str
-    secret: str | msgspec.UnsetType = msgspec.UNSET
-
-
 class WebhooksOut(msgspec.Struct, frozen=True):
     """All webhooks, the oldest first."""
 
     webhooks: list[WebhookOut]
-
-
-class DeadLetterOut(msgspec.Struct, frozen=True):
-    """An alert that could not be delivered."""
-
-    alert: AlertOut
-    attempts: int
-    error: str  # of the last attempt
 
 
 class DeadLettersOut(msgspec.Struct, frozen=True):
@@ -68,26 +41,10 @@ class DeadLettersOut(msgspec.Struct, frozen=True):
     total: int
 
 
-def _document(webhook: Webhook) -> WebhookOut:
-    return WebhookOut(
-        id=webhook.id,
-        url=webhook.url,
-        accounts=webhook.accounts,
-        metrics=webhook.metric_codes,
-        description=webhook.description,
-        created_at=rfc3339(to_ns(webhook.created_at)),
-        pending=webhook.pending,
-        dead=webhook.dead,
-        paused=webhook.paused,
-        last_error=webhook.last_error,
-        secret=webhook.secret or msgspec.UNSET,
-    )
-
-
 async def list_webhooks(context: ApiContext, _: Call) -> Answer:
     """Return all webhooks."""
     found = await context.client.webhooks.list(timeout=limits.CALL_SECONDS)
-    return Answer(200, WebhooksOut([_document(webhook) for webhook in found]))
+    return Answer(200, WebhooksOut([webhook_out(webhook) for webhook in found]))
 
 
 async def create_webhook(context: ApiContext, call: Call) -> Answer:
@@ -102,13 +59,13 @@ async def create_webhook(context: ApiContext, call: Call) -> Answer:
         from_start=wanted.from_start,
         timeout=limits.CALL_SECONDS,
     )
-    return Answer(201, _document(made))
+    return Answer(201, webhook_out(made))
 
 
 async def get_webhook(context: ApiContext, call: Call) -> Answer:
     """Return a webhook."""
     return Answer(
-        200, _document(await context.client.webhooks.get(call.path["id"], timeout=limits.CALL_SECONDS))
+        200, webhook_out(await context.client.webhooks.get(call.path["id"], timeout=limits.CALL_SECONDS))
     )
 
 
@@ -133,7 +90,7 @@ async def list_dead_letters(context: ApiContext, call: Call) -> Answer:
 async def redeliver(context: ApiContext, call: Call) -> Answer:
     """Try the dead letters of a webhook again."""
     found = await context.client.webhooks.redeliver(call.path["id"], timeout=limits.CALL_SECONDS)
-    return Answer(200, _document(found))
+    return Answer(200, webhook_out(found))
 
 
 ROUTES = [

@@ -18,13 +18,14 @@ from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics
-from tallymark_api.routes.allowances.entitlements import EntitlementDocument, entitlement_document, own_name
+from tallymark_api.routes.allowances.entitlements import own_name
 from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_api.routes.allowances.subscriptions import AccountParams
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.bills import BillDocument, bill_document
 from tallymark_documents.caps import CapStateDocument, cap_state_document
+from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
 from tallymark_documents.periods import interval
 from tallymark_documents.plans import SubscriptionDocument, subscription_document
 from tallymark_documents.usage import Interval, UsageRow
@@ -213,7 +214,9 @@ class _ViewReader:
             views.append(
                 FeatureView(
                     kind=self._kind_of(code, one),
-                    entitlement=entitlement_document(self._context, self._name, code, one, places),
+                    entitlement=entitlement_document(
+                        self._name, code, one, places, self._context.metrics.unit_name(code)
+                    ),
                     count=await self._level(code) if one.is_switch else None,
                     caps=[cap_state_document(state, places) for state in own_caps if _is_held(one)],
                     time_zone=billing.time_zone if billing else feature.time_zone if feature else "UTC",

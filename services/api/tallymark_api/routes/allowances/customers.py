@@ -11,10 +11,10 @@ from msgspec import Meta
 from tallymark import Customer
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
-from tallymark_api.routes.allowances.entitlements import EntitlementDocument, entitlement_document
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_api.routes.metering.changes import Search
 from tallymark_documents import values
+from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import CUSTOMERS_PAGE_MAX
 from tallymark_protocol.periods.instants import from_ns
@@ -123,7 +123,8 @@ async def list_customers(context: ApiContext, call: Call) -> Answer:
 def _customer_document(
     context: ApiContext, feature: str, found: Customer, decimals: int | None
 ) -> CustomerDocument:
-    entitlement = entitlement_document(context, found.account, feature, found.entitlement, decimals)
+    unit = context.metrics.unit_name(feature)
+    entitlement = entitlement_document(found.account, feature, found.entitlement, decimals, unit)
     return CustomerDocument(
         **msgspec.structs.asdict(entitlement),
         plan=found.plan,
@@ -146,8 +147,9 @@ async def least_left(context: ApiContext, call: Call) -> Answer:
         timeout=limits.CALL_SECONDS,
     )
     page, refused = await recent(order="left", limit=params.limit), await recent(allowed=False, limit=0)
+    unit = context.metrics.unit_name(params.feature)
     rows = [
-        entitlement_document(context, one.account, params.feature, one.entitlement, decimals)
+        entitlement_document(one.account, params.feature, one.entitlement, decimals, unit)
         for one in page.rows
     ]
     return Answer(200, LeastLeft(rows, page.total, refused.total))

@@ -14,6 +14,7 @@ from tallymark_api.requests.event_bodies import keyed_digest
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_documents import values
+from tallymark_documents.entitlements import ReservationAnswer, TakeAnswer, take_answer
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.errors import NotFoundError
@@ -22,17 +23,6 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.rules.access import Right
 
 _VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
-_LEFT = Annotated[
-    str | None, Meta(description="The balance after this request, whatever the caps allow. Null: unlimited.")
-]
-_CAP = Annotated[str | None, Meta(description="The code of the cap that refused the request.")]
-_CAP_LEFT = Annotated[
-    str | None, Meta(description="What is left of that cap in its window, if it refused for lack of room.")
-]
-_RETRY_AFTER = Annotated[
-    int | None,
-    Meta(description="After how many seconds a refused request may find room. Null: waiting won't help."),
-]
 
 
 class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -48,25 +38,6 @@ class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     properties: dict[str, str] = {}
 
 
-class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether the event is stored."""
-
-    allowed: bool
-    left: _LEFT
-    resets_at: Annotated[
-        str | None, Meta(description="When an allowance next resets or starts; null: never.")
-    ]
-    reason: Annotated[
-        str | None,
-        Meta(description="`limit_reached`, or `no_feature` if the metric doesn't draw on a feature."),
-    ]
-    over: Annotated[str, Meta(description="The account's overage in the current window, after this request.")]
-    cap: _CAP
-    cap_left: _CAP_LEFT
-    message: Annotated[str, Meta(description="Why the request was refused, as a sentence.")]
-    retry_after: _RETRY_AFTER
-
-
 class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """An amount that is held until the reservation is settled or expires."""
 
@@ -78,18 +49,6 @@ class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     properties: Annotated[
         dict[str, str], Meta(description="Those of the usage, by which caps count the amount.")
     ] = {}
-
-
-class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether the amount is reserved."""
-
-    allowed: bool
-    left: _LEFT
-    expires_at: str | None
-    cap: _CAP = None
-    cap_left: _CAP_LEFT = None
-    message: str = ""
-    retry_after: _RETRY_AFTER = None
 
 
 class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -143,20 +102,7 @@ async def take(context: ApiContext, call: Call) -> Answer:
     )
     if found.reason is not Reason.NO_FEATURE:
         decimals = (decimals or 0) + await rate_decimals(context, wanted.metric)
-    return Answer(
-        200,
-        TakeAnswer(
-            allowed=found.allowed,
-            left=values.shown_amount(found.left, decimals),
-            resets_at=values.shown_instant(found.resets_at),
-            reason=None if found.reason is None else found.reason.name.lower(),
-            over=values.shown(found.over, decimals),
-            cap=found.cap,
-            cap_left=values.shown_amount(found.cap_left, decimals),
-            message=found.message,
-            retry_after=found.retry_after,
-        ),
-    )
+    return Answer(200, take_answer(found, decimals))
 
 
 def _id_of(call: Call) -> str | None:

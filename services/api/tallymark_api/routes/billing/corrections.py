@@ -8,16 +8,22 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, Period, TotalChange
+from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalChange
 from tallymark.history.named_corrections import terms_of
 from tallymark_api import limits
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route, metric_in_path
-from tallymark_api.routes.metering.event_lists import event_out
 from tallymark_documents import values
-from tallymark_documents.adjustments import AdjustmentOut, ChangeOut, adjustment_fields, change_fields
-from tallymark_documents.periods import PeriodParams, interval
-from tallymark_documents.usage import EventOut, Interval
+from tallymark_documents.adjustments import AdjustmentOut, adjustment_fields
+from tallymark_documents.corrections import (
+    CorrectionOut,
+    EffectOut,
+    correction_out,
+    effect_out,
+    selected_range,
+)
+from tallymark_documents.periods import PeriodParams
+from tallymark_documents.usage import Interval
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import CorrectionTerms
 from tallymark_protocol.rules.access import Right, check_subject
@@ -64,51 +70,6 @@ class NewCorrection(EventChoice, frozen=True, forbid_unknown_fields=True, kw_onl
         ),
     ] = None
     with_load: Annotated[str, Meta(description="A staged load that is applied in place of the events.")] = ""
-
-
-class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
-    """What a correction would change, or has changed."""
-
-    period: Annotated[Interval, Meta(description="The time range of the selected events.")]
-    events: int
-    out_already: Annotated[
-        int, Meta(description="How many of the selected events another correction already removed.")
-    ]
-    changes: Annotated[list[ChangeOut], Meta(description="At most 1,000 per partition.")]
-    change_count: int
-    examples: list[EventOut]
-    firsts: Annotated[
-        list[EventOut],
-        Meta(description="With `repeats`: for each example, the earlier event that it duplicates."),
-    ]
-    until: Annotated[
-        dict[int, int], Meta(description="For each partition, the offset below which events are covered.")
-    ]
-    is_new: Annotated[bool, Meta(description="False if an earlier request already did all the work.")]
-    joined: (
-        Annotated[
-            list[str],
-            Meta(
-                description="Accounts that are joined into the selected account. Their events aren't covered."
-            ),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
-
-
-class CorrectionOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A correction."""
-
-    name: str
-    kind: Literal["void", "amend"]
-    state: Literal["in_force", "reverted", "incomplete"]
-    of_all_accounts: bool
-    events: int
-    period: Interval
-    reason: str
-    author: str
-    created_at: str | None
-    reverted_at: str | None
 
 
 class CorrectionsOut(msgspec.Struct, frozen=True):
@@ -161,10 +122,6 @@ async def _terms(context: ApiContext, code: str, choice: EventChoice) -> Correct
     return terms_of(code, chosen, choice.where, value, choice.factor, choice.properties)
 
 
-def _period_of(terms: CorrectionTerms) -> Interval:
-    return interval(Period(terms.choice.start_ns, terms.choice.end_ns))
-
-
 async def preview(context: ApiContext, call: Call) -> Answer:
     """Say what a correction would change."""
     terms = await _terms(context, call.path["code"], call.document)
@@ -177,7 +134,7 @@ async def apply(context: ApiContext, call: Call) -> Answer:
     """Put a correction in force."""
     new: NewCorrection = call.document
     terms, corrections = await _terms(context, call.path["code"], new), context.client.corrections
-    if new.previewed not in {None, _period_of(terms)}:
+    if new.previewed not in {None, selected_range(terms)}:
         raise InvalidRequestError(
             "the period has changed since the preview: preview again, or name it by from and to"
         )
@@ -209,22 +166,7 @@ async def list_corrections(context: ApiContext, call: Call) -> Answer:
     found = await context.client.corrections.list(
         call.path["code"], account=_account(call.params), timeout=_TIMEOUT
     )
-    shown = [
-        CorrectionOut(
-            name=one.name,
-            kind="void" if one.terms.amendment is None else "amend",
-            state=one.state,
-            of_all_accounts=one.terms.choice.account_id is None,
-            events=one.events,
-            period=interval(one.period),
-            reason=one.reason,
-            author=one.author,
-            created_at=values.shown_instant(one.created_at),
-            reverted_at=values.shown_instant(one.reverted_at),
-        )
-        for one in found
-    ]
-    return Answer(200, CorrectionsOut(shown))
+    return Answer(200, CorrectionsOut([*map(correction_out, found)]))
 
 
 async def list_adjustments(context: ApiContext, call: Call) -> Answer:
@@ -260,18 +202,9 @@ async def _effect(context: ApiContext, call: Call, effect: CorrectionEffect) -> 
     schema = await context.metrics.lookup(code)
     decimals = {code: None if schema is None else schema.places}
     changes = [change for change in effect.changes if covered is None or change.metric_code in covered]
-    return EffectOut(
-        period=_period_of(effect.terms),
-        events=effect.events,
-        out_already=effect.out_already,
-        changes=[ChangeOut(**change_fields(one, await _decimals(context, one))) for one in changes],
-        change_count=effect.change_count - len(effect.changes) + len(changes),
-        examples=[event_out(event, decimals) for event in effect.examples],
-        firsts=[event_out(event, decimals) for event in effect.firsts],
-        until=effect.terms.until,
-        is_new=effect.is_new,
-        joined=effect.joined or msgspec.UNSET,
-    )
+    totals = {one.metric_code: await _decimals(context, one) for one in changes}
+    count = effect.change_count - len(effect.changes) + len(changes)
+    return effect_out(msgspec.structs.replace(effect, changes=changes, change_count=count), decimals, totals)
 
 
 async def _adjustments(context: ApiContext, found: Sequence[Adjustment]) -> AdjustmentsOut:

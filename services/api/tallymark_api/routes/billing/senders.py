@@ -7,13 +7,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from tallymark import Backlog, Sender
 from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Route
+from tallymark_documents.senders import SenderOut, sender_out
 from tallymark_protocol.definitions.senders import STRIPE_URL, ReportTime, SenderKind
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.limits import SENDER_CUSTOMERS_MAX
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 
 class NewSender(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -61,54 +60,6 @@ class ReportSettlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     taken: bool
 
 
-class BacklogOut(msgspec.Struct, frozen=True):
-    """Usage that wasn't reported or invoiced, in the metric's units."""
-
-    amount: str
-    accounts: int
-    examples: list[str]
-
-
-class UnclearOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A report that the destination may or may not have received."""
-
-    identifier: str
-    account: str
-    start: str
-    end: str
-    amount: str
-
-
-class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A sender, without its secret, and how far it was behind at `checked_at`."""
-
-    id: str
-    kind: str
-    url: str
-    metric: str
-    event_name: str
-    name: str
-    accounts: list[str]
-    start: str
-    created_at: str
-    in_units: bool
-    report_time: str  # which second of an hour its reports carry: "end" or "start"
-    paused: str  # why nothing is sent; "" while it is
-    last_error: str
-    checked_at: str | None
-    behind: BacklogOut
-    without_customer: BacklogOut
-    refused: BacklogOut
-    too_old: BacklogOut
-    shared_customer: BacklogOut
-    withheld: BacklogOut  # overage under a hard limit or in a trial
-    uninvoiced: BacklogOut  # reported, and on no invoice of Stripe
-    uninvoiced_metric: str  # has that usage by account, time and reason
-    unclear: list[UnclearOut]
-    unclear_count: int
-    notes: list[str]  # warnings that don't stop the reports
-
-
 class SendersOut(msgspec.Struct, frozen=True):
     """All senders, the oldest first."""
 
@@ -121,53 +72,10 @@ class CustomersOut(msgspec.Struct, frozen=True):
     count: int
 
 
-def _backlog(found: Backlog) -> BacklogOut:
-    return BacklogOut(f"{found.amount:f}", found.accounts, found.examples)
-
-
-def _document(sender: Sender) -> SenderOut:
-    return SenderOut(
-        id=sender.id,
-        kind=sender.kind,
-        url=sender.url,
-        metric=sender.metric_code,
-        event_name=sender.event_name,
-        name=sender.name,
-        accounts=sender.accounts,
-        start=rfc3339(to_ns(sender.start)),
-        created_at=rfc3339(to_ns(sender.created_at)),
-        report_time=sender.report_time,
-        in_units=sender.in_units,
-        paused=sender.paused,
-        last_error=sender.last_error,
-        checked_at=None if sender.checked_at is None else rfc3339(to_ns(sender.checked_at)),
-        behind=_backlog(sender.behind),
-        without_customer=_backlog(sender.unknown),
-        refused=_backlog(sender.refused),
-        too_old=_backlog(sender.expired),
-        shared_customer=_backlog(sender.shared),
-        withheld=_backlog(sender.withheld),
-        uninvoiced=_backlog(sender.uninvoiced),
-        uninvoiced_metric=sender.uninvoiced_code,
-        unclear=[
-            UnclearOut(
-                identifier=one.identifier,
-                account=one.account,
-                start=rfc3339(one.period.start_ns),
-                end=rfc3339(one.period.end_ns),
-                amount=f"{one.amount:f}",
-            )
-            for one in sender.unclear
-        ],
-        unclear_count=sender.unclear_count,
-        notes=sender.notes,
-    )
-
-
 async def list_senders(context: ApiContext, _: Call) -> Answer:
     """Return all senders."""
     found = await context.client.senders.list(timeout=limits.CALL_SECONDS)
-    return Answer(200, SendersOut([_document(sender) for sender in found]))
+    return Answer(200, SendersOut([sender_out(sender) for sender in found]))
 
 
 async def create_sender(context: ApiContext, call: Call) -> Answer:
@@ -186,7 +94,7 @@ async def create_sender(context: ApiContext, call: Call) -> Answer:
         in_units=wanted.in_units,
         timeout=limits.CALL_SECONDS,
     )
-    return Answer(201, _document(made))
+    return Answer(201, sender_out(made))
 
 
 def _url(url: str) -> str:
@@ -199,7 +107,7 @@ def _url(url: str) -> str:
 async def get_sender(context: ApiContext, call: Call) -> Answer:
     """Return a sender."""
     return Answer(
-        200, _document(await context.client.senders.get(call.path["id"], timeout=limits.CALL_SECONDS))
+        200, sender_out(await context.client.senders.get(call.path["id"], timeout=limits.CALL_SECONDS))
     )
 
 
@@ -212,7 +120,7 @@ async def delete_sender(context: ApiContext, call: Call) -> Answer:
 async def pause_sender(context: ApiContext, call: Call) -> Answer:
     """Have a sender send nothing."""
     found = await context.client.senders.pause(call.path["id"], timeout=limits.CALL_SECONDS)
-    return Answer(200, _document(found))
+    return Answer(200, sender_out(found))
 
 
 async def resume_sender(context: ApiContext, call: Call) -> Answer:
@@ -221,7 +129,7 @@ async def resume_sender(context: ApiContext, call: Call) -> Answer:
     found = await context.client.senders.resume(
         call.path["id"], start=wanted.start, timeout=limits.CALL_SECONDS
     )
-    return Answer(200, _document(found))
+    return Answer(200, sender_out(found))
 
 
 async def settle_report(context: ApiContext, call: Call) -> Answer:
@@ -230,7 +138,7 @@ async def settle_report(context: ApiContext, call: Call) -> Answer:
     found = await context.client.senders.settle(
         call.path["id"], wanted.identifier, taken=wanted.taken, timeout=limits.CALL_SECONDS
     )
-    return Answer(200, _document(found))
+    return Answer(200, sender_out(found))
 
 
 async def set_customers(context: ApiContext, call: Call) -> Answer:

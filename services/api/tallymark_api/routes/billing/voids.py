@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 
-from tallymark import Explanation, InvalidRequestError, MetricSchema, Voided
+from tallymark import InvalidRequestError, MetricSchema
 from tallymark_api import limits
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
-from tallymark_api.routes.allowances.feature_usage import RefusalDocuments, refusal_documents
-from tallymark_api.routes.metering.event_lists import event_out
+from tallymark_api.routes.allowances.feature_usage import refusal_documents
 from tallymark_documents import values
-from tallymark_documents.periods import PeriodParams, interval
-from tallymark_documents.usage import EventOut, Interval
+from tallymark_documents.corrections import ExplanationOut, VoidedOut, explanation_out, voided_out
+from tallymark_documents.periods import PeriodParams
 from tallymark_protocol.errors import ErrorCode, NotFoundError
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.rules.access import Right, covers_feature
 
 
@@ -41,63 +39,11 @@ class EventToAmend(EventToVoid, frozen=True, forbid_unknown_fields=True, kw_only
     properties: dict[str, str | None] | None = None
 
 
-class VoidedOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A voided event."""
-
-    event: EventOut
-    reason: str
-    is_new: Annotated[bool, Meta(description="False if an earlier request already voided the event.")]
-    kept_by: Annotated[
-        list[str] | msgspec.UnsetType,
-        Meta(description="Other metrics that still count their copy of the event."),
-    ] = msgspec.UNSET
-
-
 class ExplainParams(PeriodParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/explain` and `/v1/statement`."""
 
     account: str
     metric: str
-
-
-class LineOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a total. Voided events are subtracted."""
-
-    kind: Literal["events", "load", "voided"]
-    load: str | msgspec.UnsetType = msgspec.UNSET
-    total: str | None
-    count: int
-    account: str | msgspec.UnsetType = msgspec.UNSET  # a joined account, to which the events were sent
-
-
-class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
-    """What a total is made of."""
-
-    account: str
-    metric: str
-    period: Interval
-    total: str | None
-    count: int
-    lines: list[LineOut]
-    duplicates: Annotated[int, Meta(description="Duplicate events, which count once.")]
-    rejected: Annotated[dict[str, int], Meta(description="Events that were refused, by reason.")]
-    refused_since: Annotated[
-        str | None, Meta(description="Refused events up to this time aren't known; null: all are known.")
-    ]
-    refusals: (
-        Annotated[
-            RefusalDocuments,
-            Meta(description="The account's refusals for the feature that the metric draws on."),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
-    closed: (
-        Annotated[
-            str | None,
-            Meta(description="The total on the closed bill. Later changes are adjustments."),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
 
 
 async def void_event(context: ApiContext, call: Call) -> Answer:
@@ -112,7 +58,7 @@ async def void_event(context: ApiContext, call: Call) -> Answer:
         reason=wanted.reason,
         timeout=limits.CALL_SECONDS,
     )
-    return Answer(200, _voided(found, schema))
+    return Answer(200, voided_out(found, schema))
 
 
 async def amend_event(context: ApiContext, call: Call) -> Answer:
@@ -130,7 +76,7 @@ async def amend_event(context: ApiContext, call: Call) -> Answer:
         reason=wanted.reason,
         timeout=limits.CALL_SECONDS,
     )
-    return Answer(200, _voided(found, schema))
+    return Answer(200, voided_out(found, schema))
 
 
 async def explain(context: ApiContext, call: Call) -> Answer:
@@ -139,7 +85,7 @@ async def explain(context: ApiContext, call: Call) -> Answer:
     account = values.account(params.account)
     period = await billed_period(context.client, params, params.metric, account)
     found = await context.client.explain(account, params.metric, period, timeout=limits.CALL_SECONDS)
-    document = _explained(found, params.account)
+    document = explanation_out(found, params.account)
     if found.refusals is not None and covers_feature(call.permissions, found.refusals.feature):
         document = msgspec.structs.replace(
             document, refusals=await refusal_documents(context, found.refusals)
@@ -173,40 +119,6 @@ def _place(text: str | None) -> tuple[int, int] | None:
             f"{text!r:.40} isn't a place: write a partition and an offset, such as 3:17"
         )
     return int(partition), int(offset)
-
-
-def _voided(found: Voided, schema: MetricSchema) -> VoidedOut:
-    return VoidedOut(
-        event=event_out(found.event, {schema.code: schema.places}),
-        reason=found.reason,
-        is_new=found.is_new,
-        kept_by=list(found.kept_by) or msgspec.UNSET,
-    )
-
-
-def _explained(found: Explanation, account: str) -> ExplanationOut:
-    refused = found.refused
-    return ExplanationOut(
-        account=account,
-        metric=found.metric_code,
-        period=interval(found.period),
-        total=values.text_of(found.value.total),
-        count=found.value.count,
-        lines=[
-            LineOut(
-                kind=line.kind,  # type: ignore[arg-type]
-                load=line.load or msgspec.UNSET,
-                total=values.text_of(line.value.total),
-                count=line.value.count,
-                account=line.account or msgspec.UNSET,
-            )
-            for line in found.lines
-        ],
-        duplicates=refused.duplicates,
-        rejected={reason.name.lower(): count for reason, count in refused.rejected.items()},
-        refused_since=None if refused.since is None else rfc3339(to_ns(refused.since)),
-        closed=msgspec.UNSET if found.closed is None else values.text_of(found.closed.total),
-    )
 
 
 _CORRECTING = Permit(

@@ -7,15 +7,15 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from tallymark import Billing, InvalidRequestError
+from tallymark import InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.requests.cursors import decoded, encoded
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Route, always, nothing
 from tallymark_api.routes.metering.changes import ACCOUNTS_MAX, Search
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
-from tallymark_documents.periods import interval
-from tallymark_documents.usage import Account, Accounts, Interval, NamedAccount
+from tallymark_documents.accounts import BillingDocument, billing_document
+from tallymark_documents.usage import Account, Accounts, NamedAccount
 from tallymark_protocol.rules.access import Right
 from tallymark_protocol.values.name_search import name_test
 
@@ -89,26 +89,6 @@ class BillingParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = None
 
 
-class BillingDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's billing month. All fields are null if the account has no billing day."""
-
-    day: int | None = None
-    time_zone: str | None = None
-    period: Interval | None = None
-    next_day: Annotated[
-        int | None,
-        Meta(description="The latest setting. A change takes effect when the current billing month ends."),
-    ] = None
-    next_time_zone: str | None = None
-    time_of_day: Annotated[
-        str | None,
-        Meta(
-            description="At which the billing month starts, such as 14:00:00. A subscription's anchor sets it."
-        ),
-    ] = None
-    next_time_of_day: str | None = None
-
-
 async def set_billing(context: ApiContext, call: Call) -> Answer:
     """Give an account a billing day and a time zone."""
     wanted: NewBilling = call.document
@@ -119,7 +99,7 @@ async def set_billing(context: ApiContext, call: Call) -> Answer:
         since=wanted.since,
         timeout=limits.CALL_SECONDS,
     )
-    return Answer(200, _billing_document(found))
+    return Answer(200, billing_document(found))
 
 
 async def get_billing(context: ApiContext, call: Call) -> Answer:
@@ -127,13 +107,7 @@ async def get_billing(context: ApiContext, call: Call) -> Answer:
     found = await context.client.accounts.billing(
         named_account(call), at=call.params.at, timeout=limits.CALL_SECONDS
     )
-    return Answer(200, _billing_document(found))
-
-
-def _billing_document(found: Billing | None) -> BillingDocument:
-    if found is None:
-        return BillingDocument()
-    return BillingDocument(**msgspec.to_builtins(found) | {"period": interval(found.period)})
+    return Answer(200, billing_document(found))
 
 
 ROUTES = [

@@ -7,11 +7,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from tallymark.cluster.erasures import Erasure as Found
 from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Repeats, Route
 from tallymark_documents import values
-from tallymark_protocol.periods.instants import rfc3339
+from tallymark_documents.accounts import Erasure, erasure_document
 
 
 class NewErasure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -20,24 +19,10 @@ class NewErasure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     account: Annotated[str | int, Meta(description="The account's name or number.")]
 
 
-class Erasure(msgspec.Struct, frozen=True):
-    """The erasure of an account."""
-
-    account_id: Annotated[str, Meta(description="The number under which the account's totals are kept.")]
-    requested_at: str
-    finished_at: Annotated[str | None, Meta(description="When a request found that no data remains.")]
-    left: Annotated[list[str], Meta(description="Where data remains; empty in a list of erasures.")]
-
-
 class Erasures(msgspec.Struct, frozen=True):
     """All erasures, the oldest first."""
 
     erasures: list[Erasure]
-
-
-def _document(found: Found) -> Erasure:
-    finished = None if found.finished_ns is None else rfc3339(found.finished_ns)
-    return Erasure(str(found.account_id), rfc3339(found.requested_ns), finished, list(found.left))
 
 
 async def erase(context: ApiContext, call: Call) -> Answer:
@@ -45,19 +30,19 @@ async def erase(context: ApiContext, call: Call) -> Answer:
     found = await context.client.accounts.erase(
         values.account(call.document.account), timeout=limits.CALL_SECONDS
     )
-    return Answer(200 if found.is_finished else 202, _document(found))
+    return Answer(200 if found.is_finished else 202, erasure_document(found))
 
 
 async def get_erasure(context: ApiContext, call: Call) -> Answer:
     """Return what is left of an erased account."""
     found = await context.client.accounts.erasure(call.path["account"], timeout=limits.CALL_SECONDS)
-    return Answer(200, _document(found))
+    return Answer(200, erasure_document(found))
 
 
 async def list_erasures(context: ApiContext, _: Call) -> Answer:
     """Return all erasures."""
     found = await context.client.accounts.erasures(timeout=limits.CALL_SECONDS)
-    return Answer(200, Erasures([_document(one) for one in found]))
+    return Answer(200, Erasures([erasure_document(one) for one in found]))
 
 
 ROUTES = [

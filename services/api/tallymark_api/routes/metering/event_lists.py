@@ -5,12 +5,10 @@ Also has helpers that other list routes share.
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
-from tallymark import StoredEvent
 from tallymark.history.corrections import voided_among
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
@@ -18,8 +16,9 @@ from tallymark_api.requests.periods import listed_range
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import values
 from tallymark_documents.copied_events import copies_among
+from tallymark_documents.events import event_out
 from tallymark_documents.periods import PeriodParams
-from tallymark_documents.usage import EventOut, Events
+from tallymark_documents.usage import Events
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -63,28 +62,6 @@ async def list_events(context: ApiContext, call: Call) -> Answer:
         for place in [(event.partition, event.offset)]
     )
     return Answer(200, await with_rows(Events([], page.next or None), "events", shown))
-
-
-def event_out(
-    event: StoredEvent, decimals: dict[str, int | None], *, is_voided: bool = False, copy_of: str = ""
-) -> EventOut:
-    """Return an event as documents have it."""
-    value: Any = event.value
-    return EventOut(
-        account=event.account,
-        metric=event.metric_code,
-        value=value if isinstance(value, str) else values.shown(value, decimals.get(event.metric_code)),
-        time=rfc3339(event.timestamp_ns),
-        stored_at=rfc3339(event.stored_at_ns),
-        id=None if event.id is None else event.id_text,
-        properties=event.properties,
-        operation=event.operation_type.name.lower(),
-        place=f"{event.partition}:{event.offset}",
-        load=event.load or msgspec.UNSET,
-        voided=is_voided or msgspec.UNSET,
-        copy_of=copy_of or msgspec.UNSET,
-        correction=event.correction or msgspec.UNSET,
-    )
 
 
 async def shown_decimals(context: ApiContext, whole: str, codes: set[str]) -> dict[str, int | None]:

@@ -11,9 +11,9 @@ from tallymark import Join
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route, nothing
 from tallymark_documents import values
+from tallymark_documents.accounts import JoinOut, join_out
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.rules.access import Right, covers_feature
 
 
@@ -32,23 +32,6 @@ class Separation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     move_credits: Annotated[
         bool, Meta(description="Move back the remainder of the credits that the join moved.")
     ] = True
-
-
-class JoinOut(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's latest join."""
-
-    account: str
-    account_id: str
-    into: str
-    into_id: str
-    is_joined: Annotated[bool, Meta(description="False if the accounts were separated again.")]
-    changed_at: str
-    credits: Annotated[
-        dict[str, str] | None,
-        Meta(
-            description="The credits moved, per feature. Null: the request was interrupted and must be retried."
-        ),
-    ]
 
 
 class JoinsOut(msgspec.Struct, frozen=True):
@@ -85,20 +68,12 @@ async def list_joins(context: ApiContext, call: Call) -> Answer:
 
 
 async def _document(context: ApiContext, call: Call, found: Join) -> JoinOut:
-    moved = {}
-    for feature, amount in (found.credits or {}).items():
+    decimals = {}
+    for feature in found.credits or {}:
         if covers_feature(call.permissions, feature):
             schema = await context.metrics.lookup(grants_metric(feature))
-            moved[feature] = values.shown(amount, None if schema is None else schema.decimals)
-    return JoinOut(
-        account=found.account,
-        account_id=str(found.account_id),
-        into=found.into,
-        into_id=str(found.into_id),
-        is_joined=found.is_joined,
-        changed_at=rfc3339(to_ns(found.changed_at)),
-        credits=None if found.credits is None else moved,
-    )
+            decimals[feature] = None if schema is None else schema.decimals
+    return join_out(found, decimals)
 
 
 async def _needs(_: ApiContext, call: Call) -> Reading:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-from collections.abc import Callable
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError, NotFoundError, Totals
+from tallymark import InvalidRequestError, NotFoundError
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import values
 from tallymark_documents.periods import PeriodParams, interval, period_of
-from tallymark_documents.usage import Usage, UsageRow
+from tallymark_documents.totals import usage_document, usage_row
+from tallymark_documents.usage import Usage
 from tallymark_documents.values import shown_group
 from tallymark_protocol.periods.instants import from_ns
 from tallymark_protocol.rules.access import Right
@@ -71,9 +71,6 @@ async def usage(context: ApiContext, call: Call) -> Answer:
         if schema is None:
             raise NotFoundError(f"there is no metric {params.metric!r:.80}")
 
-    def shown(totals: Totals) -> str | None:
-        return values.text_of(totals.total if schema is None else values.whole_total(totals, schema))
-
     if params.group_by:
         keys = params.group_by.split(",")
         groups = await client.breakdown(
@@ -87,9 +84,9 @@ async def usage(context: ApiContext, call: Call) -> Answer:
             alone=alone,
         )
         rows = (
-            _row(
+            usage_row(
                 item.value,
-                shown,
+                schema,
                 group={key: shown_group(item.group[key]) for key in keys},
                 period=msgspec.UNSET if item.period is None else interval(item.period),
             )
@@ -108,7 +105,7 @@ async def usage(context: ApiContext, call: Call) -> Answer:
         )
         used = [number for number, (_, item) in enumerate(series) if item.has_usage or not has_open_series]
         found_series = series[used[0] : used[-1] + 1] if used else []
-        rows = (_row(item, shown, period=interval(bounds)) for bounds, item in found_series)
+        rows = (usage_row(item, schema, period=interval(bounds)) for bounds, item in found_series)
         return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
     if account is not None and period == _CURRENT and not filters and not alone:
         asked = client.query_realtime(account, params.metric)  # the same total, without a plan of buckets
@@ -118,25 +115,11 @@ async def usage(context: ApiContext, call: Call) -> Answer:
     if account is None and params.limit and not alone:
         best = client.top_accounts(params.metric, period, limit=params.limit, filters=filters)
         found, ranking = await asyncio.gather(asked, best)
-        largest = [_row(item.value, shown, account=item.account) for item in ranking]
+        largest = [usage_row(item.value, schema, account=item.account) for item in ranking]
     else:
         found = await asked
-    return Answer(
-        200,
-        Usage(
-            metric=params.metric,
-            account=named,
-            period=interval(found.period),
-            total=shown(found.value),
-            decimals=msgspec.UNSET if schema is None else schema.total_decimals,
-            count=found.count,
-            accounts=msgspec.UNSET if found.value.accounts is None else found.value.accounts,
-            last_event_at=values.shown_instant(found.value.last_event_at),
-            alert_flags=msgspec.UNSET if account is None else found.value.alert_flags,
-            rows=msgspec.UNSET if account is not None else largest,
-            **_amounts(found.value),
-        ),
-    )
+    rows_of_all = largest if account is None else None
+    return Answer(200, usage_document(found, params.metric, named, schema, rows_of_all))
 
 
 def asked_account(call: Call) -> int | str | None:
@@ -167,17 +150,6 @@ def _latest(now_ns: int, unit: str | None) -> dt.date:
     """Return a date behind all events, with which a minute, hour, day or month ends by the clocks of any time zone."""
     day = (from_ns(now_ns) + _AHEAD).date()
     return day if unit != "month" else (day.replace(day=1) + dt.timedelta(days=31)).replace(day=1)
-
-
-def _row(totals: Totals, shown: Callable[[Totals], str | None], **fields: Any) -> UsageRow:
-    return UsageRow(total=shown(totals), count=totals.count, **_amounts(totals), **fields)
-
-
-def _amounts(totals: Totals) -> dict[str, Any]:
-    """Return the fields that only a metric over time has."""
-    if totals.held is None:
-        return {}
-    return {"amount": values.text_of(totals.amount), "average": values.text_of(totals.average)}
 
 
 ROUTES = [
