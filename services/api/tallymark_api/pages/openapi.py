@@ -52,7 +52,7 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
                 "description": "The file.",
                 "content": {route.answer_media: {"schema": {"type": "string"}}},
             }
-        return {"description": (kind.__doc__ or "").splitlines()[0], "content": content(kind)}
+        return {"description": " ".join((kind.__doc__ or "").split()), "content": content(kind)}
 
     problems = {
         str(status): {"description": TITLES[status], "content": content(Problem, "application/problem+json")}
