@@ -1,4 +1,4 @@
-// The section with invoice exports, and what to check before invoices go out.
+// The section with invoice exports, and the checklist for invoicing.
 
 import { ask, metricPath, textOf } from "../common/api.js";
 import { h, link, saveText, table } from "../common/elements.js";
@@ -13,7 +13,7 @@ const MONTH_MS = 32 * 86_400_000;
 /** Asks as `ask` does. A key that may not know the answer gets an empty document. */
 const known = (route) => ask(route).catch((error) => (error.status === 403 ? {} : Promise.reject(error)));
 
-/** Returns a metric's row: the corrections of a range, and the loads and adjustments that wait. */
+/** Returns a metric's row: the corrections of a range, and the loads and adjustments that are still open. */
 async function rowOf(metric, span) {
   const [{ loads = [] }, { corrections = [] }, { adjustments = [] }] = await Promise.all([
     known(metricPath(metric.code, "loads")), known(metricPath(metric.code, "corrections")), known(metricPath(metric.code, "adjustments")),
@@ -28,7 +28,7 @@ async function rowOf(metric, span) {
   const waiting = [staged.length && `${many(staged.length, "load")} not applied yet`, adjustments.length && `${many(adjustments.length, "adjustment")} not invoiced yet`].filter(Boolean);
   return [metricLink(metric.code, span.settings),
     (named(within) || "none") + (earlier.length ? `; in the month before: ${named(earlier)}` : ""),
-    waiting.length ? h("span", { class: "warn" }, waiting.join(", ")) : "nothing"];
+    waiting.length ? h("span", { class: "warn" }, waiting.join(", ")) : "none"];
 }
 
 async function senderLines() {
@@ -48,8 +48,8 @@ async function exportButtons({ period, name }) {
 
 /** Returns the section that says whether a range can be invoiced, with its exports. */
 export function invoices(metrics, span) {
-  return live("Before invoices go out", async () => {
+  return live("Invoice checklist", async () => {
     const [rows, senders, exports] = await Promise.all([each(metrics, (metric) => rowOf(metric, span)), senderLines(), span.period?.length === 7 && exportButtons(span)]);
-    return [table([["metric", false], ["corrections", false], ["waiting", false]], rows, "No metrics."), senders, exports];
+    return [table([["metric", false], ["corrections", false], ["still open", false]], rows, "No metrics."), senders, exports];
   }, { class: "wide" });
 }
