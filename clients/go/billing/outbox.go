@@ -224,8 +224,8 @@ func (o *outbox) checkRoom(size int64, now time.Time) error {
 func (o *outbox) next(most int) (batch, error) {
 	o.mutex.Lock()
 	var from *segment
-	if place := slices.IndexFunc(o.own, func(one *segment) bool { return one.sent < one.end }); place >= 0 {
-		from = o.own[place]
+	if index := slices.IndexFunc(o.own, func(one *segment) bool { return one.sent < one.end }); index >= 0 {
+		from = o.own[index]
 	}
 	if o.isAdoptedsTurn = !o.isAdoptedsTurn; len(o.adopted) > 0 && (from == nil || o.isAdoptedsTurn) {
 		from = o.adopted[0]

@@ -201,11 +201,11 @@ func (t *tracker) adopt() error {
 }
 
 func (t *tracker) waitSettled(ctx context.Context) error {
-	for mark := t.box.progress().added; ; {
+	for target := t.box.progress().added; ; {
 		t.mutex.Lock()
 		changed := t.changed
 		t.mutex.Unlock()
-		if now := t.box.progress(); now.settled >= mark && !now.hasAdopted {
+		if now := t.box.progress(); now.settled >= target && !now.hasAdopted {
 			return nil
 		}
 		select {
@@ -297,8 +297,8 @@ func (t *tracker) send() {
 
 // drain sends the events that wait now. Later events have left a signal in wake.
 func (t *tracker) drain() {
-	mark, most, pause := t.box.progress().added, trackedEvents, firstPause
-	for now := t.box.progress(); now.settled < mark || now.hasAdopted; now = t.box.progress() {
+	target, most, pause := t.box.progress().added, trackedEvents, firstPause
+	for now := t.box.progress(); now.settled < target || now.hasAdopted; now = t.box.progress() {
 		var next batch
 		var entries []entry
 		var err error

@@ -460,7 +460,7 @@ export class Client {
     while (!signal?.aborted && !this.#isClosed) {
       const page = await this.listAlerts({ ...choice, cursor, signal }).catch((error) => (signal?.aborted || error.code === "unavailable" ? undefined : Promise.reject(error)));
       // The cursor of a page's last alert goes on behind the page; that of the others repeats the page.
-      if (page) yield* page.alerts.map((alert, place) => ({ ...alert, cursor: place === page.alerts.length - 1 ? page.cursor : cursor }));
+      if (page) yield* page.alerts.map((alert, index) => ({ ...alert, cursor: index === page.alerts.length - 1 ? page.cursor : cursor }));
       cursor = page?.cursor ?? cursor;
       if (!page?.more) await pause(POLL_MS, signal);
     }

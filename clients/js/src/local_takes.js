@@ -76,7 +76,7 @@ export class LocalTakes {
     let taken;
     if (share?.covers(cost, places, nowMs)) {
       try {
-        share.mark = this.#tracker.add(eventText({ account, metric, value, time: timeText(share.serverMs(nowMs)), properties }, id ?? newId()));
+        share.sequence = this.#tracker.add(eventText({ account, metric, value, time: timeText(share.serverMs(nowMs)), properties }, id ?? newId()));
         taken = share.take(cost);
       } catch (error) {
         if (!(error instanceof OutboxFullError)) throw error; // the server stores the event if it can
@@ -213,8 +213,8 @@ export class LocalTakes {
     }));
   }
 
-  async #release(account, { id, feature, mark }) {
-    if (await this.#tracker.waitSettled(mark, RESERVED_MS)) {
+  async #release(account, { id, feature, sequence }) {
+    if (await this.#tracker.waitSettled(sequence, RESERVED_MS)) {
       await this.#post("/v1/reservations/settle", { account, feature, id }).then(() => this.#tracker.notes?.delete(id), (error) => this.#report("a share stays reserved for up to 15 minutes", error));
     }
     if (!this.#isClosed) this.#tracker.notes?.delete(id); // it has expired, or nobody can release it

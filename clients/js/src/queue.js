@@ -19,7 +19,7 @@ export function nextRequest(entries, most) {
   return entries.slice(0, count);
 }
 
-/** Makes one attempt to store the events of some entries. Returns the refusals by the entry's place; all other events are stored. */
+/** Makes one attempt to store the events of some entries. Returns the refusals by the entry's position; all other events are stored. */
 export const postEvents = async (requests, entries, signal, timeoutMs = ATTEMPT_MS, { query = "", headers } = {}) => {
   const request = { body: `[${entries.map(({ text }) => text).join(",")}]`, headers, timeoutMs, signal };
   const answer = await requests.attempt("POST", `/v1/events${query}`, request).catch((error) => (error.code === "events_refused" ? error.problem : Promise.reject(error)));
@@ -139,9 +139,9 @@ export class Queue {
 
   /** Takes some events out of the queue; `outcome` notes in its call what has become of each. */
   #settle(entries, outcome) {
-    entries.forEach((entry, place) => {
+    entries.forEach((entry, position) => {
       if (entry.isSettled) return; // its call was given up while the request was under way
-      outcome(entry, place);
+      outcome(entry, position);
       entry.isSettled = true;
       this.#bytes -= bytesOf(entry);
       if (--entry.call.open) return;
@@ -188,7 +188,7 @@ export class Queue {
   /** Sends some events, and settles them if the answer has the outcome of each. */
   async #attempt(entries) {
     const refused = await postEvents(this.#requests, entries, this.#signal());
-    this.#settle(entries, (entry, place) => refused.has(place) && entry.call.reject(entry.index, entry.event, refused.get(place)));
+    this.#settle(entries, (entry, position) => refused.has(position) && entry.call.reject(entry.index, entry.event, refused.get(position)));
   }
 }
 

@@ -36,7 +36,7 @@ export class Requests {
   #addresses;
   #headers;
   #fetch;
-  #place = 0;
+  #addressIndex = 0;
   #probing; // the probe that is under way, with its `answer` and its `aborting`
 
   constructor(addresses, { key, fetch }) {
@@ -73,14 +73,14 @@ export class Requests {
 
   /** Makes one attempt, and returns the answer's document. Throws UnavailableError where another attempt may help, with `isSilent` after a timeout. */
   async attempt(method, path, { body, headers, timeoutMs, signal }) {
-    const place = this.#place;
-    const address = this.#addresses[place];
+    const index = this.#addressIndex;
+    const address = this.#addresses[index];
     const aborting = new AbortController();
     const abort = () => aborting.abort();
     const timer = setTimeout(abort, Math.min(timeoutMs, TIMER_MS_MAX));
     signal?.addEventListener("abort", abort);
     const unavailable = (message, details, isSilent = false) => {
-      this.#place = (place + 1) % this.#addresses.length;
+      this.#addressIndex = (index + 1) % this.#addresses.length;
       return Object.assign(new UnavailableError(`${address}: ${message}`, { code: "unavailable", ...details }), isSilent && { isSilent });
     };
     let answer, text;

@@ -30,7 +30,7 @@ export function wantedText(amount, places) {
 
 /** Times are in milliseconds on the monotonic clock. */
 export class Share {
-  mark = 0; // of the tracker, behind the last event that was taken from the share
+  sequence = 0; // in the tracker, of the last event that was taken from the share
   #answer;
   #granted;
   #remaining;

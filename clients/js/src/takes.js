@@ -18,7 +18,7 @@ export class Takes {
   #onError;
   #unreported = new Map(); // such takes since the last report, by metric
   #timer; // holds the next report back
-  #lastRefund = 0; // its mark in the queue
+  #lastRefund = 0; // its sequence number in the queue
 
   constructor(localTakes, tracker, post, onError) {
     this.#localTakes = localTakes;

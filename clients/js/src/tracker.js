@@ -74,7 +74,7 @@ export class Tracker {
     return this.#box.isDurable;
   }
 
-  /** Queues the text of an entry. Returns a mark for `waitSettled`. */
+  /** Queues the text of an entry. Returns its sequence number, for `waitSettled`. */
   add(text) {
     if (this.#isClosed) throw new IngestError("the client is closed", { events: eventsOf({ text }), code: "closed" });
     this.#box.append(text, Date.now(), false);
@@ -128,26 +128,26 @@ export class Tracker {
     }
   }
 
-  /** Waits until the events up to a mark are stored or refused. Returns false if the time is over first, or the tracker is closed. */
-  waitSettled(mark, timeoutMs) {
-    return this.#wait(() => this.isSettled(mark), timeoutMs, { isBackground: true });
+  /** Waits until the events up to a sequence number are stored or refused. Returns false if the time is over first, or the tracker is closed. */
+  waitSettled(sequence, timeoutMs) {
+    return this.#wait(() => this.isSettled(sequence), timeoutMs, { isBackground: true });
   }
 
   /** Waits for the entries that are queued by now. Unlike `flush`, it leaves refusals for the next flush to report. */
   waitQueued(timeoutMs) {
-    const mark = this.#box.added;
-    return this.#wait(() => this.isSettled(mark), timeoutMs);
+    const sequence = this.#box.added;
+    return this.#wait(() => this.isSettled(sequence), timeoutMs);
   }
 
-  isSettled(mark) {
-    return this.#box.settled >= mark;
+  isSettled(sequence) {
+    return this.#box.settled >= sequence;
   }
 
   /** Waits for the queued events, also those of dead clients. Returns whether they are stored, and none was refused or damaged since the last flush. */
   async flush(timeoutMs) {
     if (this.#box.isDurable && !this.#isClosed) this.#maintain(() => this.#box.adopt());
-    const mark = this.#box.added;
-    const isSettled = await this.#wait(() => this.#box.settled >= mark && !this.#box.hasAdopted, timeoutMs);
+    const sequence = this.#box.added;
+    const isSettled = await this.#wait(() => this.#box.settled >= sequence && !this.#box.hasAdopted, timeoutMs);
     const [hasFailed, hasDamage] = [this.#hasFailed, this.#box.takeDamage?.()];
     this.#hasFailed = false;
     return isSettled && !hasFailed && !hasDamage;
@@ -200,7 +200,7 @@ export class Tracker {
     for (let failures = 0, most = REQUEST_EVENTS; !this.#isClosed && !this.#box.isEmpty;) {
       if (!isBehind) await this.#linger();
       if (this.#isClosed) break;
-      const mark = this.#box.added;
+      const sequence = this.#box.added;
       let entries = [];
       try {
         const batch = this.#box.needsContact ? undefined : this.#box.next(most);
@@ -212,7 +212,7 @@ export class Tracker {
         } else {
           await this.#store(batch, entries);
           [failures, most, this.#failure] = [0, Math.min(REQUEST_EVENTS, 2 * most), undefined];
-          isBehind = this.#box.settled < mark || this.#box.hasAdopted || this.#waiters.size > 0;
+          isBehind = this.#box.settled < sequence || this.#box.hasAdopted || this.#waiters.size > 0;
         }
       } catch (error) {
         isBehind = true;
@@ -228,7 +228,7 @@ export class Tracker {
   /** Returns the entries that their callers' own attempts haven't dealt with. */
   async #unclaimed(entries) {
     const areDone = await Promise.all(entries.map(({ text }) => this.#claims.get(text)));
-    return entries.filter((_, place) => !areDone[place]);
+    return entries.filter((_, position) => !areDone[position]);
   }
 
   async #linger() {
@@ -279,18 +279,18 @@ export class Tracker {
     const isOfEvent = (error) => entries.length === 1 && OF_SOME_EVENT.has(error.status) && error.problem !== undefined;
     const refused = !events.length ? [] : await postEvents(this.#requests, events, this.#signal(), timeoutMs(), { query: cluster === undefined ? "" : "?partial=true", headers })
       .catch((error) => (isOfEvent(error) ? [[0, { code: error.code, message: error.message }]] : Promise.reject(error)));
-    for (const [place, why] of refused) {
-      if (why.code !== "conflict" || !JSON.parse(events[place].text).id.startsWith(TAKE_ID_PREFIX)) refusals.push({ ...why, entry: events[place] });
+    for (const [position, why] of refused) {
+      if (why.code !== "conflict" || !JSON.parse(events[position].text).id.startsWith(TAKE_ID_PREFIX)) refusals.push({ ...why, entry: events[position] });
     }
 
     for (const errands = fresh.filter(isErrand); errands.length && !this.#isClosed;) {
       const [some, signal] = [errands.splice(0, ERRANDS_AT_ONCE), this.#signal()];
       const send = (method, path, document) => this.#requests.attempt(method, path, { body: JSON.stringify(document), headers, timeoutMs: timeoutMs(), signal });
       const errors = await attemptErrands(some, send);
-      for (const [place, error] of errors.entries()) {
+      for (const [position, error] of errors.entries()) {
         if (error && !refusalOf(error)) throw error;
         if (error?.status === 403) await this.#requests.probe();
-        if (error) refusals.push({ ...refusalOf(error), entry: some[place] });
+        if (error) refusals.push({ ...refusalOf(error), entry: some[position] });
       }
     }
     return refusals;

@@ -39,7 +39,7 @@ from tallymark_protocol.values.scale import in_units
 METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total", "events")
 FEATURE_COLUMNS: Final = ("account", "account_id", "feature", "from", "to", "used", "included", "over")
 HARD_COLUMN: Final = "over_hard_limit"  # on request, behind these
-TOTAL: Final = 5  # the place of the total, which may begin with a minus, as the numbers behind it may
+TOTAL: Final = 5  # the column of the total, which may begin with a minus, as the numbers behind it may
 _ROWS: Final = 10_000  # written at once
 _ATTEMPTS_MAX: Final = 5  # where loads are applied meanwhile
 _NEGATIVE: Final = re.compile(r"-[0-9.]+")
@@ -368,7 +368,7 @@ class _Lines:
 
 
 def _safe(end: int, row: list[str]) -> list[str]:
-    """Return a row of a CSV file, whose numbers are before the place `end`.
+    """Return a row of a CSV file, whose numbers are before the column `end`.
 
     A spreadsheet would run a text that begins like a formula: it gets an apostrophe.
     """
@@ -376,7 +376,7 @@ def _safe(end: int, row: list[str]) -> list[str]:
         return row
     return [
         f"'{cell}"
-        if cell.startswith(_FORMULAS) and not (TOTAL <= place < end and _NEGATIVE.fullmatch(cell))
+        if cell.startswith(_FORMULAS) and not (TOTAL <= column < end and _NEGATIVE.fullmatch(cell))
         else cell
-        for place, cell in enumerate(row)
+        for column, cell in enumerate(row)
     ]

@@ -57,8 +57,8 @@ def send(api, body, path="/v1/files/preview?name=usage"):
 
 def test_a_file_that_nobody_waits_for_is_read_by_nobody(api):
     """Its process ends at once, also within a long step of a library; more files than places are no harm."""
-    connections = [send(api, ROWS) for _ in range(limits.FILE_PLACES + 2)]
-    wait_until(lambda: len(readers()) == limits.FILE_PLACES)
+    connections = [send(api, ROWS) for _ in range(limits.FILE_SLOTS + 2)]
+    wait_until(lambda: len(readers()) == limits.FILE_SLOTS)
     for connection in connections:
         connection.close()
     wait_until(lambda: not readers())

@@ -115,7 +115,7 @@ async def _months(context: ApiContext, schemas: list[MetricSchema]) -> dict[str,
 
     codes = [schema.code for schema in schemas]
     both = [await asyncio.gather(*map(count, codes)) for _ in range(2)]
-    return {code: [found[place] for found in both] for place, code in enumerate(codes)}
+    return {code: [found[index] for found in both] for index, code in enumerate(codes)}
 
 
 def _are_equal(one: _Months, other: _Months) -> bool:

@@ -2,7 +2,7 @@
 
 import { badge, facts, h, percent } from "./nodes.js";
 
-const NEARLY = 0.8; // the used share from which a bar warns
+const NEARLY = 0.8; // the used fraction from which a bar warns
 
 /** Returns a bar of amounts side by side. `isOpen`: usage may go on. Screen readers skip the bar, since the text has its figures. */
 function meter({ used, over = 0, held = 0, left, isOpen = false }) {

@@ -32,7 +32,7 @@ export function patch(parent, children) {
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
 }
 
-export const percent = (share) => `${(100 * share).toFixed(2)}%`;
+export const percent = (fraction) => `${(100 * fraction).toFixed(2)}%`;
 
 export const badge = (text, tone = "") => h("span", { class: `badge ${tone}` }, text);
 

@@ -56,12 +56,12 @@ def json_pieces(body: bytes, *, is_batch: bool = True) -> Generator[None, None, 
             )
         counts = np.cumsum(found)
         last = start
-        for place in between.tolist():
-            if place - cuts[-1] >= PIECE_BYTES and body[place + 1 : place + 64].lstrip()[:1] != b"]":
-                commas += int(counts[place - start] - counts[last - start])
+        for position in between.tolist():
+            if position - cuts[-1] >= PIECE_BYTES and body[position + 1 : position + 64].lstrip()[:1] != b"]":
+                commas += int(counts[position - start] - counts[last - start])
                 _check(commas)
-                cuts.append(place)
-                commas, last = 0, place
+                cuts.append(position)
+                commas, last = 0, position
         commas += int(counts[-1] - counts[last - start])
         _check(commas)
         is_text = int(not outside[-1])

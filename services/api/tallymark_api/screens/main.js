@@ -40,7 +40,7 @@ const SCREENS = [
 
 let shown = 0; // grows with each screen, so that a late answer doesn't replace a newer one
 
-function place() {
+function currentAddress() {
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
   const settings = new URLSearchParams(query);
   try {
@@ -77,8 +77,8 @@ function header(screen) {
     h("a", { class: "name", href: "#/overview" }, h("img", { src: "/screens/icon.svg", alt: "" }), "Tallymark"),
     find,
     h("button", { type: "button", class: "menu", "aria-expanded": "false", click: ({ target }) => target.setAttribute("aria-expanded", target.ariaExpanded !== "true") }, "Menu"),
-    h("nav", { "aria-label": "Screens" }, NAMES.map((group, number) => group.map(([name, text], place) =>
-      h("a", { href: `#/${name}`, class: number > 0 && place === 0 && "apart", "aria-current": name === current && "page" }, text)))),
+    h("nav", { "aria-label": "Screens" }, NAMES.map((group, number) => group.map(([name, text], index) =>
+      h("a", { href: `#/${name}`, class: number > 0 && index === 0 && "apart", "aria-current": name === current && "page" }, text)))),
     key.get() && h("button", { class: "leave", click: () => signOut() }, "Sign out"));
 }
 
@@ -104,7 +104,7 @@ function signIn(reason) {
 /** Shows the screen of the present address. */
 async function show() {
   const number = ++shown;
-  const [parts, settings] = place();
+  const [parts, settings] = currentAddress();
   const found = SCREENS.find(([wanted]) => wanted.length === parts.length && wanted.every((part, n) => part === null || part === parts[n]));
   const heading = NAMES.flat().find(([name]) => name === parts[0])?.[1] ?? parts[1] ?? "Events";
   const main = h("main", { "aria-busy": "true", tabindex: "-1" }, found && h("h1", {}, heading, h("small", {}, "…")));

@@ -147,7 +147,7 @@ class Checkout(msgspec.Struct, frozen=True):
         return charge is not None and 0 < charge.amount <= charge.amount_refunded
 
     def unrefunded(self, amount: int) -> int:
-        """Return the share of an amount that the customer still pays for, rounded down."""
+        """Return the part of an amount that the customer still pays for, rounded down."""
         charge = self._charge
         if not charge or not charge.amount_refunded:
             return amount

@@ -130,7 +130,7 @@ class Packs:
                 )
 
     async def _take_back(self, checkout: Checkout, account: int, feature: str) -> None:
-        """Lower a checkout's grants to the share that is still paid for. Used credits stay covered."""
+        """Lower a checkout's grants to the fraction that is still paid for. Used credits stay covered."""
         joins = [
             one for one in await self._client.accounts.joins() if account in {one.account_id, one.into_id}
         ]

@@ -60,12 +60,12 @@ def read_cloud_file(
             look.left_out[_NO_METRIC] = look.left_out.get(_NO_METRIC, 0) + part.left_out
         add_months(look.metrics, part.events, schemas)
         sealed = [
-            (event, place)
-            for event, place in zip(part.events, part.places, strict=True)
+            (event, position)
+            for event, position in zip(part.events, part.positions, strict=True)
             if isinstance(event.timestamp, int) and event.timestamp < open_ns.get(event.metric_code, 0)
         ]
         add_months(look.sealed, [event for event, _ in sealed], schemas)
-        look.add_sealed_rows([*{part.numbers[place] for _, place in sealed}])
+        look.add_sealed_rows([*{part.numbers[position] for _, position in sealed}])
         for code in part.metrics:
             look.metrics.setdefault(code, MetricPreview())
         if len(look.accounts) < ACCOUNTS_MAX:

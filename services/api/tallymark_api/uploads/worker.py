@@ -51,14 +51,14 @@ def main() -> None:
             os.close(descriptor)
 
 
-def _read_file(places: int, talk: int, life: int) -> NoReturn:
-    """Read a file, with memory by the places that it takes, and limited time on the processor."""
+def _read_file(slots: int, talk: int, life: int) -> NoReturn:
+    """Read a file, with memory by the slots that it takes, and limited time on the processor."""
     from tallymark_api.uploads.usage_files import serve
 
     system_calls.end_with(life)
     system_calls.lower_limit(resource.RLIMIT_CPU, limits.FILE_PROCESSOR_SECONDS)
     system_calls.lower_limit(resource.RLIMIT_CORE, 0)
-    memory_bytes = system_calls.limit_memory(places * limits.FILE_MEMORY_BYTES)
+    memory_bytes = system_calls.limit_memory(slots * limits.FILE_MEMORY_BYTES)
     serve(socket.socket(fileno=talk), memory_bytes)
     os._exit(0)
 

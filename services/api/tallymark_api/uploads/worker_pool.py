@@ -103,9 +103,9 @@ class FileReaders:
 
     def __init__(self) -> None:
         # A key has one file read at a time. Where no key is required, all callers are one, and have all
-        # places.
-        self._places: FairSemaphore[CallerId] = FairSemaphore(
-            limits.FILE_PLACES, lambda caller, held: not held or caller.kind is not CallerKind.KEY
+        # slots.
+        self._slots: FairSemaphore[CallerId] = FairSemaphore(
+            limits.FILE_SLOTS, lambda caller, held: not held or caller.kind is not CallerKind.KEY
         )
         self._waiting = Quota("files waiting to be read", count_max=limits.FILES_WAITING_MAX, size_max=0)
         self._program: subprocess.Popen[bytes] | None = None  # forks for each file
@@ -119,27 +119,27 @@ class FileReaders:
             BackpressureError: others have too many files read.
         """
         is_large = len(file) > limits.WORKBOOK_BYTES and file.startswith(_WORKBOOKS)
-        places = limits.FILE_PLACES if is_large else 1
+        slots = limits.FILE_SLOTS if is_large else 1
         self._waiting.take(caller, 0)
         try:
             async with asyncio.timeout(limits.FILE_WAIT_SECONDS):
-                await self._places.acquire(caller, places)
+                await self._slots.acquire(caller, slots)
         except TimeoutError:
             raise BackpressureError("other files take too long to be read") from None
         finally:
             self._waiting.release(caller, 0)
         try:
-            with self._process(places) as talk:
+            with self._process(slots) as talk:
                 reader, writer = await asyncio.open_connection(sock=talk)
                 try:
-                    yield FileReader(reader, writer, places * limits.FILE_MEMORY_BYTES)
+                    yield FileReader(reader, writer, slots * limits.FILE_MEMORY_BYTES)
                 finally:
                     writer.transport.abort()
         finally:
-            self._places.release(caller, places)
+            self._slots.release(caller, slots)
 
     @contextlib.contextmanager
-    def _process(self, places: int) -> Iterator[socket.socket]:
+    def _process(self, slots: int) -> Iterator[socket.socket]:
         """Return the socket for the messages of a new process, which ends with the block."""
         talk, theirs = socket.socketpair()
         end, life = os.pipe()
@@ -147,16 +147,16 @@ class FileReaders:
             ends.callback(os.close, life)
             try:
                 if CAN_FORK_WORKERS:
-                    self._fork(places, theirs.fileno(), end)
+                    self._fork(slots, theirs.fileno(), end)
                 else:
-                    ends.callback(_kill, _start([places], [theirs.fileno(), end]))
+                    ends.callback(_kill, _start([slots], [theirs.fileno(), end]))
             finally:
                 theirs.close()
                 os.close(end)
             talk.setblocking(False)
             yield talk
 
-    def _fork(self, places: int, *descriptors: int) -> None:
+    def _fork(self, slots: int, *descriptors: int) -> None:
         """Have the program fork, and start it first if it isn't running."""
         for _ in range(2):
             if self._control is None:
@@ -165,7 +165,7 @@ class FileReaders:
                     self._program = _start([], [theirs.fileno()])
                 self._control = control
             try:
-                socket.send_fds(self._control, [bytes([places])], descriptors)
+                socket.send_fds(self._control, [bytes([slots])], descriptors)
             except OSError:  # the program has ended
                 self._end()
             else:

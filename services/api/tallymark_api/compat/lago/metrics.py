@@ -133,7 +133,7 @@ def schema_of(metric: LagoMetric) -> MetricSchema:
 def _path(what: str, name: str | None) -> str:
     """Return the path of a property.
 
-    Lago's have no parts, so a dot would lead to another place than Lago's.
+    Lago's have no parts, so a dot would lead to another value than Lago's.
     """
     if not name:
         raise InvalidRequestError(f"{what} must name a property of the events")

@@ -67,7 +67,7 @@ class SentEvents(NamedTuple):
     """A request's events."""
 
     events: list[Event]  # as the SDK takes them
-    places: list[int]  # their positions in the request
+    positions: list[int]  # of the events in the request
     refused: list[RefusedEvent]
     counted: (
         str  # the code of a metric that counts events, where some of them have a value all the same; else ""
@@ -100,7 +100,7 @@ async def store_events(
 
     Return how many are new and duplicates, and the refused ones.
     """
-    events, places, refused, _, can_repeat = sent
+    events, positions, refused, _, can_repeat = sent
     unlogged = [*refused]  # the log has the other refused events, with their reasons
     stored = duplicates = 0
     clock = asyncio.get_running_loop().time
@@ -116,7 +116,7 @@ async def store_events(
         duplicates += receipt.n_duplicates
         if receipt.ok:
             continue
-        some = places[first : first + _TOGETHER]
+        some = positions[first : first + _TOGETHER]
         found_refused = _refused(receipt, some, part)
         unsent = {some[bad.index] for bad in receipt._bad}
         unlogged += [event for event in found_refused if event.index in unsent]
@@ -181,7 +181,7 @@ class Reader:
         self._before = 0  # documents of earlier pieces
         self.schemas: dict[str, MetricSchema | None] = {}
         self.events: list[Event] = []
-        self.places: list[int] = []
+        self.positions: list[int] = []
         self.refused: list[RefusedEvent] = []
         self.counted = ""
 
@@ -192,7 +192,7 @@ class Reader:
         if before:
             refused = [msgspec.structs.replace(item, index=before + item.index) for item in refused]
         self.refused += refused
-        events, places = self.events, self.places
+        events, positions = self.events, self.positions
         code, schema = "", None
         for index, item in given:
             # A derived id also for events that are refused below: the ids of the others must not depend on
@@ -218,7 +218,7 @@ class Reader:
                     )
                 )
             else:
-                places.append(before + index)
+                positions.append(before + index)
                 if item.value is not _ABSENT and schema.agg_type is _COUNT and item.value != 1:
                     self.counted = code
         self._before += last + 1
@@ -237,21 +237,21 @@ class Reader:
             else one
             for one in self.refused
         ]
-        events, places, self.events, self.places = self.events, self.places, [], []
+        events, positions, self.events, self.positions = self.events, self.positions, [], []
         refusals = ingest_refusals(permissions, [(event.account_id, event.metric_code) for event in events])
-        for event, place, why in zip(events, places, refusals, strict=True):
+        for event, position, why in zip(events, positions, refusals, strict=True):
             if why:
                 self.refused.append(
-                    refused_event(place, "not_allowed", why, event.metric_code, event.account_id, event.id)
+                    refused_event(position, "not_allowed", why, event.metric_code, event.account_id, event.id)
                 )
             else:
                 self.events.append(event)
-                self.places.append(place)
+                self.positions.append(position)
 
     def reading(self, counting: Iterable[str]) -> Reading:
         """Return the events for `store`; `counting` has further metrics that the caller's key must cover."""
         can_repeat = self._ids is not None or all(event.id for event in self.events)
-        found = SentEvents(self.events, self.places, self.refused, self.counted, can_repeat)
+        found = SentEvents(self.events, self.positions, self.refused, self.counted, can_repeat)
         return Reading(found, _needs(self._call, self.events, {*self.schemas, *counting}))
 
     async def _lookup(self, code: str) -> MetricSchema | None:
@@ -316,7 +316,7 @@ def code_of(reason: int) -> str:
         return str(int(reason))
 
 
-def _refused(receipt: Receipt, places: list[int], events: list[Event]) -> list[RefusedEvent]:
+def _refused(receipt: Receipt, positions: list[int], events: list[Event]) -> list[RefusedEvent]:
     """Return the events that the cluster has refused, with their positions in the request."""
     causes = [
         (item.index, code_of(item.reason), item.message.removeprefix(f"event {item.index}: "))
@@ -328,7 +328,12 @@ def _refused(receipt: Receipt, places: list[int], events: list[Event]) -> list[R
     ]
     return [
         refused_event(
-            places[index], code, detail, events[index].metric_code, events[index].account_id, events[index].id
+            positions[index],
+            code,
+            detail,
+            events[index].metric_code,
+            events[index].account_id,
+            events[index].id,
         )
         for index, code, detail in causes
     ]

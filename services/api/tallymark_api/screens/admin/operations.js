@@ -42,7 +42,7 @@ const rowOf = (one) => [
   moment(one.requested_at, time(one.requested_at, "UTC")),
   KINDS[one.kind] ?? one.kind.replaceAll("_", " "),
   subjectOf(one),
-  h("span", { class: "row" }, one.accounts.map((account, place) => [place > 0 && BETWEEN[one.kind], link(["operations"], account, { account })])),
+  h("span", { class: "row" }, one.accounts.map((account, index) => [index > 0 && BETWEEN[one.kind], link(["operations"], account, { account })])),
   one.key ? link(["operations"], one.key, { key: one.key }) : "–",
   one.reason,
   h("span", {}, stateOf(one)),

@@ -83,7 +83,7 @@ input("days", "Grace period in days, after which a billing period is sealed", { 
 
 async function metricList(mayChange) {
   const rows = (await allMetrics()).map((one) => [h("span", {}, metricLink(one.code), codeOf(one)), [one.aggregation, one.time_unit].filter(Boolean).join(" in "), `${wordsOf(PERIODS, one.period)}, ${one.time_zone}`,
-    one.dimensions.map(({ key }) => key).join(", ") || "–", one.thresholds.filter((mark) => !mark.retired).map((mark) => `${mark.code} at ${number(mark.value)}`).join(", ") || "–",
+    one.dimensions.map(({ key }) => key).join(", ") || "–", one.thresholds.filter((threshold) => !threshold.retired).map((threshold) => `${threshold.code} at ${number(threshold.value)}`).join(", ") || "–",
     mayChange && opening("Change", () => changedMetric(one), `Change the metric ${one.name || one.code}`, `metric ${one.code}`)]);
   return [table([["metric", false], ["aggregation", false], ["billing period", false, false, true], ["dimensions", false, false, true], ["thresholds", false], ["", false]], rows, "No metrics yet. A metric says how events become a total.")];
 }

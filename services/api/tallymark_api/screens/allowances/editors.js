@@ -26,7 +26,7 @@ export function pairsEditor(prefix, known, [name, label, attributes]) {
   let count = 0;
   const pair = ([value, figure] = []) => h("div", { class: "whole pair" }, input(`${prefix}value ${++count}`, "Value", { value }), input(`${prefix}${name} ${count}`, label, { ...attributes, value: figure }));
   const add = h("button", { type: "button", class: "whole", click: () => add.before(pair()) }, "Add a value");
-  const read = (values) => Array.from({ length: count }, (_, place) => ["value", name].map((part) => values[`${prefix}${part} ${place + 1}`])).filter(([value, figure]) => value || figure);
+  const read = (values) => Array.from({ length: count }, (_, index) => ["value", name].map((part) => values[`${prefix}${part} ${index + 1}`])).filter(([value, figure]) => value || figure);
   return { fields: [...[...Object.entries(known ?? {}), []].map(pair), add], read };
 }
 

@@ -76,8 +76,8 @@ export async function plans() {
 
 async function versionList(code) {
   const [versions, countsOf, unitOf] = await Promise.all([versionsOf(code), knownCounts(), allUnits()]);
-  const rows = versions.map((one, place) => [String(one.version),
-    h("div", {}, planChanges(versions[place - 1], one, unitOf).map((line) => h("div", {}, line))), countsOf ? countsOf(code)[one.version] ?? 0 : null]);
+  const rows = versions.map((one, index) => [String(one.version),
+    h("div", {}, planChanges(versions[index - 1], one, unitOf).map((line) => h("div", {}, line))), countsOf ? countsOf(code)[one.version] ?? 0 : null]);
   return table([["version", false], ["changes", false], ["subscribers", true]], rows.reverse(), "");
 }
 

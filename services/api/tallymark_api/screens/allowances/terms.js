@@ -20,12 +20,12 @@ export function conditionsOf({ amount, limit = "hard", max_overage: most, rollov
 export const limitInWords = (amount, unit) => (amount === null ? "no limit" : inUnit(amount, unit));
 
 /** Returns the terms of a cap. Of its amounts for named values, only the first `namedMax` are listed. */
-export function capInWords({ amount, every, from_first_use: isFromUse, per, amounts = {}, where = {}, if_missing: missing, counts, alert_at_percent: marks = [] }, unit, namedMax = 3) {
+export function capInWords({ amount, every, from_first_use: isFromUse, per, amounts = {}, where = {}, if_missing: missing, counts, alert_at_percent: percents = [] }, unit, namedMax = 3) {
   const named = Object.entries(amounts).map(([value, one]) => `${value}: ${limitInWords(one, unit)}`);
   const listed = [...named.slice(0, namedMax), named.length > namedMax && `and ${number(named.length - namedMax)} more`].filter(Boolean).join(", ");
   return [
     limitInWords(amount, unit), counts === "overage" && " of overage", ` ${/^\d/.test(every) ? "every" : "each"} ${every}`, isFromUse && " from the first use", per && ` per ${per}`, listed && ` (${listed})`,
-    ...Object.entries(where).map(([key, value]) => ` where ${key} = ${value}`), missing === "share" && ", events without the dimension share one count", marks.length > 0 && `, alerts at ${marks.join(", ")} %`,
+    ...Object.entries(where).map(([key, value]) => ` where ${key} = ${value}`), missing === "share" && ", events without the dimension share one count", percents.length > 0 && `, alerts at ${percents.join(", ")} %`,
   ].filter(Boolean).join("");
 }
 

@@ -4,8 +4,8 @@ import { h, svg, table } from "./elements.js";
 import { many, number, rounded } from "./format.js";
 
 const [WIDTH, HEIGHT] = [900, 200];
-const MARKS = 6;
-const SPARK_BARS = 12; // that a small drawing has room for, at least
+const LABELS_MAX = 6;
+const SPARK_BARS = 12; // that a small drawing has space for, at least
 
 const valuesOf = (bars) => bars.map((one) => Math.max(0, Number(one.total ?? 0)));
 
@@ -30,21 +30,21 @@ export function chart(bars, label, by, file) {
   const said = h("p", { class: "said soft", "aria-live": "polite" }, peak ? `The highest ${by} is ${peak.name} with ${number(peak.total)}.` : "No usage.");
   const values = valuesOf(bars);
   const top = topOf(values);
-  const drawn = bars.map((one, place) => {
-    const height = (values[place] / top) * HEIGHT;
+  const drawn = bars.map((one, index) => {
+    const height = (values[index] / top) * HEIGHT;
     const text = `${one.name}: ${number(one.total)} ${label}${label === "events" ? "" : `, ${many(one.count, "event")}`}`;
     const say = () => said.replaceChildren(text);
     return svg(one.href ? "a" : "g", { href: one.href, "aria-label": text, role: one.href ? undefined : "img", pointerenter: say, focus: one.href && say },
-      svg("rect", { class: "room", x: place * step, y: 0, width: step, height: HEIGHT }),
-      svg("rect", { class: "bar", x: place * step + step * 0.1, y: HEIGHT - height, width: step * 0.8, height, rx: 1.5 }));
+      svg("rect", { class: "slot", x: index * step, y: 0, width: step, height: HEIGHT }),
+      svg("rect", { class: "bar", x: index * step + step * 0.1, y: HEIGHT - height, width: step * 0.8, height, rx: 1.5 }));
   });
-  const every = Math.ceil(bars.length / MARKS);
-  const marks = h("div", { class: "marks", "aria-hidden": "true" });
-  marks.style.gridTemplateColumns = `repeat(${bars.length}, minmax(0, 1fr))`;
-  for (let place = 0; place < bars.length && (place === 0 || bars.length - place >= every / 2); place += every) {
-    const mark = h("span", {}, by === "day" ? bars[place].name.slice(5) : bars[place].name);
-    mark.style.gridColumn = `${place + 1} / span ${Math.min(every, bars.length - place)}`;
-    marks.append(mark);
+  const every = Math.ceil(bars.length / LABELS_MAX);
+  const ticks = h("div", { class: "ticks", "aria-hidden": "true" });
+  ticks.style.gridTemplateColumns = `repeat(${bars.length}, minmax(0, 1fr))`;
+  for (let index = 0; index < bars.length && (index === 0 || bars.length - index >= every / 2); index += every) {
+    const tick = h("span", {}, by === "day" ? bars[index].name.slice(5) : bars[index].name);
+    tick.style.gridColumn = `${index + 1} / span ${Math.min(every, bars.length - index)}`;
+    ticks.append(tick);
   }
   const rows = bars.map((one) => [one.href ? h("a", { href: one.href }, one.name) : one.name, one.total, one.count]);
   const lines = [0, HEIGHT / 2, HEIGHT].map((y) => svg("line", { x1: 0, x2: WIDTH, y1: y, y2: y }));
@@ -52,18 +52,18 @@ export function chart(bars, label, by, file) {
     h("div", { class: "plot" }, h("div", { class: "axis", "aria-hidden": "true" }, [top, top / 2, 0].map((value) => h("span", {}, rounded(value, top)))),
     svg("svg", { class: "chart", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "group", "aria-label": `${label} by ${by}` },
       lines, drawn),
-    marks),
+    ticks),
     said,
     h("details", {}, h("summary", {}, "Show as a table"), table([[by, false], [label, true], ["events", true]].slice(0, label === "events" ? 2 : 3), rows.map((row) => row.slice(0, label === "events" ? 2 : 3)), "No usage.", file)),
   ];
 }
 
 /** Returns a small drawing of totals, one bar each, without words: what it shows must also stand beside it. */
-export function sparkline(bars, room = SPARK_BARS) {
-  const step = 120 / Math.max(room, bars.length);
+export function sparkline(bars, slots = SPARK_BARS) {
+  const step = 120 / Math.max(slots, bars.length);
   return svg("svg", { class: "spark", viewBox: "0 0 120 32", preserveAspectRatio: "none", "aria-hidden": "true" },
-    valuesOf(bars).map((value, place, all) => {
+    valuesOf(bars).map((value, index, all) => {
       const height = 1 + 31 * (value / (Math.max(...all) || 1));
-      return svg("rect", { class: "bar", x: place * step, y: 32 - height, width: step * 0.8, height });
+      return svg("rect", { class: "bar", x: index * step, y: 32 - height, width: step * 0.8, height });
     }));
 }

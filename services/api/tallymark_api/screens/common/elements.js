@@ -3,7 +3,7 @@
 import { decimals, inUnit, isCut, number } from "./format.js";
 
 const ROWS = 50; // of a table at first
-const [NARROW_COLUMNS, NARROW_TEXTS] = [4, 2]; // that a telephone has room for, and how many of them have text; a row with more becomes a block
+const [NARROW_COLUMNS, NARROW_TEXTS] = [4, 2]; // that a telephone has space for, and how many of them have text; a row with more becomes a block
 const LONG_WORD = /\S{16}/; // such as an address, which may be broken anywhere
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -45,7 +45,7 @@ function orderOf(value, isNumber) {
 }
 
 /** Returns the head of a column. A click sorts the table: the largest number first, or the first text; the next click reverses that. */
-function head(name, place, isNumber, attributes, rows, first) {
+function head(name, index, isNumber, attributes, rows, first) {
   if (!name) return h("td", attributes);
   const cell = h("th", { scope: "col", ...attributes });
   const sort = () => {
@@ -54,7 +54,7 @@ function head(name, place, isNumber, attributes, rows, first) {
     const way = cell.getAttribute("aria-sort") === usual ? (isNumber ? "ascending" : "descending") : usual;
     cell.parentElement.querySelectorAll("th").forEach((one) => one.removeAttribute("aria-sort"));
     cell.setAttribute("aria-sort", way);
-    const known = lines.map((line) => [orderOf(rows.get(line)[place], isNumber), line]);
+    const known = lines.map((line) => [orderOf(rows.get(line)[index], isNumber), line]);
     const compared = isNumber ? ([one], [other]) => (one === other ? 0 : one - other) : ([one], [other]) => one.localeCompare(other);
     known.sort((one, other) => compared(one, other) * (way === "ascending" ? 1 : -1));
     known.forEach(([, line], number) => line.classList.toggle("more", number >= first));
@@ -67,7 +67,7 @@ function head(name, place, isNumber, attributes, rows, first) {
 /**
  * Returns a table. Its numbers are given as the API has them, and shown with as many decimals as the longest in their column.
  * @param {Array<[string, boolean|"mixed", boolean, boolean]>} columns the names, whether a column has numbers (mixed: of several
- *   units, each with its own decimals), whether it stays out of the file, and whether narrow screens have no room for it
+ *   units, each with its own decimals), whether it stays out of the file, and whether narrow screens have no space for it
  * @param {Array<Array>} rows of texts or elements
  * @param {string} nothing said where there is no row
  * @param {string} file the name of a file with the same rows that people can save; without it there is none
@@ -75,15 +75,15 @@ function head(name, place, isNumber, attributes, rows, first) {
  */
 export function table(columns, rows, nothing, file = "", { first = ROWS, isWide = false } = {}) {
   if (!rows.length) return empty(nothing);
-  const kind = (place) => ({ class: [columns[place][1] && "number", columns[place][3] && "aside"].filter(Boolean).join(" ") || undefined });
-  const places = columns.map(([, isNumber, isOut], place) => (isNumber === true && !isOut ? Math.max(...rows.map((row) => (row[place] instanceof Element ? 0 : decimals(row[place])))) : 0));
-  const cell = (value, place) => {
+  const kind = (index) => ({ class: [columns[index][1] && "number", columns[index][3] && "aside"].filter(Boolean).join(" ") || undefined });
+  const places = columns.map(([, isNumber, isOut], index) => (isNumber === true && !isOut ? Math.max(...rows.map((row) => (row[index] instanceof Element ? 0 : decimals(row[index])))) : 0));
+  const cell = (value, index) => {
     if (value instanceof Element && value.tagName === "TD") return value;
-    return h("td", { ...kind(place), title: columns[place][1] && isCut(value) && value, "data-name": textOf(columns[place][0]), "data-long": !columns[place][1] && LONG_WORD.test(textOf(value)) }, columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
+    return h("td", { ...kind(index), title: columns[index][1] && isCut(value) && value, "data-name": textOf(columns[index][0]), "data-long": !columns[index][1] && LONG_WORD.test(textOf(value)) }, columns[index][1] && !(value instanceof Element) && !columns[index][2] ? number(value, places[index]) : value);
   };
   const lines = new Map(rows.map((row, line) => [h("tr", { class: line < first ? undefined : "more" }, row.map(cell)), row]));
   const grid = h("table", {},
-    h("thead", {}, h("tr", {}, columns.map(([name, isNumber], place) => head(name, place, isNumber, kind(place), lines, first)))),
+    h("thead", {}, h("tr", {}, columns.map(([name, isNumber], index) => head(name, index, isNumber, kind(index), lines, first)))),
     h("tbody", {}, [...lines.keys()]));
   const narrow = columns.filter(([, , , isAside]) => !isAside);
   const isStacked = narrow.length > NARROW_COLUMNS || narrow.filter(([, isNumber]) => !isNumber).length > NARROW_TEXTS;
@@ -106,8 +106,8 @@ export function field(value, isNumber) {
 
 /** Saves rows as a CSV file on the reader's machine. */
 export function save(file, columns, rows) {
-  const places = columns.map((_, place) => place).filter((place) => columns[place][0] && !columns[place][2]);
-  const lines = [columns.map(([name]) => name), ...rows].map((row, line) => places.map((place) => field(row[place], line > 0 && columns[place][1])).join(","));
+  const exported = columns.map((_, index) => index).filter((index) => columns[index][0] && !columns[index][2]);
+  const lines = [columns.map(([name]) => name), ...rows].map((row, line) => exported.map((index) => field(row[index], line > 0 && columns[index][1])).join(","));
   // Excel takes a file for UTF-8 by its first character.
   saveText(file, "csv", `\ufeff${lines.join("\r\n")}\r\n`);
 }
@@ -125,7 +125,7 @@ export const moment = (instant, text) => h("time", { datetime: instant }, text);
 /** Returns a word with a colour: none for what is fine, or `plain`, `warn` or `bad`. */
 export const badge = (text, kind = "") => h("span", { class: `badge ${kind}` }, text);
 
-/** Returns the number that a section is about, in smaller type where it lacks room. */
+/** Returns the number that a section is about, in smaller type where it lacks space. */
 export function figure(total, words = "", unit = null) {
   const text = inUnit(total, unit) + words;
   const shown = h("p", { class: "figure", title: isCut(total) && total }, text);
@@ -143,12 +143,12 @@ export function meter(part, kind) {
 /** Returns the options of a choice: each is a value, or a value and its words. */
 export const options = (choices, chosen) => choices.map((one) => [one].flat()).map(([value, text = value]) => h("option", { value, selected: value === chosen }, text));
 
-/** Returns a cell with a bar, as long as a value's share of the largest one. */
-export function share(value, largest) {
+/** Returns a cell with a bar, as long as a value's fraction of the largest one. */
+export function barCell(value, largest) {
   const part = largest > 0 ? Math.max(0, Math.min(1, value / largest)) : 0;
   const bar = h("i");
   bar.style.width = `${100 * part}%`;
-  return h("td", { class: "share aside", "aria-hidden": "true" }, bar);
+  return h("td", { class: "fraction aside", "aria-hidden": "true" }, bar);
 }
 
 /** Returns a link to a screen: its address is made of parts, and of settings. */

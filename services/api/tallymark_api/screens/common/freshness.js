@@ -25,7 +25,7 @@ export function showFreshness() {
   main.openedAt ??= Date.now();
   const sections = [...main.querySelectorAll("[data-live]")];
   const troubles = sections.map(troubleOf);
-  sections.forEach((section, place) => section.classList.toggle("stale", Boolean(troubles[place])));
+  sections.forEach((section, index) => section.classList.toggle("stale", Boolean(troubles[index])));
   const times = sections.map(({ readAt }) => readAt).filter(Boolean);
   const since = clock(times.length ? Math.min(...times) : main.openedAt);
   const trouble = troubles.find(Boolean);

@@ -7,7 +7,7 @@ import { h, options } from "./elements.js";
 const AT_ONCE = 6;
 const SECTIONS_AT_ONCE = 2;
 const RENEWED_MS = 10_000;
-const SHARE = 20; // a section that took long to read is read again after so many times as long
+const PAUSE_FACTOR = 20; // a section that took long to read is read again after so many times as long
 
 /** The attributes of a field for an amount in units. */
 export const AMOUNT = { required: true, inputmode: "decimal", pattern: "\\d+(\\.\\d+)?", title: "A number such as 1000 or 2.5" };
@@ -73,7 +73,7 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
     } finally {
       section.askedAt = undefined;
     }
-    due = performance.now() + Math.max(everyMs, SHARE * (performance.now() - began));
+    due = performance.now() + Math.max(everyMs, PAUSE_FACTOR * (performance.now() - began));
     if (fresh.outerHTML === last) section.readAt = askedAt;
     const focused = body.contains(document.activeElement) ? document.activeElement : undefined;
     const opens = focused?.dataset.opens; // a closed dialog leaves the focus on its button, which must not hold the figures back
@@ -113,14 +113,14 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
 function keepOpen(old, fresh) {
   for (const [selector, attribute] of [["details:not([data-key])", "open"], ["table", "data-all"]]) {
     const found = fresh.querySelectorAll(selector);
-    old.querySelectorAll(selector).forEach((one, place) => found[place]?.toggleAttribute(attribute, one.hasAttribute(attribute)));
+    old.querySelectorAll(selector).forEach((one, index) => found[index]?.toggleAttribute(attribute, one.hasAttribute(attribute)));
   }
   const opened = new Set([...old.querySelectorAll("[data-key][open]")].map((one) => one.dataset.key));
   fresh.querySelectorAll("[data-key]").forEach((one) => one.toggleAttribute("open", opened.has(one.dataset.key)));
   const heads = fresh.querySelectorAll("th");
-  old.querySelectorAll("th").forEach((one, place) => {
+  old.querySelectorAll("th").forEach((one, index) => {
     const way = one.getAttribute("aria-sort");
-    for (let turn = 0; way && turn < 2 && heads[place]?.getAttribute("aria-sort") !== way; turn++) heads[place]?.querySelector("button")?.click();
+    for (let turn = 0; way && turn < 2 && heads[index]?.getAttribute("aria-sort") !== way; turn++) heads[index]?.querySelector("button")?.click();
   });
 }
 
@@ -152,8 +152,8 @@ export async function each(items, ask) {
   let next = 0;
   const work = async () => {
     while (next < items.length) {
-      const place = next++;
-      answers[place] = await ask(items[place]);
+      const index = next++;
+      answers[index] = await ask(items[index]);
     }
   };
   await Promise.all(Array.from({ length: Math.min(AT_ONCE, items.length) }, work));
@@ -237,17 +237,17 @@ export function form(fields, text, work, ...more) {
  *   good, which is the default without `undo`.
  */
 export function asking(fields, text, plan, ...more) {
-  const place = h("div", { role: "status" });
+  const outcome = h("div", { role: "status" });
   const made = form(fields, text, async (values) => {
-    place.replaceChildren();
+    outcome.replaceChildren();
     const { says, notes = [], detail, work, done = () => "It is done. ", undo, isFinal = !undo } = await plan(values);
     const yes = act(`Yes, ${text.toLowerCase()}`, async () => {
       const result = await work();
       const dialog = made.closest("dialog");
       const finish = (words, back) => {
         const close = dialog && h("button", { type: "button", class: "first", click: () => dialog.close() }, "Done");
-        place.replaceChildren(h("div", { class: "result" }, h("p", {}, words), h("div", { class: "row" }, close, back)));
-        place.querySelector("button")?.focus();
+        outcome.replaceChildren(h("div", { class: "result" }, h("p", {}, words), h("div", { class: "row" }, close, back)));
+        outcome.querySelector("button")?.focus();
       };
       finish(done(result), undo && sure("Undo it", async () => {
         await undo(result);
@@ -256,11 +256,11 @@ export function asking(fields, text, plan, ...more) {
     }, text);
     yes.classList.add("first");
     const listed = notes.filter(Boolean).map((one) => h("li", {}, one));
-    place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, isFinal && " This can't be undone."), listed.length > 0 && h("ul", { class: "notes" }, listed), yes, detail));
+    outcome.replaceChildren(h("div", { class: "question" }, h("p", {}, says, isFinal && " This can't be undone."), listed.length > 0 && h("ul", { class: "notes" }, listed), yes, detail));
     yes.focus({ preventScroll: true });
-    place.scrollIntoView({ block: detail ? "start" : "nearest" });
+    outcome.scrollIntoView({ block: detail ? "start" : "nearest" });
   }, more, h("p", { class: "soft" }, "You will see what changes before you confirm."));
-  made.addEventListener("input", () => place.querySelector(".question")?.remove()); // the question was about other values
-  made.append(place);
+  made.addEventListener("input", () => outcome.querySelector(".question")?.remove()); // the question was about other values
+  made.append(outcome);
   return made;
 }

@@ -48,7 +48,7 @@ async function curve(account, { draws, time_zone: zone }, metrics) {
   if (!draws.length || draws.some((draw) => draw.by || !metrics.some(({ code }) => code === draw.metric))) return null;
   const to = daysLater(day(nowMs(), zone), 1);
   const courses = await each(draws, ({ metric }) => ask("/v1/usage", { account, metric, from: daysLater(to, -CURVE_DAYS), to, by: "day" }));
-  const bars = courses[0].rows.map((_, place) => ({ total: draws.reduce((all, { rate = 1 }, number) => all + rate * Number(courses[number].rows[place]?.total ?? 0), 0) }));
+  const bars = courses[0].rows.map((_, index) => ({ total: draws.reduce((all, { rate = 1 }, number) => all + rate * Number(courses[number].rows[index]?.total ?? 0), 0) }));
   return [sparkline(bars), h("p", { class: "soft" }, `Usage on the last ${CURVE_DAYS} days`)];
 }
 
@@ -80,7 +80,7 @@ function ownPage(name, features, mayCredit) {
 /** Returns what says that an account is joined into another one, or that others are joined into the account. */
 async function joins(name) {
   const found = (await ask("/v1/joins").catch(() => ({ joins: [] }))).joins.filter((one) => one.is_joined);
-  const note = (text, names) => names.length > 0 && h("p", { class: "soft" }, text, names.map((one, place) => [place > 0 && ", ", link(["accounts", one], one)]), ".");
+  const note = (text, names) => names.length > 0 && h("p", { class: "soft" }, text, names.map((one, index) => [index > 0 && ", ", link(["accounts", one], one)]), ".");
   return [note("Its usage counts for ", found.filter((one) => one.account === name).map((one) => one.into)),
     note("Its totals include the usage of ", found.filter((one) => one.into === name).map((one) => one.account))];
 }

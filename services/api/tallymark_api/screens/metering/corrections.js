@@ -45,16 +45,16 @@ export function loads(metric) {
       section.querySelector("button:focus")?.blur();
       await section.renew();
     };
-    const rows = versions.map(({ load, code, state, since }, place) => {
-      const isLast = versions[place + 1]?.load !== load;
+    const rows = versions.map(({ load, code, state, since }, index) => {
+      const isLast = versions[index + 1]?.load !== load;
       return [
         load.name + (load.applied_code && code !== load.applied_code ? ", new version" : ""),
-        STATES[state] + (sums[place] ? "" : ", past retention"),
+        STATES[state] + (sums[index] ? "" : ", past retention"),
         h("span", { class: "row" },
           (state === "staged" || state === "reverted") && apply(load, code),
           state === "applied" && sure("Revert", () => change(load, "/revert")),
           state !== "applied" && isLast && sure("Discard", () => change(load, "", "DELETE"))),
-        sums[place]?.total, sums[place]?.count, sums[place]?.accounts,
+        sums[index]?.total, sums[index]?.count, sums[index]?.accounts,
         moment(since, time(since, metric.time_zone)),
       ];
     });

@@ -46,8 +46,8 @@ function cells(one, zone) {
 
 /** Gives a table heads that name an order in `data-order`, in place of those that sort the rows in the browser. */
 function withOrders(shown, order) {
-  shown.querySelectorAll("th").forEach((cell, place) => {
-    const [name, first] = COLUMNS[place];
+  shown.querySelectorAll("th").forEach((cell, index) => {
+    const [name, first] = COLUMNS[index];
     if ([first, reversed(first)].includes(order)) cell.setAttribute("aria-sort", order.startsWith("-") ? "descending" : "ascending");
     cell.replaceChildren(h("button", { type: "button", "data-order": order === first ? reversed(first) : first, "data-focus": name }, name));
   });

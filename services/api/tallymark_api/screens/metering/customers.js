@@ -1,7 +1,7 @@
 // The customers screen: the accounts with their limits, or whose usage changed.
 
 import { allFeatures, allMetrics, allPlans, ask, namesLike } from "../common/api.js";
-import { address, h, link, options, share, table } from "../common/elements.js";
+import { address, barCell, h, link, options, table } from "../common/elements.js";
 import { FILTERS, customerFields, customerPage } from "./customerlist.js";
 import { change, difference, many, number } from "../common/format.js";
 import { choicesOf, titleOf } from "../common/names.js";
@@ -29,8 +29,8 @@ export async function compared(metric, span, choice, file = "") {
   const largest = Math.max(0, ...found.rows.map((row) => Number(row.total)));
   const columns = [["account", false], file && ["", false, false, true], [file ? span.name : "total", true], file && [earlier.name, true, false, true], ["difference", true], ["%", true, true]];
   const rows = found.rows.map((row) => [
-    link(["accounts", row.account], row.account, span.settings), share(Number(row.total), largest), row.total, row.before, difference(row.total, row.before), change(row.total, row.before),
-  ].filter((_, place) => columns[place]));
+    link(["accounts", row.account], row.account, span.settings), barCell(Number(row.total), largest), row.total, row.before, difference(row.total, row.before), change(row.total, row.before),
+  ].filter((_, index) => columns[index]));
   const counts = [listed(found.accounts, rows),
     found.began > 0 && `${number(found.began)} new`, found.stopped > 0 && `${number(found.stopped)} with no more usage`].filter(Boolean);
   return [table(columns.filter(Boolean), rows, `No ${choice.search ? "such " : ""}account has used ${titleOf("metric", metric.code)} in ${span.name} or the period before.`, file),

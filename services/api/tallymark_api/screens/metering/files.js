@@ -140,16 +140,16 @@ async function surprises(name, look, stored) {
   return [...found, ...(stored.other_loads ?? []).map((code) => `The load ${name} of ${code} stays as it is: the file has no rows for that metric.`)];
 }
 
-/** The way of one file through the section `place`. */
+/** The way of one file through the section `section`. */
 class Loading {
-  constructor(place, file) {
-    this.place = place;
+  constructor(section, file) {
+    this.section = section;
     this.chosen = new Chosen(file);
   }
 
   show(...content) {
-    this.place.hidden = false;
-    this.place.replaceChildren(h("h2", {}, this.chosen.name), h("div", {}, content));
+    this.section.hidden = false;
+    this.section.replaceChildren(h("h2", {}, this.chosen.name), h("div", {}, content));
   }
 
   /** Sends the file to a route, and shows the progress. */
@@ -278,15 +278,15 @@ class Loading {
   }
 }
 
-/** The place to drop a file, and what becomes of the file. */
+/** The drop zone, and what becomes of the file. */
 export async function files() {
   const begin = (file) => {
     if (!file) return;
     const fresh = h("section", { class: "wide" });
-    place.replaceWith((place = fresh)); // an earlier file's late answer goes to a section that nobody sees
+    section.replaceWith((section = fresh)); // an earlier file's late answer goes to a section that nobody sees
     new Loading(fresh, file).look();
   };
-  let place = h("section", { hidden: true });
+  let section = h("section", { hidden: true });
   const over = (isOver) => (event) => {
     event.preventDefault();
     zone.classList.toggle("over", isOver);
@@ -296,5 +296,5 @@ export async function files() {
     h("strong", {}, "Drop a usage file here"),
     h("span", { class: "soft" }, "CSV, JSON lines, Parquet or a workbook, optionally compressed. Nothing counts before you have seen the preview."),
     h("input", { type: "file", "aria-label": "Choose a file", change: (event) => begin(event.target.files[0]) }));
-  return ["Files", h("h1", {}, "Files", h("small", {}, "An export becomes a load, which can be replaced or reverted.")), zone, place];
+  return ["Files", h("h1", {}, "Files", h("small", {}, "An export becomes a load, which can be replaced or reverted.")), zone, section];
 }

@@ -3,7 +3,7 @@
 import { ask } from "../common/api.js";
 import { chart } from "../common/chart.js";
 import { nowText } from "../common/clock.js";
-import { address, figure, h, link, share, table } from "../common/elements.js";
+import { address, barCell, figure, h, link, table } from "../common/elements.js";
 import { change, day, difference, many, number, time } from "../common/format.js";
 import { each, live } from "../common/parts.js";
 import { asked, before, chosen, daysLater, monthOf, spanOf } from "../common/spans.js";
@@ -93,7 +93,7 @@ const byGroup = ({ rows }, key) => new Map(rows.map((row) => [JSON.stringify(row
 /** Returns a section for each dimension, with what has grown. */
 export function breakdowns(metric, account, span, parts) {
   const earlier = before(span, metric.time_zone);
-  return metric.dimensions.map(({ key }, place) => live(`By ${key}`, async () => {
+  return metric.dimensions.map(({ key }, index) => live(`By ${key}`, async () => {
     const [now, then] = await Promise.all([span, earlier].map((one) => ask("/v1/usage", { metric: metric.code, account, ...asked(one), group_by: key })));
     const [found, old] = [byGroup(now, key), byGroup(then, key)];
     const groups = [...new Set([...found.keys(), ...old.keys()])].map((text) => ({ value: JSON.parse(text), total: found.get(text) ?? "0", before: old.get(text) ?? "0" }));
@@ -101,18 +101,18 @@ export function breakdowns(metric, account, span, parts) {
     const named = (value) => (typeof value === "string" && value ? link(parts, value, { ...span.settings, [`filter.${key}`]: value }) : groupName(value));
     const rows = groups.map((one) => [named(one.value), one.total, one.before, difference(one.total, one.before), change(one.total, one.before)]);
     return [table([[key, false], [span.name, true], [earlier.name, true], ["difference", true, false, true], ["%", true, true]], rows, "No usage.", fileOf(metric, account, span, `by ${key}`))];
-  }, { class: metric.dimensions.length % 2 === 1 && place === metric.dimensions.length - 1 && "wide" }));
+  }, { class: metric.dimensions.length % 2 === 1 && index === metric.dimensions.length - 1 && "wide" }));
 }
 
 /** Returns a table of the accounts with the largest totals. */
 export async function ranking(metric, span, limit, found, file = "") {
   const { rows } = found ?? await ask("/v1/usage", { metric: metric.code, ...asked(span), limit });
   const largest = Math.max(0, ...rows.map((row) => Number(row.total ?? 0)));
-  const places = unitOf(metric) === "events" ? 3 : 4; // the number of events is the total itself, or stands beside it
+  const columnCount = unitOf(metric) === "events" ? 3 : 4; // the number of events is the total itself, or stands beside it
   const columns = [["account", false], ["", false, false, true], [unitOf(metric), true], ["events", true]];
-  return table(columns.slice(0, places), rows.map((row) => [
-    link(["accounts", row.account, metric.code], row.account, span.settings), share(Number(row.total ?? 0), largest), row.total, row.count,
-  ].slice(0, places)), `No usage in ${span.name}.`, file);
+  return table(columns.slice(0, columnCount), rows.map((row) => [
+    link(["accounts", row.account, metric.code], row.account, span.settings), barCell(Number(row.total ?? 0), largest), row.total, row.count,
+  ].slice(0, columnCount)), `No usage in ${span.name}.`, file);
 }
 
 /** Returns the section with the largest accounts. */
