@@ -121,7 +121,7 @@ catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a
 
 # An editable installation has the library that was compiled last: this one is as new as its sources.
 CORE := libs/core/tallymark_core/native
-$(CORE)/tallymark_core.so: $(wildcard $(CORE)/*.[ch]) libs/core/compiling.py | $(BIN)/python
+$(CORE)/tallymark_core.so: $(wildcard $(CORE)/*.h $(CORE)/*/*.[ch]) libs/core/compiling.py libs/core/tallymark_core/header.py | $(BIN)/python
 	@echo "compiling the native core"
 	@$(BIN)/python libs/core/compiling.py
 
@@ -278,8 +278,8 @@ proto: $(VENV)/.test ## generate the gRPC code anew
 
 # clang-tidy looks only at sources that have changed. The bound on the analyzer's nodes keeps it at a second or two for each;
 # without the bound a single source takes up to half a minute.
-C_SOURCES := $(wildcard $(CORE)/*.c libs/core/fuzz/*.c)
-C_HEADERS := $(wildcard $(CORE)/*.h libs/core/fuzz/*.h)
+C_SOURCES := $(wildcard $(CORE)/*/*.c libs/core/fuzz/*.c)
+C_HEADERS := $(wildcard $(CORE)/*.h $(CORE)/*/*.h libs/core/fuzz/*.h)
 TIDY := $(patsubst libs/core/%.c,$(VENV)/tidy/%,$(C_SOURCES))
 TIDY_FLAGS := -std=c17 -Wall -Wextra -fwrapv -D_GNU_SOURCE -DTM_HEADER_DIGEST=0 -I$(CORE) \
 	-Xclang -analyzer-config -Xclang max-nodes=5000

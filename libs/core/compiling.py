@@ -7,7 +7,6 @@ The system's C compiler is used if it can produce a loadable library. Otherwise 
 from __future__ import annotations
 
 import ctypes
-import hashlib
 import importlib.util
 import os
 import platform
@@ -20,8 +19,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-NATIVE = Path(__file__).parent / "tallymark_core" / "native"
-LIBRARY = NATIVE / "tallymark_core.so"
+from tallymark_core.header import LIBRARY, NATIVE, header_digest, read_header
+
 # By the platform tag of each published wheel, zig's name of its target.
 WHEEL_TARGETS = {
     "manylinux_2_17_x86_64": "x86_64-linux-gnu.2.17",
@@ -91,7 +90,7 @@ def compile_core(target: Path = LIBRARY, flags: tuple[str, ...] = (), compiler: 
 
 def core_sources() -> list[Path]:
     """Return the library's sources."""
-    return sorted(NATIVE.glob("*.c"))
+    return sorted(NATIVE.glob("*/*.c"))
 
 
 def build(
@@ -106,8 +105,7 @@ def build(
     Raises:
         CompileError: why there is no new target.
     """
-    header = (NATIVE / "tallymark_core.h").read_bytes()
-    digest = int.from_bytes(hashlib.blake2b(header, digest_size=8).digest(), "little")
+    digest = header_digest(read_header())
     with tempfile.TemporaryDirectory() as folder:
         # A build leaves nothing behind, unless the caller names a cache for zig's own libraries.
         environment = {"ZIG_GLOBAL_CACHE_DIR": folder, **os.environ, "ZIG_LOCAL_CACHE_DIR": folder}
@@ -121,7 +119,16 @@ def build(
 
         def compile_one(source: Path) -> str:
             made = str(Path(folder, f"{source.parent.name}-{source.stem}.o"))
-            run(*FLAGS, *flags, f"-DTM_HEADER_DIGEST={digest}ull", "-c", str(source), "-o", made)
+            run(
+                *FLAGS,
+                *flags,
+                f"-I{NATIVE}",
+                f"-DTM_HEADER_DIGEST={digest}ull",
+                "-c",
+                str(source),
+                "-o",
+                made,
+            )
             return made
 
         with ThreadPoolExecutor(os.cpu_count()) as threads:

@@ -43,7 +43,7 @@ def build_targets(
     """
     left_out = "driver.c" if has_engine else "engine.c"
     targets = [source for source in sorted(FUZZ.glob("*.c")) if source.name != left_out]
-    flags = (*flags, "-D_GNU_SOURCE", f"-I{compiling.NATIVE}", *(["-fsanitize=fuzzer"] if has_engine else []))
+    flags = (*flags, "-D_GNU_SOURCE", *(["-fsanitize=fuzzer"] if has_engine else []))
     compiling.build(compiler, [*compiling.core_sources(), *targets], program, flags)
 
 

@@ -68,7 +68,7 @@ def defective_library() -> Path:
 def _folder(name: str, compiler: Sequence[str], flags: Sequence[str]) -> Path:
     """Return the folder with a copy of the package whose library is compiled with these flags."""
     digest = hashlib.blake2b(" ".join([*compiler, *flags]).encode(), digest_size=8)
-    for source in [*sorted(PACKAGE.glob("*.py")), *sorted(compiling.NATIVE.glob("*.[ch]"))]:
+    for source in [*sorted(PACKAGE.glob("*.py")), *sorted(compiling.NATIVE.rglob("*.[ch]"))]:
         digest.update(source.read_bytes())
     folder = Path(sys.prefix, "core-builds", name)
     folder.mkdir(parents=True, exist_ok=True)

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
 
+from tallymark_core.header import PROTOTYPE, read_header
 from tallymark_core.layouts import LAYOUTS
 
 HERE = Path(__file__).parent / "tallymark_core"
 TARGET = HERE / "signatures.pyi"
-_PROTOTYPE = re.compile(r"^TM_(\w+) (\w+) tm_(\w+)\(([^)]*)\);", re.MULTILINE)
 _TYPES = {"int64_t": "int", "uint64_t": "int", "bool": "bool", "void": "None"}
-_HEAD = """# `make signatures` writes this file from `native/tallymark_core.h`, which says what each function does.
+_HEAD = """# `make signatures` writes this file from the headers in `native/api`, which document each function.
 
 import ctypes
 from typing import Any
@@ -35,9 +34,7 @@ def _parameter(text: str, pointer: str) -> str:
 def signatures() -> str:
     """Return the module's text."""
     text = _HEAD
-    for kind, result, name, parameters in _PROTOTYPE.findall(
-        (HERE / "native" / "tallymark_core.h").read_text()
-    ):
+    for kind, result, name, parameters in PROTOTYPE.findall(read_header()):
         pointer = "Address" if kind == "DIRECT" else "Pointer"
         wanted = [
             "self",
@@ -51,7 +48,7 @@ def signatures() -> str:
 
 def layouts() -> str:
     """Return the types of `tallymark_core.layouts`."""
-    text = "# `make signatures` writes this file from `native/tallymark_core.h`, which says what each field is.\n\n"
+    text = "# `make signatures` writes this file from the headers in `native/api`, which document each field.\n\n"
     text += "LAYOUTS: dict[str, dict[str, int]]\n"
     for name, places in LAYOUTS.items():
         text += f"\nclass {name}:\n" + "".join(f"    {field}: int\n" for field in places)

@@ -2,7 +2,7 @@
 #ifndef TM_FUZZ_EVENTS_H
 #define TM_FUZZ_EVENTS_H
 
-#include "columns.h"
+#include "chunks/columns.h"
 #include "fuzz.h"
 
 static inline uint64_t join_span(uint64_t digest, const uint8_t *data, span part) {

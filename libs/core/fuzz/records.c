@@ -4,7 +4,7 @@
  * A record's payload was validated before it was logged, and its checksum holds. The bytes before the payload
  * may have any value.
  */
-#include "record_batches.h"
+#include "chunks/record_batches.h"
 
 #include "events.h"
 #include "scans.h"

@@ -4,7 +4,7 @@
  * An input has the numbers of cells, set entries and threshold rows, a number that isn't used, and then the
  * arrays.
  */
-#include "columns.h"
+#include "chunks/columns.h"
 #include "totals.h"
 
 enum { COMBINATIONS = 64, HEAD_BYTES = 32 };

@@ -1,6 +1,6 @@
 /* Files of cells that have left memory, as the fold, scans and merges read them. The file's header, index and
  * filter have passed their checksums; a block may be damaged, or have a right checksum over wrong records. */
-#include "units.h"
+#include "fold/cell_groups.h"
 
 #include "totals.h"
 

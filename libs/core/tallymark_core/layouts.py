@@ -11,9 +11,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
-_COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
+from tallymark_core.header import COMMENT, read_header
+
 _NUMBER = re.compile(r"#define (\w+) (\d+) *$", re.MULTILINE)
 _ENUM = re.compile(r"enum \w*\s*\{([^}]*)\}")
 _STRUCT = re.compile(r"^typedef struct (\{.*?^\}) tm_(\w+);", re.MULTILINE | re.DOTALL)
@@ -25,7 +25,7 @@ class _Reader:
     """Reads the structs of a header, each of which has only structs before it."""
 
     def __init__(self, header: str) -> None:
-        text = _COMMENT.sub("", header)
+        text = COMMENT.sub("", header)
         self._numbers = {name: int(value) for name, value in _NUMBER.findall(text)}
         for body in _ENUM.findall(text):
             for place, member in enumerate(body.split(",")):
@@ -85,5 +85,5 @@ class _Reader:
         }
 
 
-LAYOUTS = _Reader((Path(__file__).parent / "native" / "tallymark_core.h").read_text()).layouts()
+LAYOUTS = _Reader(read_header()).layouts()
 globals().update({name: type(name, (), places) for name, places in LAYOUTS.items()})

@@ -1,6 +1,22 @@
-# `make signatures` writes this file from `native/tallymark_core.h`, which says what each field is.
+# `make signatures` writes this file from the headers in `native/api`, which document each field.
 
 LAYOUTS: dict[str, dict[str, int]]
+
+class Interval:
+    START: int
+    END: int
+    WORDS: int
+
+class Total:
+    LO: int
+    HI: int
+    WORDS: int
+
+class MomentSum:
+    LO: int
+    MID: int
+    HI: int
+    WORDS: int
 
 class Columns:
     EVENTS: int
@@ -28,11 +44,6 @@ class Splitter:
     PART: int
     OUT: int
     OUT_SIZE: int
-    WORDS: int
-
-class Interval:
-    START: int
-    END: int
     WORDS: int
 
 class Calendar:
@@ -64,17 +75,6 @@ class Metric:
     DAY_STEP: int
     WORDS: int
 
-class Total:
-    LO: int
-    HI: int
-    WORDS: int
-
-class MomentSum:
-    LO: int
-    MID: int
-    HI: int
-    WORDS: int
-
 class Threshold:
     VALUE: int
     VALUE_LO: int
@@ -99,6 +99,15 @@ class Schemas:
     UIDS: int
     THRESHOLDS: int
     COUNT: int
+    WORDS: int
+
+class Billing:
+    ACCOUNT: int
+    OFFSET: int
+    FROM_NS: int
+    ZONE: int
+    SET_NS: int
+    CLOCK_NS: int
     WORDS: int
 
 class Shards:
@@ -138,6 +147,28 @@ class SentChunk:
     SEQUENCE: int
     PACKED: int
     FIRST_SENT_NS: int
+    WORDS: int
+
+class Moment:
+    BASE_OFFSET: int
+    APPEND_NS: int
+    SEALING_NS: int
+    EARLIEST_NS: int
+    FLOOR_OFFSET: int
+    KEEP_OFFSET: int
+    WORDS: int
+
+class Judge:
+    CHUNKS: int
+    IDS: int
+    COLUMNS: int
+    TIMES: int
+    WORDS: int
+
+class PayloadMetrics:
+    SLOTS: int
+    SCHEMAS: int
+    CALENDAR: int
     WORDS: int
 
 class Cell:
@@ -214,37 +245,6 @@ class Counters:
     LEVELS_UNTIL: int
     EARLIEST: int
     UNCOUNTED_FROM: int
-    WORDS: int
-
-class Billing:
-    ACCOUNT: int
-    OFFSET: int
-    FROM_NS: int
-    ZONE: int
-    SET_NS: int
-    CLOCK_NS: int
-    WORDS: int
-
-class Moment:
-    BASE_OFFSET: int
-    APPEND_NS: int
-    SEALING_NS: int
-    EARLIEST_NS: int
-    FLOOR_OFFSET: int
-    KEEP_OFFSET: int
-    WORDS: int
-
-class Judge:
-    CHUNKS: int
-    IDS: int
-    COLUMNS: int
-    TIMES: int
-    WORDS: int
-
-class PayloadMetrics:
-    SLOTS: int
-    SCHEMAS: int
-    CALENDAR: int
     WORDS: int
 
 class UnitBlock:
@@ -366,6 +366,46 @@ class Batch:
     APPEND_NS: int
     SLOTS: int
     SLOTS_END: int
+    WORDS: int
+
+class Unit:
+    NAME: int
+    NAME_KIND: int
+    NAME_ACCOUNT: int
+    NAME_START: int
+    FIRST: int
+    LENGTH: int
+    ENTRIES: int
+    FOUND: int
+    MEMBERS: int
+    WORDS: int
+
+class Cut:
+    LOG_TIME: int
+    OVER: int
+    OPEN: int
+    DAYS_BEFORE: int
+    PERIODS_UNTIL: int
+    OWN_MONTHS_BEFORE: int
+    WORDS: int
+
+class UnitFileFigures:
+    RECORDS: int
+    UNITS: int
+    LAST: int
+    LAST_KIND: int
+    LAST_ACCOUNT: int
+    LAST_START: int
+    FIRST_START: int
+    WORDS: int
+
+class WantedUnits:
+    FILE: int
+    FIRST: int
+    FIRST_KIND: int
+    FIRST_ACCOUNT: int
+    FIRST_START: int
+    LAST_START: int
     WORDS: int
 
 class Use:
@@ -821,37 +861,6 @@ class CapRequest:
     COUNTS: int
     WORDS: int
 
-class Unit:
-    NAME: int
-    NAME_KIND: int
-    NAME_ACCOUNT: int
-    NAME_START: int
-    FIRST: int
-    LENGTH: int
-    ENTRIES: int
-    FOUND: int
-    MEMBERS: int
-    WORDS: int
-
-class Cut:
-    LOG_TIME: int
-    OVER: int
-    OPEN: int
-    DAYS_BEFORE: int
-    PERIODS_UNTIL: int
-    OWN_MONTHS_BEFORE: int
-    WORDS: int
-
-class UnitFileFigures:
-    RECORDS: int
-    UNITS: int
-    LAST: int
-    LAST_KIND: int
-    LAST_ACCOUNT: int
-    LAST_START: int
-    FIRST_START: int
-    WORDS: int
-
 class Merged:
     COMBINATION: int
     DAY: int
@@ -1217,13 +1226,4 @@ class DeclaredKeys:
     KEYS: int
     BOUNDS: int
     OF_METRIC: int
-    WORDS: int
-
-class WantedUnits:
-    FILE: int
-    FIRST: int
-    FIRST_KIND: int
-    FIRST_ACCOUNT: int
-    FIRST_START: int
-    LAST_START: int
     WORDS: int

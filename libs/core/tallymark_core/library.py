@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import copy
 import ctypes
-import hashlib
 import re
 from pathlib import Path
 from typing import Any, Final, Self
@@ -21,18 +20,13 @@ from typing import Any, Final, Self
 import numpy as np
 
 from tallymark_core import CoreMissingError
+from tallymark_core.header import COMMENT, LIBRARY, PROTOTYPE, header_digest, read_header
 from tallymark_core.signatures import Signatures
-
-NATIVE: Final = Path(__file__).parent / "native"
-HEADER: Final = NATIVE / "tallymark_core.h"
-LIBRARY: Final = NATIVE / "tallymark_core.so"
 
 NO_MEMORY: Final = -(2**63)
 """The status of a function that needed memory and got none."""
 
 _STRUCTURE: Final = re.compile(r"^typedef struct \{\n((?:    [^{}]*\n)*)\} tm_(\w+);", re.MULTILINE)
-_COMMENT: Final = re.compile(r"/\*.*?\*/", re.DOTALL)
-_PROTOTYPE: Final = re.compile(r"^TM_(QUICK|LONG|DIRECT) (\w+) tm_(\w+)\(([^)]*)\);", re.MULTILINE)
 _NUMBERS: Final = {
     "int64_t": ctypes.c_int64,
     "uint64_t": ctypes.c_uint64,
@@ -166,7 +160,7 @@ def _structures(text: str) -> dict[str, type[Structure]]:
     found: dict[str, type[Structure]] = {}
     for body, name in _STRUCTURE.findall(text):
         fields: list[tuple[str, Any]] = []
-        for declaration in _COMMENT.sub("", body).split(";"):
+        for declaration in COMMENT.sub("", body).split(";"):
             kind, _, field = declaration.strip().rpartition(" ")
             if field.startswith("*"):
                 fields.append((field[1:], ctypes.c_void_p))
@@ -182,9 +176,8 @@ def _structures(text: str) -> dict[str, type[Structure]]:
 class Core(Signatures):
     """The functions of the library, and its structs by name."""
 
-    def __init__(self, path: Path, header: Path) -> None:
-        text = header.read_bytes()
-        self.structures = _structures(text.decode())
+    def __init__(self, path: Path, header: str) -> None:
+        self.structures = _structures(header)
         try:
             without_lock, with_lock = ctypes.CDLL(str(path)), ctypes.PyDLL(str(path))
         except OSError as error:
@@ -194,9 +187,9 @@ class Core(Signatures):
                 "or macOS, without TALLYMARK_CORE=0"
             ) from None
         without_lock.tm_header_digest.restype = ctypes.c_uint64
-        if without_lock.tm_header_digest() != header_digest(text):
+        if without_lock.tm_header_digest() != header_digest(header):
             raise CoreMissingError(f"{path} was built from other sources: install Tallymark again")
-        for kind, result, name, arguments in _PROTOTYPE.findall(text.decode()):
+        for kind, result, name, arguments in PROTOTYPE.findall(header):
             function = getattr(without_lock if kind == "LONG" else with_lock, "tm_" + name)
             function.restype = _NUMBERS[result]
             pointer = ctypes.c_void_p if kind == "DIRECT" else _Pointer
@@ -208,9 +201,4 @@ class Core(Signatures):
             setattr(self, name, function)
 
 
-def header_digest(text: bytes) -> int:
-    """Return the digest that a library built with this header reports."""
-    return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little")
-
-
-core: Final = Core(LIBRARY, HEADER)
+core: Final = Core(LIBRARY, read_header())

@@ -1,4 +1,4 @@
-# `make signatures` writes this file from `native/tallymark_core.h`, which says what each function does.
+# `make signatures` writes this file from the headers in `native/api`, which document each function.
 
 import ctypes
 from typing import Any
@@ -12,6 +12,11 @@ class Signatures:
     def blake2b_128(self, first: int, second: int, text: Pointer, length: int, key: Pointer, /) -> None: ...
     def hash_bytes(self, bytes: Pointer, length: int, seed: int, /) -> int: ...
     def hash_texts(self, pool: Pointer, ends: Pointer, count: int, seed: int, hashes: Pointer, /) -> None: ...
+    def fill_index_shard(
+        self, entries: Pointer, capacity: int, old: Pointer, old_capacity: int, /
+    ) -> None: ...
+    def load_pages(self, pages: Pointer, count: int, page_bytes: int, /) -> None: ...
+    def header_digest(self, /) -> int: ...
     def validate_chunk(
         self, data: Pointer, size: int, base: int, length: int, columns: Pointer, /
     ) -> int: ...
@@ -40,6 +45,10 @@ class Signatures:
         self, splitter: Address, data: Address, size: int, bounds: Address, chunk_count: int, /
     ) -> int: ...
     def bounds(self, schemas: Pointer, metric: int, time: int, is_day: bool, bounds: Pointer, /) -> None: ...
+    def find_billings(self, billings: Pointer, account: int, rows: Pointer, room: int, /) -> int: ...
+    def index_billings(self, billings: Pointer, row: int, end: int, /) -> int: ...
+    def unindex_billings(self, billings: Pointer, row: int, end: int, /) -> None: ...
+    def own_month(self, billings: Pointer, account: int, time: int, bounds: Pointer, /) -> bool: ...
     def judge_events(
         self,
         data: Pointer,
@@ -77,6 +86,18 @@ class Signatures:
     def time_range(
         self, data: Pointer, columns: Pointer, append_ns: int, verdicts: Pointer, range: Pointer, /
     ) -> None: ...
+    def sealed_events(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        slots: Pointer,
+        schemas: Pointer,
+        billings: Pointer,
+        sealing_ns: int,
+        verdicts: Pointer,
+        sealed: Pointer,
+        /,
+    ) -> int: ...
     def judge_ids(
         self,
         table: Pointer,
@@ -202,22 +223,6 @@ class Signatures:
     ) -> int: ...
     def refill_chunks(self, table: Pointer, number: int, entries: Pointer, count: int, /) -> int: ...
     def digest_chunks(self, entries: Pointer, count: int, sums: Pointer, /) -> None: ...
-    def find_billings(self, billings: Pointer, account: int, rows: Pointer, room: int, /) -> int: ...
-    def index_billings(self, billings: Pointer, row: int, end: int, /) -> int: ...
-    def unindex_billings(self, billings: Pointer, row: int, end: int, /) -> None: ...
-    def sealed_events(
-        self,
-        data: Pointer,
-        columns: Pointer,
-        slots: Pointer,
-        schemas: Pointer,
-        billings: Pointer,
-        sealing_ns: int,
-        verdicts: Pointer,
-        sealed: Pointer,
-        /,
-    ) -> int: ...
-    def own_month(self, billings: Pointer, account: int, time: int, bounds: Pointer, /) -> bool: ...
     def judge_fresh(
         self,
         judge: Address,
@@ -305,65 +310,174 @@ class Signatures:
     def reindex_cells(self, fold: Pointer, row: int, /) -> int: ...
     def reindex_members(self, fold: Pointer, row: int, /) -> int: ...
     def check_references(self, fold: Pointer, metrics: int, combinations: int, /) -> int: ...
-    def fill_index_shard(
-        self, entries: Pointer, capacity: int, old: Pointer, old_capacity: int, /
-    ) -> None: ...
-    def judge_caps(
-        self, caps: Address, ledger: Address, asked: Address, set: Address, length: int, /
+    def add_to_levels(
+        self, fold: Pointer, schemas: Pointer, cells: Pointer, first: int, end: int, /
     ) -> int: ...
-    def count_events(
+    def scan_levels(
+        self, fold: Pointer, metric: int, by_combination: bool, keeps_zero: bool, found: Pointer, room: int, /
+    ) -> int: ...
+    def find_new_values(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        slots: Pointer,
+        append_ns: int,
+        schemas: Pointer,
+        dimensions: Pointer,
+        fold: Pointer,
+        with_combinations: bool,
+        with_sets: bool,
+        is_new: Pointer,
+        /,
+    ) -> None: ...
+    def accounts_of_records(self, file: Pointer, first: int, end: int, accounts: Pointer, /) -> int: ...
+    def load_unit(
+        self, fold: Pointer, file: int, record: int, length: int, done: int, combination_count: int, /
+    ) -> int: ...
+    def copy_units(
+        self,
+        fold: Pointer,
+        schemas: Pointer,
+        file: int,
+        record: int,
+        end: int,
+        kind: int,
+        first_start: int,
+        end_start: int,
+        combination_count: int,
+        copy: Pointer,
+        /,
+    ) -> int: ...
+    def count_hidden_units(self, fold: Pointer, rows: int, counts: Pointer, /) -> bool: ...
+    def first_of_kind(self, file: Pointer, kind: int, /) -> int: ...
+    def find_damaged_block(self, file: Pointer, first: int, end: int, /) -> int: ...
+    def ends_of_cells(
+        self, fold: Pointer, schemas: Pointer, rows: Pointer, count: int, ends: Pointer, touched: Pointer, /
+    ) -> None: ...
+    def collect_units(
+        self,
+        fold: Pointer,
+        schemas: Pointer,
+        first: int,
+        end: int,
+        cut: Pointer,
+        records: Pointer,
+        record_capacity: int,
+        units: Pointer,
+        unit_capacity: int,
+        unit_records_max: int,
+        set_sizes: Pointer,
+        size_count: int,
+        set_units: Pointer,
+        counts: Pointer,
+        /,
+    ) -> int: ...
+    def count_set_entries(
+        self, fold: Pointer, first: int, end: int, sizes: Pointer, size_count: int, /
+    ) -> None: ...
+    def copy_set_entries(
+        self,
+        fold: Pointer,
+        first: int,
+        end: int,
+        set_units: Pointer,
+        set_count: int,
+        units: Pointer,
+        records: Pointer,
+        entry_rows: Pointer,
+        /,
+    ) -> None: ...
+    def evict_units(
+        self,
+        fold: Pointer,
+        schemas: Pointer,
+        units: Pointer,
+        first: int,
+        end: int,
+        records: Pointer,
+        entry_rows: Pointer,
+        /,
+    ) -> int: ...
+    def drop_units(self, fold: Pointer, floors: Pointer, floor_count: int, /) -> bool: ...
+    def copy_used_rows(
+        self, fold: Pointer, cells: Pointer, members: Pointer, rows: Pointer, new_rows: Pointer, /
+    ) -> int: ...
+    def gather_units(
+        self,
+        units: Pointer,
+        order: Pointer,
+        first: int,
+        end: int,
+        records: Pointer,
+        out: Pointer,
+        room: int,
+        count: Pointer,
+        /,
+    ) -> int: ...
+    def pack_units(
+        self,
+        records: Pointer,
+        count: int,
+        blocks: Pointer,
+        first_block: int,
+        figures: Pointer,
+        index: Pointer,
+        filter: Pointer,
+        filter_lines: int,
+        /,
+    ) -> None: ...
+    def seal_last_block(self, blocks: Pointer, first_block: int, figures: Pointer, /) -> None: ...
+    def merge_units(
+        self,
+        files: Pointer,
+        file_count: int,
+        cursors: Pointer,
+        lengths: Pointer,
+        checked: Pointer,
+        out: Pointer,
+        room: int,
+        /,
+    ) -> int: ...
+    def list_period_reads(
+        self,
+        fold: Address,
+        schemas: Address,
+        metric: int,
+        account: int,
+        time: int,
+        wanted: Address,
+        room: int,
+        /,
+    ) -> int: ...
+    def list_event_reads(
         self,
         data: Pointer,
         columns: Pointer,
         verdicts: Pointer,
-        first: int,
-        last: int,
-        base_offset: int,
         append_ns: int,
         slots: Pointer,
-        others: Pointer,
-        length: int,
-        ledger: Pointer,
-        caps: Pointer,
+        schemas: Pointer,
+        fold: Pointer,
+        billings: Pointer,
+        wanted: Pointer,
+        room: int,
         /,
     ) -> int: ...
-    def correct_counts(
+    def list_run_reads(
         self,
-        caps: Pointer,
-        ledger: Pointer,
-        first_rule: int,
-        asked: Pointer,
-        set: Pointer,
-        length: int,
-        stored_ns: int,
-        offset: int,
-        /,
-    ) -> bool: ...
-    def read_cap(
-        self,
-        caps: Pointer,
-        ledger: Pointer,
-        rule: int,
-        account: int,
-        feature: int,
-        now: int,
-        found: Pointer,
-        /,
-    ) -> None: ...
-    def assign_caps(self, caps: Pointer, account: int, feature: int, rule: int, until_ns: int, /) -> bool: ...
-    def roll_back_counts(self, caps: Pointer, offset: int, /) -> None: ...
-    def copy_counts(
-        self,
-        counts: Pointer,
-        texts: Pointer,
-        rows: Pointer,
+        data: Pointer,
+        batches: Pointer,
         count: int,
-        kept: Pointer,
-        kept_texts: Pointer,
+        columns: Pointer,
+        slots: Pointer,
+        schemas: Pointer,
+        fold: Pointer,
+        billings: Pointer,
+        wanted: Pointer,
+        room: int,
         /,
     ) -> int: ...
-    def index_counts(self, caps: Pointer, row: int, /) -> int: ...
-    def digest_counts(self, counts: Pointer, texts: Pointer, count: int, /) -> int: ...
+    def blocks_of_units(self, files: Pointer, wanted: Pointer, count: int, blocks: Pointer, /) -> None: ...
     def draw_events(
         self,
         data: Pointer,
@@ -497,134 +611,62 @@ class Signatures:
     def earlier_months(self, ledger: Pointer, offset: int, months: Pointer, /) -> int: ...
     def earlier_usages(self, ledger: Pointer, offset: int, usages: Pointer, /) -> int: ...
     def digest_grants(self, grants: Pointer, count: int, /) -> int: ...
-    def load_unit(
-        self, fold: Pointer, file: int, record: int, length: int, done: int, combination_count: int, /
+    def judge_caps(
+        self, caps: Address, ledger: Address, asked: Address, set: Address, length: int, /
     ) -> int: ...
-    def copy_units(
-        self,
-        fold: Pointer,
-        schemas: Pointer,
-        file: int,
-        record: int,
-        end: int,
-        kind: int,
-        first_start: int,
-        end_start: int,
-        combination_count: int,
-        copy: Pointer,
-        /,
-    ) -> int: ...
-    def count_hidden_units(self, fold: Pointer, rows: int, counts: Pointer, /) -> bool: ...
-    def first_of_kind(self, file: Pointer, kind: int, /) -> int: ...
-    def find_damaged_block(self, file: Pointer, first: int, end: int, /) -> int: ...
-    def find_new_values(
+    def count_events(
         self,
         data: Pointer,
         columns: Pointer,
-        slots: Pointer,
+        verdicts: Pointer,
+        first: int,
+        last: int,
+        base_offset: int,
         append_ns: int,
-        schemas: Pointer,
-        dimensions: Pointer,
-        fold: Pointer,
-        with_combinations: bool,
-        with_sets: bool,
-        is_new: Pointer,
+        slots: Pointer,
+        others: Pointer,
+        length: int,
+        ledger: Pointer,
+        caps: Pointer,
+        /,
+    ) -> int: ...
+    def correct_counts(
+        self,
+        caps: Pointer,
+        ledger: Pointer,
+        first_rule: int,
+        asked: Pointer,
+        set: Pointer,
+        length: int,
+        stored_ns: int,
+        offset: int,
+        /,
+    ) -> bool: ...
+    def read_cap(
+        self,
+        caps: Pointer,
+        ledger: Pointer,
+        rule: int,
+        account: int,
+        feature: int,
+        now: int,
+        found: Pointer,
         /,
     ) -> None: ...
-    def accounts_of_records(self, file: Pointer, first: int, end: int, accounts: Pointer, /) -> int: ...
-    def ends_of_cells(
-        self, fold: Pointer, schemas: Pointer, rows: Pointer, count: int, ends: Pointer, touched: Pointer, /
-    ) -> None: ...
-    def collect_units(
+    def assign_caps(self, caps: Pointer, account: int, feature: int, rule: int, until_ns: int, /) -> bool: ...
+    def roll_back_counts(self, caps: Pointer, offset: int, /) -> None: ...
+    def copy_counts(
         self,
-        fold: Pointer,
-        schemas: Pointer,
-        first: int,
-        end: int,
-        cut: Pointer,
-        records: Pointer,
-        record_capacity: int,
-        units: Pointer,
-        unit_capacity: int,
-        unit_records_max: int,
-        set_sizes: Pointer,
-        size_count: int,
-        set_units: Pointer,
         counts: Pointer,
-        /,
-    ) -> int: ...
-    def count_set_entries(
-        self, fold: Pointer, first: int, end: int, sizes: Pointer, size_count: int, /
-    ) -> None: ...
-    def copy_set_entries(
-        self,
-        fold: Pointer,
-        first: int,
-        end: int,
-        set_units: Pointer,
-        set_count: int,
-        units: Pointer,
-        records: Pointer,
-        entry_rows: Pointer,
-        /,
-    ) -> None: ...
-    def evict_units(
-        self,
-        fold: Pointer,
-        schemas: Pointer,
-        units: Pointer,
-        first: int,
-        end: int,
-        records: Pointer,
-        entry_rows: Pointer,
-        /,
-    ) -> int: ...
-    def drop_units(self, fold: Pointer, floors: Pointer, floor_count: int, /) -> bool: ...
-    def copy_used_rows(
-        self, fold: Pointer, cells: Pointer, members: Pointer, rows: Pointer, new_rows: Pointer, /
-    ) -> int: ...
-    def gather_units(
-        self,
-        units: Pointer,
-        order: Pointer,
-        first: int,
-        end: int,
-        records: Pointer,
-        out: Pointer,
-        room: int,
-        count: Pointer,
-        /,
-    ) -> int: ...
-    def pack_units(
-        self,
-        records: Pointer,
+        texts: Pointer,
+        rows: Pointer,
         count: int,
-        blocks: Pointer,
-        first_block: int,
-        figures: Pointer,
-        index: Pointer,
-        filter: Pointer,
-        filter_lines: int,
-        /,
-    ) -> None: ...
-    def seal_last_block(self, blocks: Pointer, first_block: int, figures: Pointer, /) -> None: ...
-    def merge_units(
-        self,
-        files: Pointer,
-        file_count: int,
-        cursors: Pointer,
-        lengths: Pointer,
-        checked: Pointer,
-        out: Pointer,
-        room: int,
+        kept: Pointer,
+        kept_texts: Pointer,
         /,
     ) -> int: ...
-    def add_to_levels(
-        self, fold: Pointer, schemas: Pointer, cells: Pointer, first: int, end: int, /
-    ) -> int: ...
-    def scan_levels(
-        self, fold: Pointer, metric: int, by_combination: bool, keeps_zero: bool, found: Pointer, room: int, /
-    ) -> int: ...
+    def index_counts(self, caps: Pointer, row: int, /) -> int: ...
+    def digest_counts(self, counts: Pointer, texts: Pointer, count: int, /) -> int: ...
     def running_total(
         self, fold: Address, schemas: Address, metric: int, account: int, time: int, found: Address, /
     ) -> bool: ...
@@ -908,45 +950,3 @@ class Signatures:
     ) -> None: ...
     def json_values(self, text: Pointer, length: int, /) -> int: ...
     def protobuf_messages(self, data: Pointer, length: int, field_types: Pointer, /) -> int: ...
-    def list_period_reads(
-        self,
-        fold: Address,
-        schemas: Address,
-        metric: int,
-        account: int,
-        time: int,
-        wanted: Address,
-        room: int,
-        /,
-    ) -> int: ...
-    def list_event_reads(
-        self,
-        data: Pointer,
-        columns: Pointer,
-        verdicts: Pointer,
-        append_ns: int,
-        slots: Pointer,
-        schemas: Pointer,
-        fold: Pointer,
-        billings: Pointer,
-        wanted: Pointer,
-        room: int,
-        /,
-    ) -> int: ...
-    def list_run_reads(
-        self,
-        data: Pointer,
-        batches: Pointer,
-        count: int,
-        columns: Pointer,
-        slots: Pointer,
-        schemas: Pointer,
-        fold: Pointer,
-        billings: Pointer,
-        wanted: Pointer,
-        room: int,
-        /,
-    ) -> int: ...
-    def blocks_of_units(self, files: Pointer, wanted: Pointer, count: int, blocks: Pointer, /) -> None: ...
-    def load_pages(self, pages: Pointer, count: int, page_bytes: int, /) -> None: ...
-    def header_digest(self, /) -> int: ...

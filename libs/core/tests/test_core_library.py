@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from tallymark_core import CoreMissingError, layouts
-from tallymark_core.library import HEADER, LIBRARY, Core, core
+from tallymark_core.header import LIBRARY, read_header
+from tallymark_core.library import Core, core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout
 from tallymark_protocol.errors import Reason
@@ -20,14 +21,14 @@ CORE = Path(__file__).parents[1]
 
 def constant(name: str) -> int:
     """Return a number that the header defines."""
-    found = re.search(rf"#define {name} (.+?)(?: /\*|$)|^ +{name} = (\d+)", HEADER.read_text(), re.MULTILINE)
+    found = re.search(rf"#define {name} (.+?)(?: /\*|$)|^ +{name} = (\d+)", read_header(), re.MULTILINE)
     assert found, name
     return eval(re.sub(r"(?<=\d)(?:ll|u)\b", "", found[1] or found[2]))
 
 
 def test_limits_are_those_of_the_protocol():
     """Python and C each have the limits; both refuse the same bytes."""
-    names = re.findall(r"^#define (\w+_MAX|\w+_NS_MAX|PRODUCER_\w+)\b", HEADER.read_text(), re.MULTILINE)
+    names = re.findall(r"^#define (\w+_MAX|\w+_NS_MAX|PRODUCER_\w+)\b", read_header(), re.MULTILINE)
     assert len(names) >= 18
     assert {name: constant(name) for name in names} == {name: getattr(limits, name) for name in names}
 
@@ -72,10 +73,9 @@ def test_a_struct_is_a_row_of_numbers():
     assert not hasattr(layouts.Cell, "COMBINATION")  # it begins within a word
 
 
-def test_a_library_of_another_header_is_refused(tmp_path):
+def test_a_library_of_another_header_is_refused():
     """After an update without a build the struct's fields could lie elsewhere."""
-    header = tmp_path / "tallymark_core.h"
-    header.write_text(HEADER.read_text().replace("int64_t count;", "int32_t count;", 1))
+    header = read_header().replace("int64_t count;", "int32_t count;", 1)
     with pytest.raises(CoreMissingError, match="install Tallymark again"):
         Core(LIBRARY, header)
 

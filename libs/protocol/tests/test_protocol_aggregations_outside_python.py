@@ -16,7 +16,7 @@ def found(pattern, path):
 
 
 def test_the_header_has_every_aggregation_under_its_number():
-    numbers = found(r"AGGREGATION_(\w+) = (\d+)", "libs/core/tallymark_core/native/tallymark_core.h")
+    numbers = found(r"AGGREGATION_(\w+) = (\d+)", "libs/core/tallymark_core/native/api/common.h")
     assert numbers == [(kind.name, str(kind.value)) for kind in AggType]
 
 

@@ -11,7 +11,8 @@ import runpy
 from collections.abc import Callable
 from pathlib import Path
 
-from tallymark_core.library import HEADER, NATIVE, Core, core
+from tallymark_core.header import NATIVE, read_header
+from tallymark_core.library import Core, core
 
 from ..mutation import Mutation, Patch
 from .simulation import Options
@@ -38,7 +39,7 @@ _OPTIONS = {
 def _defective() -> tuple[Core, ctypes.c_int64]:
     """Return the core that has defects, and its switch."""
     library = runpy.run_path(str(_BUILDS))["defective_library"]()
-    return Core(library, HEADER), ctypes.c_int64.in_dll(ctypes.CDLL(str(library)), "tm_defect")
+    return Core(library, read_header()), ctypes.c_int64.in_dll(ctypes.CDLL(str(library)), "tm_defect")
 
 
 def _switched_on(number: int) -> Callable[[], list[Patch]]:
@@ -52,5 +53,5 @@ def _switched_on(number: int) -> Callable[[], list[Patch]]:
 
 ALL = [
     Mutation(name.lower(), rule, _OPTIONS[name.lower()], _switched_on(int(number)))
-    for name, number, rule in _SWITCH.findall((NATIVE / "defects.h").read_text())
+    for name, number, rule in _SWITCH.findall((NATIVE / "common" / "defects.h").read_text())
 ]

@@ -1,7 +1,7 @@
 """Computes the boundaries of billing periods, days and hours.
 
 All functions use integer arithmetic on nanoseconds since the Unix epoch (UTC) and a `ZoneTable`; none uses a
-clock or a time zone database. Intervals are half-open: `[start_ns, end_ns)`. `native/billings.c` computes
+clock or a time zone database. Intervals are half-open: `[start_ns, end_ns)`. `metrics/billings.c` computes
 account months by the same rules.
 
 **Days.** Local day D starts at the first instant at which the local time is D 00:00 or later. This one rule

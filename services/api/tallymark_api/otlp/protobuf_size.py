@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from tallymark_core.library import core
 
-_PROTOBUF_FIELDS: Final = 32  # as in tallymark_core.h
+_PROTOBUF_FIELDS: Final = 32  # as in the core's api/uploads.h
 
 
 def protobuf_messages(body: bytes, descriptor: Any) -> int | None:

@@ -1,0 +1,294 @@
+/* The archive's columns from records of the log: values of fixed width, and ids, texts and property sets as
+ * text.
+ *
+ * `tm_decode_records` writes values of fixed width straight to their columns, and notes only positions for
+ * ids, texts and property sets. The other functions write those to a pool with room for the longest result.
+ * The text of a property set depends on the metric, so one set may become as many texts as there are events;
+ * therefore sets are numbered and written on sorted rows, for as many rows at a time as there is memory for.
+ * Every byte that is read here has passed a checksum, and was validated before it was logged.
+ */
+#include "api/archive.h"
+#include "chunks/record_batches.h"
+#include "common/defects.h"
+
+enum { UUID_CHARACTERS = 36, LIMBS = 72 /* 32 bits each: an id's number has at most 255 bytes */ };
+
+/* ---------------------------------------------------------------- metric codes */
+
+static int64_t find_code(const tm_code_table *table, const uint8_t *code, int64_t length, int64_t *slot) {
+    int64_t mask = table->index_size - 1;
+    *slot = (int64_t)(hash_bytes(code, length, 0) & (uint64_t)mask);
+    for (; table->index[*slot] >= 0; *slot = (*slot + 1) & mask) {
+        const tm_code *known = &table->codes[table->index[*slot]];
+        if (known->end - known->start == length && equal_bytes(table->pool + known->start, code, length))
+            break;
+    }
+    return table->index[*slot];
+}
+
+/* Return the metric that a code means at an offset; -1 if none. */
+static int64_t metric_at(const tm_code_table *table, const uint8_t *code, int64_t length, int64_t offset) {
+    int64_t slot, number = find_code(table, code, length, &slot), metric = -1;
+    if (number < 0) return -1;
+    const tm_code *known = &table->codes[number];
+    for (int64_t v = known->first; v < known->first + known->count; v++)
+        if (table->versions[v].offset <= offset) metric = table->versions[v].metric;
+    return metric;
+}
+
+void tm_index_codes(const tm_code_table *table, int64_t count) {
+    for (int64_t c = 0; c < count; c++) {
+        const tm_code *code = &table->codes[c];
+        int64_t mask = table->index_size - 1;
+        int64_t slot =
+            (int64_t)(hash_bytes(table->pool + code->start, code->end - code->start, 0) & (uint64_t)mask);
+        while (table->index[slot] >= 0) slot = (slot + 1) & mask;
+        table->index[slot] = (int32_t)c;
+    }
+}
+
+/* ---------------------------------------------------------------- columns of fixed width */
+
+/* Return the number in the run of a record's property set, which gets one if it is new. */
+static int64_t number_of_set(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
+    int64_t properties, int64_t first) {
+    int64_t *number = &to->memo[properties - 1];
+    /* What an earlier record left in the memo is below the record's first set. */
+    if (*number >= first) return *number;
+    *number = to->state->sets++;
+    span set = property_set_of(data, columns, properties);
+    to->sets[*number] = (tm_interval){set.start, set.end};
+    return *number;
+}
+
+static void decode_event(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
+    const tm_record *record, int64_t i, int64_t metric, int64_t first_set) {
+    tm_decoding_state *state = to->state;
+    int64_t row = state->rows++, sent = sent_time_of(data, columns, i),
+            properties = properties_of(data, columns, i);
+    span id = id_of(data, columns, i), text = text_of(data, columns, i);
+    to->wide[WIDE_METRIC * to->room + row] = metric;
+    to->wide[WIDE_ACCOUNT * to->room + row] = (int64_t)account_of(data, columns, i);
+    to->wide[WIDE_TIME * to->room + row] = sent == TIME_ABSENT ? record->append_ns : sent;
+    to->wide[WIDE_APPEND * to->room + row] = record->append_ns;
+    to->wide[WIDE_VALUE * to->room + row] = value_of(data, columns, i);
+    to->wide[WIDE_OFFSET * to->room + row] = record->base_offset + i;
+    to->wide[WIDE_SET * to->room + row] =
+        properties == 0 ? 0
+                        : 1 + state->sets_before + number_of_set(to, data, columns, properties, first_set);
+    to->narrow[NARROW_OPERATION * to->room + row] = (uint8_t)operation_of(data, columns, i);
+    to->narrow[NARROW_TIME_GIVEN * to->room + row] = sent != TIME_ABSENT;
+    to->narrow[NARROW_ID_KIND * to->room + row] = id.end > id.start ? data[id.start] : 0;
+    to->narrow[NARROW_TEXT_KIND * to->room + row] = text.end > text.start ? data[text.start] : 0;
+    to->places[state->places++] = (tm_text_places){{id.start, id.end}, {text.start, text.end}};
+    /* A byte of a number is 2.41 digits, and there is the sign. */
+    if (id.end > id.start)
+        state->id_bytes += data[id.start] == TAG_UUID ? UUID_CHARACTERS : 3 * (id.end - id.start) + 1;
+    state->text_bytes += 3 * (text.end - text.start);
+}
+
+int64_t tm_decode_records(const uint8_t *data, int64_t size, const tm_record *records, int64_t count,
+    const tm_code_table *codes, const tm_decoding *to) {
+    to->state->id_bytes = to->state->text_bytes = 0;
+    for (int64_t r = 0; r < count; r++) {
+        to->state->record = r;
+        tm_columns columns;
+        int64_t verdicts = open_record(data, size, &records[r], &columns);
+        if (verdicts == RECORD_MALFORMED) return DECODE_MALFORMED;
+        int64_t metrics = columns.encoding[COLUMN_METRIC] == ABSENT ? 1 : columns.metrics;
+        for (int64_t k = 0; k < metrics; k++) {
+            span code = metric_code_of(data, &columns, k);
+            to->metrics[k] =
+                metric_at(codes, data + code.start, code.end - code.start, records[r].base_offset);
+        }
+        int64_t first_set = to->state->sets;
+        for (int64_t i = 0; i < columns.events; i++) {
+            uint8_t verdict = verdicts < 0 ? ACCEPTED : data[verdicts + i];
+            if (verdict != ACCEPTED && !(HAS_DEFECT(DEFECT_ARCHIVE_REPEATS) && verdict == DUPLICATE))
+                continue;
+            int64_t metric = to->metrics[metric_of(data, &columns, i)];
+            if (metric < 0) return DECODE_NO_METRIC;
+            decode_event(to, data, &columns, &records[r], i, metric, first_set);
+        }
+    }
+    return DECODE_DONE;
+}
+
+/* ---------------------------------------------------------------- ids and texts */
+
+/* Write a little-endian number in decimal. Return the position behind it. */
+static uint8_t *write_number(uint8_t *to, const uint8_t *number, int64_t length, bool is_signed) {
+    uint32_t limbs[LIMBS] = {0};
+    bool is_negative = is_signed && number[length - 1] >= 0x80;
+    uint32_t carry = 1;
+    for (int64_t b = 0; b < length; b++) {
+        uint32_t byte = number[b];
+        if (is_negative) { /* its magnitude: the complement, plus one, which never needs another byte */
+            byte = (byte ^ 0xFF) + carry;
+            carry = byte >> 8;
+            byte &= 0xFF;
+        }
+        limbs[b / 4] |= byte << (8 * (b % 4));
+    }
+    int64_t used = (length + 3) / 4;
+    uint8_t *first = to;
+    do {
+        uint64_t remainder = 0;
+        while (used > 0 && limbs[used - 1] == 0) used--;
+        for (int64_t j = used - 1; j >= 0; j--) {
+            uint64_t whole = remainder << 32 | limbs[j];
+            limbs[j] = (uint32_t)(whole / 1000000000u);
+            remainder = whole % 1000000000u;
+        }
+        while (used > 0 && limbs[used - 1] == 0) used--;
+        /* Nine digits from the last on; all of them unless they lead. */
+        for (int digit = 0; digit < 9; digit++) {
+            *to++ = (uint8_t)('0' + remainder % 10);
+            remainder /= 10;
+            if (used == 0 && remainder == 0) break;
+        }
+    } while (used > 0);
+    if (is_negative) *to++ = '-';
+    for (uint8_t *last = to - 1; first < last; first++, last--) {
+        uint8_t digit = *first;
+        *first = *last;
+        *last = digit;
+    }
+    return to;
+}
+
+static uint8_t *write_hex(uint8_t *to, uint8_t byte) {
+    static const char digits[] = "0123456789abcdef";
+    *to++ = (uint8_t)digits[byte >> 4];
+    *to++ = (uint8_t)digits[byte & 15];
+    return to;
+}
+
+static uint8_t *write_id(uint8_t *to, const uint8_t *id, int64_t length) {
+    uint8_t tag = *id++;
+    length--;
+    if (tag == TAG_INTEGER) return write_number(to, id, length, true);
+    if (tag == TAG_TEXT) {
+        copy_bytes(to, id, length);
+        return to + length;
+    }
+    for (int64_t b = 0; b < length; b++) {
+        if (tag == TAG_UUID && (b == 4 || b == 6 || b == 8 || b == 10)) *to++ = '-';
+        to = write_hex(to, id[b]);
+    }
+    return to;
+}
+
+int64_t tm_write_ids(
+    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
+    uint8_t *to = pool;
+    for (int64_t i = 0; i < count; i++) {
+        tm_interval id = places[i].id;
+        if (id.end > id.start) to = write_id(to, data + id.start, id.end - id.start);
+        ends[i] = to - pool;
+    }
+    return to - pool;
+}
+
+int64_t tm_write_texts(
+    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
+    uint8_t *to = pool;
+    for (int64_t i = 0; i < count; i++) {
+        const uint8_t *text = data + places[i].text.start;
+        int64_t length = places[i].text.end - places[i].text.start - 1;
+        if (length >= 0 && text[0] == TAG_TEXT) {
+            copy_bytes(to, text + 1, length);
+            to += length;
+        } else if (length >= 0) {
+            to = write_number(to, text + 1, length, false);
+        }
+        ends[i] = to - pool;
+    }
+    return to - pool;
+}
+
+/* ---------------------------------------------------------------- property sets */
+
+void tm_copy_sets(const uint8_t *data, tm_interval *sets, int64_t count, uint8_t *pool) {
+    int64_t at = 0;
+    for (int64_t s = 0; s < count; s++) {
+        int64_t length = sets[s].end - sets[s].start;
+        copy_bytes(pool + at, data + sets[s].start, length);
+        sets[s] = (tm_interval){at, at + length};
+        at += length;
+    }
+}
+
+int64_t tm_number_sets(const int64_t *numbers, const int64_t *metrics, int64_t rows, const int64_t *alike,
+    const tm_interval *sets, int64_t bytes_max, int64_t *memo, tm_set_entry *entries, int64_t *found,
+    int64_t *entry_count) {
+    int64_t count = 0, total = 0, row = 0;
+    for (; row < rows; row++) {
+        int64_t set = numbers[row] - 1;
+        found[row] = 0;
+        if (set < 0) continue;
+        int64_t metric = alike[metrics[row]], entry = memo[set];
+        if (entry < 0 || entries[entry].metric != metric) {
+            total += sets[set].end - sets[set].start;
+            if (row > 0 && total > bytes_max) break;
+            entry = memo[set] = count++;
+            entries[entry] = (tm_set_entry){sets[set], metric};
+        }
+        found[row] = 1 + entry;
+    }
+    *entry_count = count;
+    return row;
+}
+
+/* Write a JSON string; UTF-8 stays as it is. */
+static uint8_t *write_quoted(uint8_t *to, const uint8_t *text, int64_t length) {
+    static const uint8_t escape[] = {'\\', 'u', '0', '0'};
+    *to++ = '"';
+    for (int64_t i = 0; i < length; i++) {
+        if (text[i] >= 32) {
+            if (text[i] == '"' || text[i] == '\\') *to++ = '\\';
+            *to++ = text[i];
+            continue;
+        }
+        copy_bytes(to, escape, sizeof escape);
+        to = write_hex(to + sizeof escape, text[i]);
+    }
+    *to++ = '"';
+    return to;
+}
+
+static bool is_declared(
+    const tm_declared_keys *declared, int64_t metric, const uint8_t *key, int64_t length) {
+    tm_interval keys = declared->of_metric[metric];
+    for (int64_t k = keys.start; k < keys.end; k++) {
+        tm_interval known = declared->bounds[k];
+        if (known.end - known.start == length && equal_bytes(declared->keys + known.start, key, length))
+            return true;
+    }
+    return false;
+}
+
+void tm_write_sets(const uint8_t *data, const tm_set_entry *entries, int64_t count,
+    const tm_declared_keys *declared, uint8_t *declared_pool, int64_t *declared_ends, uint8_t *other_pool,
+    int64_t *other_ends) {
+    uint8_t *to[2] = {other_pool, declared_pool};
+    for (int64_t e = 0; e < count; e++) {
+        uint8_t *start[2] = {to[0], to[1]};
+        for (int64_t position = entries[e].set.start; position < entries[e].set.end;) {
+            property found = property_at(data, position);
+            position = found.value.end;
+            const uint8_t *key = data + found.key.start;
+            int64_t key_length = found.key.end - found.key.start;
+            int which = is_declared(declared, entries[e].metric, key, key_length);
+            *to[which] = to[which] == start[which] ? '{' : ',';
+            to[which] = write_quoted(to[which] + 1, key, key_length);
+            *to[which]++ = ':';
+            to[which] =
+                write_quoted(to[which], data + found.value.start, found.value.end - found.value.start);
+        }
+        for (int which = 0; which < 2; which++)
+            if (to[which] > start[which]) *to[which]++ = '}';
+        declared_ends[e] = to[1] - declared_pool;
+        other_ends[e] = to[0] - other_pool;
+    }
+}

@@ -1,0 +1,33 @@
+/* The parts of the hash index that no event needs. */
+#include "common/hash_index.h"
+
+bool unindex_row(const tm_index *index, uint64_t hash, int64_t row) {
+    int64_t number = index_shard(hash);
+    int64_t capacity = index->figures->shards[number].capacity;
+    uint64_t *entries = index->entries + number * index->figures->stride;
+    uint64_t entry = index_tag(hash) << 32 | (uint64_t)(row + 1);
+    int64_t hole = index_home(index_tag(hash), capacity);
+    for (; entries[hole] != entry; hole = hole + 1 == capacity ? 0 : hole + 1) {
+        if (entries[hole] != 0) continue;
+        index->figures->full = INDEX_BROKEN;
+        return false;
+    }
+    for (int64_t at = hole + 1 == capacity ? 0 : hole + 1; entries[at] != 0;
+        at = at + 1 == capacity ? 0 : at + 1) {
+        /* This entry may move up unless its search begins behind the hole. */
+        int64_t home = index_home(entries[at] >> 32, capacity);
+        bool stays = hole <= at ? hole < home && home <= at : hole < home || home <= at;
+        if (stays) continue;
+        entries[hole] = entries[at];
+        hole = at;
+    }
+    entries[hole] = 0;
+    index->figures->shards[number].count--;
+    return true;
+}
+
+void tm_fill_index_shard(uint64_t *entries, int64_t capacity, const uint64_t *old, int64_t old_capacity) {
+    memset(entries, 0, (size_t)capacity * sizeof *entries);
+    for (int64_t i = 0; i < old_capacity; i++)
+        if (old[i] != 0) place_entry(entries, capacity, old[i]);
+}

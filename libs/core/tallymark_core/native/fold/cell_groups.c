@@ -1,0 +1,331 @@
+/* Finding units in files, and bringing them back into memory or into copies: see units.h. */
+#include "common/defects.h"
+#include "fold/cell_groups.h"
+
+enum { FILTER_PROBES = 6 };
+
+int64_t block_checksum(const tm_unit_block *block, int64_t number) {
+    const uint64_t lane = 0xD6E8FEB86659FD93u;
+    const uint64_t *words = (const uint64_t *)block;
+    uint64_t a = (uint64_t)number ^ TM_GOLDEN, b = (uint64_t)number ^ lane;
+    uint64_t c = (uint64_t)number + TM_GOLDEN, d = (uint64_t)number + lane;
+    /* Four lanes, so that the multiplications overlap. */
+    for (size_t word = 0; word < sizeof block->records / 8; word += 4) {
+        a = fold_multiply(a ^ words[word], TM_GOLDEN) + lane;
+        b = fold_multiply(b ^ words[word + 1], TM_GOLDEN) + lane;
+        c = fold_multiply(c ^ words[word + 2], TM_GOLDEN) + lane;
+        d = fold_multiply(d ^ words[word + 3], TM_GOLDEN) + lane;
+    }
+    return (int64_t)mix64(mix64(mix64(mix64((uint64_t)block->count ^ a) ^ b) ^ c) ^ d);
+}
+
+bool is_sound(const tm_unit_file *file, int64_t block) {
+    const tm_unit_block *found = &file->blocks[block];
+    int64_t expected = min_i64(file->records - block * UNIT_BLOCK_RECORDS, UNIT_BLOCK_RECORDS);
+    return found->count == expected && found->checksum == block_checksum(found, block);
+}
+
+static bool passes_filter(const tm_unit_file *file, uint64_t hash) {
+    const uint64_t *line = filter_line(file->filter, file->filter_lines, hash);
+    uint64_t bits = mix64(hash);
+    for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9)
+        if (((line[(bits & 0x1FF) >> 6] >> (bits & 63)) & 1) == 0) return false;
+    return true;
+}
+
+void add_to_unit_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
+    uint64_t *line = filter_line(filter, lines, hash);
+    uint64_t bits = mix64(hash);
+    for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9)
+        line[(bits & 0x1FF) >> 6] |= 1ull << (bits & 63);
+}
+
+bool may_have_unit(const tm_unit_file *file, tm_unit_name unit) {
+    int64_t kind = unit.kind & 1;
+    if (unit.start < file->first_start[kind] || unit.start > file->last_start[kind]) return false;
+    return !file->filter || passes_filter(file, unit_hash(unit));
+}
+
+int64_t first_block_from(const tm_unit_file *file, tm_unit_name unit) {
+    int64_t low = 0, high = file->block_count;
+    while (low < high) {
+        int64_t middle = (low + high) >> 1;
+        if (is_unit_before(file->index[middle], unit))
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+/* Return the first record that isn't before a unit; DAMAGED if a block on the way, or the index, is damaged.
+ *
+ * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it
+ * alone. */
+static int64_t first_from(const tm_unit_file *file, tm_unit_name unit) {
+    int64_t block = first_block_from(file, unit), low = 0;
+    if (block > 0) { /* the unit may begin in the block before */
+        low = (block - 1) * UNIT_BLOCK_RECORDS;
+        if (!is_sound(file, block - 1) || !is_unit_before(name_of(record_of(file, low)), unit))
+            return DAMAGED;
+        int64_t end = min_i64(low + UNIT_BLOCK_RECORDS, file->records), high = end;
+        while (low < high) {
+            int64_t middle = (low + high) >> 1;
+            if (is_unit_before(name_of(record_of(file, middle)), unit))
+                low = middle + 1;
+            else
+                high = middle;
+        }
+        if (low < end || block == file->block_count) return low;
+    }
+    return is_sound(file, block) && !is_unit_before(name_of(record_of(file, low)), unit) ? low : DAMAGED;
+}
+
+int64_t tm_first_of_kind(const tm_unit_file *file, int64_t kind) {
+    return first_from(file, (tm_unit_name){kind, 0, INT64_MIN});
+}
+
+/* Search the files of a range, as `find_filed_unit` does. */
+static int64_t search_files(
+    const tm_unit_file *files, tm_interval range, tm_unit_name unit, int64_t *record) {
+    for (int64_t number = range.start; number < range.end; number++) {
+        int64_t f = HAS_DEFECT(DEFECT_OLDEST_UNIT) ? range.start + range.end - 1 - number : number;
+        const tm_unit_file *file = &files[f];
+        if (!may_have_unit(file, unit)) continue;
+        *record = first_from(file, unit);
+        if (*record == DAMAGED) {
+            *record = f;
+            return DAMAGED;
+        }
+        if (*record < file->records && is_same_unit(name_of(record_of(file, *record)), unit)) return f;
+    }
+    *record = -1;
+    return -1;
+}
+
+tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit) {
+    int64_t kind = (unit.kind & 1) + 1, low = 0, high = count;
+    while (low < high) {
+        int64_t middle = (low + high) >> 1;
+        const tm_unit_file *file = &files[middle];
+        if (file->month_kind == kind ? file->month_end <= unit.start
+                                     : file->month_kind != 0 && file->month_kind < kind)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    while (high < count && files[high].month_kind == kind && files[high].month_start <= unit.start) high++;
+    return (tm_interval){low, high};
+}
+
+tm_interval unsorted_files(const tm_unit_file *files, int64_t count) {
+    int64_t first = count;
+    while (first > 0 && files[first - 1].month_kind == 0) first--;
+    return (tm_interval){first, count};
+}
+
+/* Search the first `count` files, as `find_filed_unit` does. */
+static int64_t find_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit, int64_t *record) {
+    int64_t found = search_files(files, files_of_unit(files, count, unit), unit, record);
+    if (found != -1) return found;
+    return search_files(files, unsorted_files(files, count), unit, record);
+}
+
+int64_t find_filed_unit(const tm_fold *fold, tm_unit_name unit, int64_t *record) {
+    return find_unit(fold->files, is_dropped(fold, unit) ? 0 : fold->file_count, unit, record);
+}
+
+int64_t unit_length(const tm_unit_file *file, int64_t record) {
+    tm_unit_name unit = name_of(record_of(file, record));
+    int64_t end = record + 1;
+    for (; end < file->records; end++) {
+        if (end % UNIT_BLOCK_RECORDS == 0 && !is_sound(file, end / UNIT_BLOCK_RECORDS)) return DAMAGED;
+        if (!is_same_unit(name_of(record_of(file, end)), unit)) break;
+    }
+    return end - record;
+}
+
+/* ---------------------------------------------------------------- bringing back */
+
+static void load_thresholds(const tm_fold *fold, const tm_cell *record) {
+    const tm_cell *cell = &fold->cells[fold->counters->loaded];
+    const tm_total *totals = content_of(record);
+    for (int64_t q = 0; q < THRESHOLDS_A_RECORD; q++) {
+        int64_t t = record->links * THRESHOLDS_A_RECORD + q;
+        if (t >= 0 && t < cell->thresholds) fold->rows[(int64_t)cell->threshold_row - 1 + t] = totals[q];
+    }
+}
+
+static void load_members(const tm_fold *fold, const tm_cell *record, bool is_indexed) {
+    const tm_stored_member *stored = content_of(record);
+    int64_t owner = fold->counters->loaded;
+    for (int q = 0; q < MEMBERS_A_RECORD; q++) {
+        int64_t operation = ((record->links >> (8 * q)) & 0xFF) - 1;
+        if (operation < 0) continue;
+        int64_t row = new_member_row(fold);
+        fold->members[row] = (tm_member){(uint32_t)owner, (uint32_t)operation, stored[q].lo, stored[q].hi,
+            stored[q].time, stored[q].offset};
+        if (!is_indexed) continue;
+        fold->counters->spilled_members--;
+        index_row(&fold->member_index, member_hash(owner, stored[q].lo, stored[q].hi, fold->seed), row);
+    }
+}
+
+/* Return false if the record isn't valid in its place, the `j`-th of its unit. */
+static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, bool is_indexed) {
+    bool is_period = record->combination == PERIOD;
+    if (is_period && (record->thresholds > THRESHOLD_POSITIONS_MAX || j > 0)) return false;
+    int64_t row = new_cell_row(fold);
+    tm_cell *cell = &fold->cells[row];
+    *cell = *record;
+    if (j == 0) fold->counters->loaded = row;
+    if (is_period) {
+        cell->links = record->links & 0xFFFFFFFF;
+        if (cell->thresholds > 0)
+            cell->threshold_row = (uint32_t)(new_threshold_rows(fold, cell->thresholds) + 1);
+    } else if (j == 0) {
+        cell->next = 0;
+    } else {
+        tm_cell *head = &fold->cells[fold->counters->loaded];
+        cell->next = head->next;
+        cell->aux = 0;
+        head->next = (uint32_t)(row + 1);
+    }
+    if (!is_indexed) return true;
+    fold->counters->spilled--;
+    index_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row);
+    if (j == 0 && !is_period && cell->combination != NO_COMBINATION) {
+        int64_t key = cell_key(cell->metric, HEAD_KEY);
+        index_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
+    }
+    return true;
+}
+
+int64_t load_unit(const tm_fold *fold, const tm_unit_file *file, int64_t record, int64_t length, int64_t done,
+    int64_t combination_count, bool is_indexed) {
+    for (int64_t j = done; j < length; j++) {
+        const tm_cell *found = record_of(file, record + j);
+        if (found->combination == THRESHOLDS_RECORD) {
+            if (j == 0) return -1;
+            load_thresholds(fold, found);
+            continue;
+        }
+        /* At least two records at a time, so that a small unit is brought back at once. The index still stops
+         * in time. */
+        if (is_indexed && j >= done + 2 && (is_full(&fold->cell_index) || is_full(&fold->member_index)))
+            return j;
+        if (found->combination == MEMBERS_RECORD) {
+            if (j == 0) return -1;
+            load_members(fold, found, is_indexed);
+            continue;
+        }
+        if (found->combination != PERIOD && found->combination >= combination_count) return -1;
+        if (!load_cell(fold, found, j, is_indexed)) return -1;
+    }
+    return length;
+}
+
+int64_t find_unit_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
+    int64_t metric = unit.kind >> 1;
+    int64_t key = cell_key(metric, unit.kind & 1 ? PERIOD : NO_COMBINATION);
+    if (!(unit.kind & 1) && schemas->metrics[metric].dimensions > 0) {
+        uint64_t hash = cell_hash(unit.account, unit.start, cell_key(metric, HEAD_KEY), fold->seed);
+        return find_head(fold, hash, unit.account, unit.start, metric);
+    }
+    return find_cell(
+        fold, cell_hash(unit.account, unit.start, key, fold->seed), unit.account, unit.start, key);
+}
+
+int64_t tm_load_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t length, int64_t done,
+    int64_t combination_count) {
+    return load_unit(fold, &fold->files[file], record, length, done, combination_count, true);
+}
+
+/* ---------------------------------------------------------------- copies for reading */
+
+int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record,
+    int64_t end, int64_t kind, int64_t first_start, int64_t end_start, int64_t combination_count,
+    const tm_fold *copy) {
+    const tm_unit_file *source = &fold->files[file];
+    int64_t checked = -1;
+    while (record < end) {
+        int64_t block = record / UNIT_BLOCK_RECORDS;
+        if (block != checked && !is_sound(source, block)) return -1;
+        checked = block;
+        int64_t length = unit_length(source, record);
+        if (length < 0) return -1;
+        tm_unit_name unit = name_of(record_of(source, record));
+        if (unit.kind >> 1 >= schemas->count) return -1;
+        bool is_asked =
+            (kind < 0 || unit.kind == kind) && first_start <= unit.start && unit.start < end_start;
+        if (is_asked && !is_dropped(fold, unit)) {
+            int64_t used = copy->counters->cells + copy->counters->members / MEMBERS_A_RECORD;
+            if (used + length > copy->cell_capacity) return used > 0 ? record : -1;
+            int64_t newer = -1, ignored;
+            bool is_in_memory = find_unit_in_memory(fold, schemas, unit) >= 0;
+            if (!is_in_memory) newer = find_unit(fold->files, file, unit, &ignored);
+            if (newer == DAMAGED) return -1;
+            if (!is_in_memory && newer < 0 &&
+                load_unit(copy, source, record, length, 0, combination_count, false) < 0)
+                return -1;
+        }
+        record += length;
+    }
+    return record;
+}
+
+bool count_hidden_unit(const tm_fold *fold, int64_t row, int64_t *counts) {
+    const tm_cell *cell = &fold->cells[row];
+    if (cell->key == FREE_CELL || (cell->combination != PERIOD && !(cell->aux & CELL_HEAD))) return true;
+    int64_t first;
+    int64_t file = find_filed_unit(fold, name_of(cell), &first);
+    if (file == -1) return true;
+    int64_t length = file == DAMAGED ? DAMAGED : unit_length(&fold->files[file], first);
+    if (length < 0) return false;
+    for (int64_t record = first; record < first + length; record++) {
+        const tm_cell *found = record_of(&fold->files[file], record);
+        if (found->combination == MEMBERS_RECORD)
+            counts[1] += ((found->links & 0xFF) != 0) + ((found->links & 0xFF00) != 0);
+        else if (found->combination != THRESHOLDS_RECORD)
+            counts[0]++;
+    }
+    return true;
+}
+
+bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts) {
+    for (int64_t row = 0; row < rows; row++)
+        if (!count_hidden_unit(fold, row, counts + 2 * row)) return false;
+    return true;
+}
+
+int64_t tm_find_damaged_block(const tm_unit_file *file, int64_t first, int64_t end) {
+    for (int64_t block = first; block < min_i64(end, file->block_count); block++) {
+        if (!is_sound(file, block)) return block;
+        for (size_t i = 0; i < sizeof file->blocks->zeros / 8; i++)
+            if (file->blocks[block].zeros[i] != 0) return block;
+    }
+    return -1;
+}
+
+bool bring_unit(const tm_fold *fold, const tm_dimensions *dimensions, tm_unit_name unit, bool is_set) {
+    int64_t record;
+    int64_t file = find_filed_unit(fold, unit, &record);
+    if (file == -1) return true;
+    int64_t length = -1;
+    if (file == DAMAGED) {
+        file = record;
+    } else {
+        length = unit_length(&fold->files[file], record);
+        bool is_small = length > 0 && (length <= 2 || (unit.kind & 1 && !is_set));
+        if (is_small) {
+            int64_t combinations = dimensions->counters->combinations;
+            if (load_unit(fold, &fold->files[file], record, length, 0, combinations, true) == length)
+                return true;
+            length = -1;
+        }
+    }
+    fold->counters->need = length > 0 ? length : -1;
+    fold->counters->need_file = file;
+    fold->counters->need_record = record;
+    return false;
+}

@@ -1,0 +1,155 @@
+/* Finding, making and updating cells (`tm_cell`): see the struct for what a cell is. */
+#ifndef TM_CELLS_H
+#define TM_CELLS_H
+
+#include "api/fold.h"
+#include "common/hash_index.h"
+#include "metrics/aggregations.h"
+#include "metrics/event_order.h"
+
+static inline int64_t cell_key(int64_t metric, uint32_t combination) {
+    return (int64_t)((uint64_t)combination << 32 | (uint32_t)metric);
+}
+
+/* The hash of a cell's start and key, which many accounts share. The seed keeps callers from choosing
+ * collisions. */
+static inline uint64_t start_hash(int64_t start, int64_t key, uint64_t seed) {
+    return fold_multiply((uint64_t)start ^ seed, (uint64_t)key ^ TM_GOLDEN);
+}
+
+static inline uint64_t account_hash(uint64_t account, uint64_t inner, uint64_t seed) {
+    return fold_multiply(account ^ inner, TM_GOLDEN ^ (seed | 1));
+}
+
+static inline uint64_t cell_hash(uint64_t account, int64_t start, int64_t key, uint64_t seed) {
+    return account_hash(account, start_hash(start, key, seed), seed);
+}
+
+static inline bool is_cell(const tm_cell *cell, uint64_t account, int64_t start, int64_t key) {
+    return cell->key == key && cell->start == start && cell->account == account;
+}
+
+/* Return the row of a cell, -1 if there is none in memory. */
+static inline int64_t find_cell(
+    const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
+    index_search search = begin_search(&fold->cell_index, hash);
+    int64_t row;
+    do row = next_match(&search);
+    while (row >= 0 && !is_cell(&fold->cells[row], account, start, key));
+    return row;
+}
+
+/* Return the row of the head of a day's chain, -1 if there is none. `hash` is that of the combination
+ * HEAD_KEY. */
+static inline int64_t find_head(
+    const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t metric) {
+    index_search search = begin_search(&fold->cell_index, hash);
+    for (;;) {
+        int64_t row = next_match(&search);
+        if (row < 0) return row;
+        /* Other cells of the same day, and the period's cell, may lie here under the same tag. */
+        const tm_cell *cell = &fold->cells[row];
+        if (cell->account == account && cell->start == start && cell->metric == metric &&
+            cell->combination != PERIOD && (cell->aux & CELL_HEAD))
+            return row;
+    }
+}
+
+/* Return the first row whose tag matches, most probably the cell, and ask for its memory; -1 if there is
+ * none. */
+static inline int64_t guess_cell(const tm_fold *fold, uint64_t hash) {
+    index_search search = begin_search(&fold->cell_index, hash);
+    int64_t row = next_match(&search);
+    if (row >= 0) {
+        TM_PREFETCH(&fold->cells[row].account);
+        TM_PREFETCH(&fold->cells[row].links);
+    }
+    return row;
+}
+
+/* Return the row behind a cell in the chain of its day, -1 at the end. */
+static inline int64_t next_in_day(const tm_cell *cell) {
+    return (int64_t)cell->next - 1;
+}
+
+/* Add an event to the time and offset of the last one. `time` is its order time. */
+static inline bool take_last(tm_cell *cell, int64_t time, int64_t offset, event_order order) {
+    if (cell->count != 0 && !is_next(time, cell->last_time, cell->last_offset, order)) return false;
+    cell->last_time = time;
+    cell->last_offset = offset;
+    return true;
+}
+
+static inline void add_value(tm_cell *cell, int64_t value, int64_t time, int64_t offset, event_order order) {
+    cell->lo += (uint64_t)value;
+    cell->hi += (value >> 63) + (cell->lo < (uint64_t)value);
+    cell->min = cell->count == 0 ? value : min_i64(cell->min, value);
+    cell->max = cell->count == 0 ? value : max_i64(cell->max, value);
+    if (take_last(cell, time, offset, order)) cell->last_value = value;
+    cell->count++;
+}
+
+/* Add a change of an amount. `time` is its event time. */
+static inline void add_change(tm_cell *cell, int64_t value, int64_t time, int64_t offset, event_order order) {
+    cell->lo += (uint64_t)value;
+    cell->hi += (value >> 63) + (cell->lo < (uint64_t)value);
+    add_moment(&cell->moment, moment_of(value, time));
+    take_last(cell, time, offset, order);
+    cell->count++;
+}
+
+/* Add an event to a cell of a COUNT metric, which ignores values. */
+static inline void add_count(tm_cell *cell, int64_t time, int64_t offset, event_order order) {
+    take_last(cell, time, offset, order);
+    cell->count++;
+}
+
+/* Return a row for a new cell. Every word but the key is zero. */
+static inline int64_t new_cell_row(const tm_fold *fold) {
+    tm_counters *counters = fold->counters;
+    int64_t row = counters->free_cell - 1;
+    if (row < 0) return counters->cells++; /* fresh rows are zero */
+    counters->free_cell = (int64_t)fold->cells[row].account;
+    counters->free_cells--;
+    return row;
+}
+
+/* Make a cell, and return its row. The index has room. */
+static inline int64_t new_cell(
+    const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
+    int64_t row = new_cell_row(fold);
+    tm_cell *cell = &fold->cells[row];
+    cell->account = account;
+    cell->start = start;
+    cell->key = key;
+    index_row(&fold->cell_index, hash, row);
+    return row;
+}
+
+/* Put a new cell of a combination into the chain of its day. Without a head (-1), the cell becomes the head.
+ */
+static inline void join_chain(const tm_fold *fold, int64_t head, int64_t row) {
+    tm_cell *cell = &fold->cells[row];
+    if (head < 0) {
+        int64_t key = cell_key(cell->metric, HEAD_KEY);
+        index_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
+        cell->aux = CELL_HEAD | 1;
+    } else {
+        cell->next = fold->cells[head].next;
+        fold->cells[head].next = (uint32_t)(row + 1);
+        fold->cells[head].aux++;
+    }
+}
+
+/* Free a cell's row. The caller has removed its index entries. */
+static inline void free_cell_row(const tm_fold *fold, int64_t row) {
+    fold->cells[row] = (tm_cell){.account = (uint64_t)fold->counters->free_cell, .key = FREE_CELL};
+    fold->counters->free_cell = row + 1;
+    fold->counters->free_cells++;
+}
+
+static inline event_order order_of(const tm_fold *fold) {
+    return (event_order){fold->counters->ordered_from, fold->counters->ordered_since};
+}
+
+#endif

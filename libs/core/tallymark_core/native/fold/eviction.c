@@ -1,0 +1,304 @@
+/* Moving units out of memory: they are copied first, and those that are unchanged by then are removed later.
+ *
+ * In between, a thread writes the copies to a file (unit_files.c) while the fold goes on. The entries of a
+ * set lie anywhere among the entries of all sets: one pass counts each set's entries, another finds them, for
+ * all sets of a piece at once. A set that changes meanwhile stays in memory.
+ */
+#include "common/defects.h"
+#include "fold/cell_groups.h"
+#include "metrics/calendar.h"
+
+#define OWN_MONTH_NS_MAX (1000000000ll * 86400 * 35)
+
+/* Whether a unit whose interval ends at `ends` may leave memory. `touched` is the offset that last changed
+ * it. */
+static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touched) {
+    bool is_over = ends <= cut->log_time;
+    if (is_set) /* a set has no offset of its last change, and an open one may be in use */
+        return is_over ? cut->over > 0 : cut->open == INT64_MAX;
+    return touched < (is_over ? cut->over : cut->open);
+}
+
+/* Whether a unit leaves memory by its age. */
+static bool is_old(const tm_cut *cut, const tm_cell *cell, int64_t ends) {
+    if (cell->combination != PERIOD) return max_i64(cell->start, 0) < cut->days_before;
+    return is_own_month(cell->start) ? (cell->start & INT64_MAX) < cut->own_months_before
+                                     : ends <= cut->periods_until;
+}
+
+static tm_interval interval_of(const tm_schemas *schemas, const tm_cell *cell) {
+    if (cell->combination == PERIOD && is_own_month(cell->start)) { /* the end matters only roughly */
+        int64_t start = cell->start & INT64_MAX;
+        return (tm_interval){start, min_i64(start, TIME_END - OWN_MONTH_NS_MAX) + OWN_MONTH_NS_MAX};
+    }
+    if (cell->combination == PERIOD) return period_of(schemas, cell->metric, cell->start);
+    return day_of(schemas, cell->metric, cell->start);
+}
+
+void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int64_t *rows, int64_t count,
+    int64_t *ends, int64_t *touched) {
+    for (int64_t i = 0; i < count; i++) {
+        const tm_cell *cell = &fold->cells[rows[i]];
+        ends[i] = -1;
+        if (cell->key == FREE_CELL || cell->start == LEVEL_START) continue;
+        if (schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE) continue;
+        ends[i] = interval_of(schemas, cell).end;
+        touched[i] = cell->last_offset;
+    }
+}
+
+/* ---------------------------------------------------------------- copying */
+
+/* What a unit would be in a file; a length of 0: the row isn't a unit's first cell, or the unit can't leave
+ * memory. */
+typedef struct {
+    int64_t length; /* in records */
+    int64_t entries;
+    int64_t touched;
+    int64_t threshold_records;
+} measured;
+
+static measured measure_unit(const tm_fold *fold, const tm_cell *cell, int64_t row, bool is_set,
+    const int32_t *set_sizes, int64_t size_count) {
+    measured unit = {.touched = cell->last_offset};
+    if (cell->combination == PERIOD) {
+        unit.threshold_records = (cell->thresholds + THRESHOLDS_A_RECORD - 1) / THRESHOLDS_A_RECORD;
+        if (is_set && row >= size_count) return unit; /* a set that began after the entries were counted */
+        if (is_set) unit.entries = set_sizes[row];
+        unit.length = 1 + unit.threshold_records + (unit.entries + MEMBERS_A_RECORD - 1) / MEMBERS_A_RECORD;
+    } else if (cell->aux & CELL_HEAD) {
+        unit.length = cell->aux & CELL_LENGTH;
+        unit.touched = 0;
+        for (int64_t r = row; r >= 0; r = next_in_day(&fold->cells[r]))
+            unit.touched = max_i64(unit.touched, fold->cells[r].last_offset);
+    }
+    return unit;
+}
+
+static tm_cell named_record(const tm_cell *cell, uint32_t combination) {
+    return (tm_cell){
+        .account = cell->account, .start = cell->start, .key = cell_key(cell->metric, combination)};
+}
+
+/* Copy a period's cell and thresholds, and leave room for the entries of its set. Return the next free
+ * record. */
+static tm_cell *copy_period(
+    const tm_fold *fold, const tm_cell *cell, const measured *unit, tm_cell *records) {
+    tm_cell *past = records + unit->length;
+    *records = *cell;
+    records++->links = cell->links & 0xFFFFFFFF;
+    for (int64_t part = 0; part < unit->threshold_records; part++) {
+        tm_cell *record = records++;
+        *record = named_record(cell, THRESHOLDS_RECORD);
+        record->links = part;
+        tm_total *totals = content_of(record);
+        for (int64_t q = 0; q < THRESHOLDS_A_RECORD; q++) {
+            int64_t t = part * THRESHOLDS_A_RECORD + q;
+            if (t < cell->thresholds) totals[q] = fold->rows[(int64_t)cell->threshold_row - 1 + t];
+        }
+    }
+    while (records < past) *records++ = named_record(cell, MEMBERS_RECORD);
+    return past;
+}
+
+static tm_cell *copy_day(const tm_fold *fold, const tm_cell *head, tm_cell *records) {
+    *records = *head;
+    records++->next = 0;
+    for (int64_t row = next_in_day(head); row >= 0; row = next_in_day(&fold->cells[row])) {
+        *records = fold->cells[row];
+        records++->links = 0;
+    }
+    return records;
+}
+
+int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end,
+    const tm_cut *cut, tm_cell *records, int64_t record_capacity, tm_unit *units, int64_t unit_capacity,
+    int64_t unit_records_max, const int32_t *set_sizes, int64_t size_count, int64_t *set_units,
+    int64_t *counts) {
+    for (int64_t row = first; row < end; row++) {
+        const tm_cell *cell = &fold->cells[row];
+        if (cell->key == FREE_CELL || cell->start == LEVEL_START) continue;
+        bool is_set = schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
+        measured unit = measure_unit(fold, cell, row, is_set, set_sizes, size_count);
+        if (unit.length == 0 || unit.length > unit_records_max) continue;
+        int64_t ends = interval_of(schemas, cell).end;
+        if (!is_cold(cut, is_set, ends, unit.touched) && !is_old(cut, cell, ends)) continue;
+        if (is_dropped(fold, name_of(cell))) continue; /* it was made later, and would vanish in a file */
+        if (counts[0] + unit.length > record_capacity || counts[1] == unit_capacity) return row;
+        bool is_period = cell->combination == PERIOD;
+        units[counts[1]++] = (tm_unit){
+            .name = {(int64_t)cell->metric << 1 | is_period, cell->account, cell->start},
+            .first = counts[0],
+            .length = unit.length,
+            .entries = unit.entries,
+            .members = counts[0] + 1 + unit.threshold_records,
+        };
+        if (is_set) set_units[row] = counts[1];
+        tm_cell *to = records + counts[0];
+        counts[0] = (is_period ? copy_period(fold, cell, &unit, to) : copy_day(fold, cell, to)) - records;
+    }
+    return end;
+}
+
+void tm_count_set_entries(
+    const tm_fold *fold, int64_t first, int64_t end, int32_t *sizes, int64_t size_count) {
+    for (int64_t row = first; row < end; row++) {
+        const tm_member *member = &fold->members[row];
+        if (!is_free_member(member) && member->owner < size_count) sizes[member->owner]++;
+    }
+}
+
+void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const int64_t *set_units,
+    int64_t set_count, tm_unit *units, tm_cell *records, int64_t *entry_rows) {
+    for (int64_t row = first; row < end; row++) {
+        const tm_member *member = &fold->members[row];
+        if (is_free_member(member) || member->owner >= set_count || set_units[member->owner] == 0) continue;
+        tm_unit *unit = &units[set_units[member->owner] - 1];
+        int64_t found = unit->found++;
+        if (found >= unit->entries) continue; /* the set has grown, and will stay */
+        int64_t at = unit->members + found / MEMBERS_A_RECORD, q = found % MEMBERS_A_RECORD;
+        tm_stored_member *stored = content_of(&records[at]);
+        stored[q] = (tm_stored_member){member->lo, member->hi, member->time, member->offset};
+        records[at].links |= (int64_t)(member->operation + 1) << (8 * q);
+        entry_rows[at * MEMBERS_A_RECORD + q] = row;
+    }
+}
+
+/* ---------------------------------------------------------------- removing */
+
+static void evict_entries(
+    const tm_fold *fold, int64_t owner, const tm_unit *unit, const int64_t *entry_rows) {
+    for (int64_t k = 0; k < unit->entries; k++) {
+        int64_t row = entry_rows[unit->members * MEMBERS_A_RECORD + k];
+        const tm_member *member = &fold->members[row];
+        if (!unindex_row(&fold->member_index, member_hash(owner, member->lo, member->hi, fold->seed), row))
+            return;
+        free_member_row(fold, row);
+        fold->counters->spilled_members++;
+    }
+}
+
+static void evict_cell(const tm_fold *fold, int64_t row) {
+    const tm_cell *cell = &fold->cells[row];
+    if (!unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row))
+        return;
+    free_cell_row(fold, row);
+    fold->counters->spilled++;
+}
+
+/* The counts alone don't tell: a correction may have taken out as many events as have come. */
+static bool has_same_statistics(const tm_cell *cell, const tm_cell *record) {
+    return memcmp(content_of(cell), content_of(record), STATISTICS_BYTES) == 0;
+}
+
+/* Remove a period if it is unchanged. Return whether it was. */
+static bool evict_period(const tm_fold *fold, const tm_schemas *schemas, int64_t row, const tm_unit *unit,
+    const tm_cell *record, const int64_t *entry_rows) {
+    const tm_cell *cell = &fold->cells[row];
+    bool is_unchanged = has_same_statistics(cell, record) && (cell->links & 0xFFFFFFFF) == record->links;
+    if (!is_unchanged && !HAS_DEFECT(DEFECT_EVICT_CHANGED)) return false;
+    if (schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE) {
+        if (unit->found != unit->entries) return false;
+        /* The set is unchanged since its cell was copied, so its entries are still at the same rows. */
+        evict_entries(fold, row, unit, entry_rows);
+    }
+    if (cell->thresholds > 0) free_threshold_rows(fold, (int64_t)cell->threshold_row - 1, cell->thresholds);
+    evict_cell(fold, row);
+    return true;
+}
+
+/* Remove a day if it is unchanged. Return whether it was. */
+static bool evict_day(const tm_fold *fold, int64_t row, const tm_cell *record) {
+    const tm_cell *head = &fold->cells[row];
+    if (head->aux != record->aux) return false;
+    /* The flags include the chain's length, so it has the same cells in the same order. */
+    for (int64_t r = row; r >= 0; r = next_in_day(&fold->cells[r]), record++)
+        if (!has_same_statistics(&fold->cells[r], record) || fold->cells[r].key != record->key) return false;
+    if (head->combination != NO_COMBINATION) {
+        int64_t key = cell_key(head->metric, HEAD_KEY);
+        unindex_row(&fold->cell_index, cell_hash(head->account, head->start, key, fold->seed), row);
+    }
+    while (row >= 0) {
+        int64_t following = next_in_day(&fold->cells[row]);
+        evict_cell(fold, row);
+        row = following;
+    }
+    return true;
+}
+
+int64_t tm_evict_units(const tm_fold *fold, const tm_schemas *schemas, const tm_unit *units, int64_t first,
+    int64_t end, const tm_cell *records, const int64_t *entry_rows) {
+    int64_t evicted = 0;
+    for (int64_t i = first; i < end; i++) {
+        int64_t row = find_unit_in_memory(fold, schemas, units[i].name);
+        if (row < 0 || is_dropped(fold, units[i].name)) continue;
+        const tm_cell *record = &records[units[i].first];
+        evicted += units[i].name.kind & 1 ? evict_period(fold, schemas, row, &units[i], record, entry_rows)
+                                          : evict_day(fold, row, record);
+    }
+    return evicted;
+}
+
+/* ---------------------------------------------------------------- retention */
+
+static bool is_row_below(const tm_fold *fold, int64_t row, const tm_floors *floors, int64_t count) {
+    return fold->cells[row].key != FREE_CELL && is_below_floors(floors, count, name_of(&fold->cells[row]));
+}
+
+static void drop_cell(const tm_fold *fold, int64_t row) {
+    const tm_cell *cell = &fold->cells[row];
+    if (cell->combination == PERIOD) {
+        if (cell->thresholds > 0)
+            free_threshold_rows(fold, (int64_t)cell->threshold_row - 1, cell->thresholds);
+    } else if ((cell->aux & CELL_HEAD) && cell->combination != NO_COMBINATION) {
+        int64_t key = cell_key(cell->metric, HEAD_KEY);
+        unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
+    }
+    unindex_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row);
+    free_cell_row(fold, row);
+}
+
+bool tm_drop_units(const tm_fold *fold, const tm_floors *floors, int64_t floor_count) {
+    tm_counters *counters = fold->counters;
+    int64_t hidden[2] = {0, 0};
+    for (int64_t row = 0; fold->file_count > 0 && row < counters->cells; row++)
+        if (is_row_below(fold, row, floors, floor_count) && !count_hidden_unit(fold, row, hidden))
+            return false;
+    counters->spilled += hidden[0];
+    counters->spilled_members += hidden[1];
+    for (int64_t row = 0; row < counters->members; row++) {
+        const tm_member *member = &fold->members[row];
+        if (is_free_member(member) || !is_row_below(fold, member->owner, floors, floor_count)) continue;
+        unindex_row(&fold->member_index, member_hash(member->owner, member->lo, member->hi, fold->seed), row);
+        free_member_row(fold, row);
+    }
+    for (int64_t row = 0; row < counters->cells; row++)
+        if (is_row_below(fold, row, floors, floor_count)) drop_cell(fold, row);
+    return true;
+}
+
+/* ---------------------------------------------------------------- snapshots */
+
+int64_t tm_copy_used_rows(
+    const tm_fold *fold, tm_cell *cells, tm_member *members, tm_total *rows, uint32_t *new_rows) {
+    int64_t count = 0, row_count = 0;
+    for (int64_t row = 0; row < fold->counters->cells; row++) {
+        new_rows[row] = (uint32_t)count;
+        if (fold->cells[row].key != FREE_CELL) cells[count++] = fold->cells[row];
+    }
+    for (tm_cell *cell = cells; cell < cells + count; cell++) {
+        if (cell->combination != PERIOD) {
+            if (cell->next != 0) cell->next = new_rows[next_in_day(cell)] + 1;
+        } else if (cell->thresholds > 0) {
+            memcpy(rows + row_count, &fold->rows[cell->threshold_row - 1], cell->thresholds * sizeof *rows);
+            cell->threshold_row = (uint32_t)(row_count + 1);
+            row_count += cell->thresholds;
+        }
+    }
+    for (int64_t row = 0; row < fold->counters->members; row++) {
+        if (is_free_member(&fold->members[row])) continue;
+        *members = fold->members[row];
+        members++->owner = new_rows[fold->members[row].owner];
+    }
+    return row_count;
+}

@@ -1,0 +1,570 @@
+/* The fold's one pass over a payload: each accepted event updates its cells, its set and its thresholds.
+ *
+ * Events are taken in log order, in blocks. For a block the first step works out every event's cells and
+ * prefetches their index entries, then the cells themselves; the second step updates them, one event after
+ * the other. So with a million cold cells the waits for memory overlap instead of adding up.
+ *
+ * The pass stops between two events if an index is due to grow, or if a unit has to come back from a file
+ * first.
+ */
+#include "common/defects.h"
+#include "fold/cell_groups.h"
+#include "fold/dimensions.h"
+#include "fold/levels.h"
+#include "metrics/billings.h"
+#include "metrics/calendar.h"
+
+enum { BLOCK = 64, REINDEX_AHEAD = 16 /* rows whose index entries are prefetched */ };
+
+/* An event of the block, and the cells that it belongs to. */
+typedef struct {
+    int64_t metric; /* -1: the event doesn't count */
+    int64_t aggregation;
+    uint64_t account;
+    int64_t time; /* its order time, see event_order.h; of a change its event time */
+    tm_interval period;
+    int64_t day_start;
+    int64_t combination; /* -1: the combination has no number yet */
+    uint64_t period_hash;
+    uint64_t day_hash;
+    int64_t period_row; /* of the cells if they existed before the block, else -1 */
+    int64_t day_row;
+    tm_interval month; /* the account's own one, if that has a cell; else empty */
+    uint64_t month_hash;
+    int64_t month_row;
+} planned;
+
+/* What the steps of a pass share. */
+typedef struct {
+    const uint8_t *data;
+    const tm_columns *columns;
+    const uint8_t *verdicts; /* NULL: all events are accepted */
+    const int64_t *slots;    /* of the payload's metrics */
+    const tm_schemas *schemas;
+    const tm_dimensions *dimensions;
+    const tm_fold *fold;
+    const tm_billings *billings; /* NULL: no account has a billing day */
+    tm_memo *memo;
+    int64_t memo_mask;
+    int64_t base_offset;
+    int64_t append_ns;
+    event_order order;
+} pass;
+
+static int64_t resolve(const pass *p, int64_t event, int64_t metric, bool intern) {
+    span set = property_set_of(p->data, p->columns, properties_of(p->data, p->columns, event));
+    int64_t width = p->schemas->metrics[metric].dimensions;
+    return resolve_combination(p->dimensions, metric, width, p->data, set, p->base_offset + event, intern);
+}
+
+/* Return an event's combination if it has a number. Most sets of properties come again, so a memo is asked
+ * first. */
+static int64_t known_combination(const pass *p, int64_t event, int64_t metric_index, int64_t metric) {
+    int64_t properties = properties_of(p->data, p->columns, event);
+    int64_t asked = metric_index << 32 | properties;
+    tm_memo *memo = &p->memo[(metric_index * 31 + properties) & p->memo_mask];
+    if (memo->asked == asked) return memo->combination;
+    int64_t combination = resolve(p, event, metric, false);
+    if (combination >= 0) *memo = (tm_memo){asked, combination};
+    return combination;
+}
+
+/* ---------------------------------------------------------------- the first step */
+
+/* The figures that events of one metric, period and day share. Most events have those of the event before. */
+typedef struct {
+    int64_t metric_index;
+    int64_t metric;
+    int64_t aggregation;
+    int64_t width;
+    bool skips_zero;   /* whether an event with the value 0 is in no cell */
+    tm_interval valid; /* the event times for which the rest holds */
+    tm_interval period;
+    int64_t day_start;
+    uint64_t period_hash;
+    uint64_t day_hash;
+} shared;
+
+static void share(const pass *p, shared *s, int64_t metric_index, int64_t time) {
+    int64_t metric = p->slots[metric_index];
+    s->metric_index = metric_index;
+    s->metric = metric;
+    s->aggregation = p->schemas->metrics[metric].aggregation;
+    s->width = p->schemas->metrics[metric].dimensions;
+    s->skips_zero =
+        p->schemas->metrics[metric].is_audit_log && p->base_offset >= p->fold->counters->uncounted_from;
+    s->period = period_of(p->schemas, metric, time);
+    tm_interval day = day_of(p->schemas, metric, time);
+    s->day_start = day.start;
+    s->valid = (tm_interval){max_i64(s->period.start, day.start), min_i64(s->period.end, day.end)};
+    s->period_hash = start_hash(s->period.start, cell_key(metric, PERIOD), p->fold->seed);
+    s->day_hash = start_hash(day.start, cell_key(metric, NO_COMBINATION), p->fold->seed);
+}
+
+static uint64_t head_hash(const pass *p, const planned *event) {
+    return cell_hash(event->account, event->day_start, cell_key(event->metric, HEAD_KEY), p->fold->seed);
+}
+
+static inline bool has_month(const planned *event) {
+    return event->month.start < event->month.end;
+}
+
+static void plan_month(const pass *p, planned *event, int64_t time) {
+    own_month own = month_at(p->billings, event->account, time);
+    if (!has_cell(own)) return;
+    event->month = own.month;
+    event->month_hash = cell_hash(
+        event->account, own.month.start | OWN_MONTH, cell_key(event->metric, PERIOD), p->fold->seed);
+    prefetch_entry(&p->fold->cell_index, event->month_hash);
+}
+
+/* Work out the cells of the events [first, first + count), and ask for their memory. */
+static void plan_block(const pass *p, int64_t first, int64_t count, planned *block) {
+    const tm_fold *fold = p->fold;
+    int64_t latest = time_bound(p->base_offset, p->append_ns, p->order);
+    shared s = {.metric_index = -1};
+    bool has_more = false; /* whether some event's metric has thresholds or dimensions */
+    for (int64_t j = 0; j < count; j++) {
+        int64_t i = first + j;
+        planned *event = &block[j];
+        event->metric = -1;
+        if (p->verdicts && p->verdicts[i] != ACCEPTED) continue;
+        int64_t metric_index = metric_of(p->data, p->columns, i);
+        int64_t time = time_of(p->data, p->columns, i, p->append_ns);
+        if (metric_index != s.metric_index || time < s.valid.start || time >= s.valid.end) {
+            share(p, &s, metric_index, time);
+            has_more = has_more || s.width > 0 || p->schemas->metrics[s.metric].thresholds > 0;
+        }
+        if (s.skips_zero && value_of(p->data, p->columns, i) == 0) continue;
+        event->metric = s.metric;
+        event->aggregation = s.aggregation;
+        event->account = account_of(p->data, p->columns, i);
+        event->time = is_over_time(s.aggregation) ? time : min_i64(time, latest);
+        event->period = s.period;
+        event->period_hash = account_hash(event->account, s.period_hash, fold->seed);
+        prefetch_entry(&fold->cell_index, event->period_hash);
+        event->month = (tm_interval){0, 0};
+        event->month_row = -1;
+        if (p->billings && p->schemas->metrics[s.metric].months != MONTHS_IGNORED) plan_month(p, event, time);
+        event->combination = -1;
+        if (s.aggregation == AGGREGATION_COUNT_UNIQUE) continue;
+        event->day_start = s.day_start;
+        if (s.width == 0) {
+            event->combination = NO_COMBINATION;
+            event->day_hash = account_hash(event->account, s.day_hash, fold->seed);
+        } else {
+            event->combination = known_combination(p, i, metric_index, s.metric);
+            if (event->combination < 0) continue;
+            int64_t key = cell_key(s.metric, (uint32_t)event->combination);
+            event->day_hash = cell_hash(event->account, s.day_start, key, fold->seed);
+        }
+        prefetch_entry(&fold->cell_index, event->day_hash);
+    }
+    for (int64_t j = 0; j < count; j++) {
+        planned *event = &block[j];
+        if (event->metric < 0) continue;
+        event->period_row = guess_cell(fold, event->period_hash);
+        if (has_month(event)) event->month_row = guess_cell(fold, event->month_hash);
+        event->day_row = event->combination >= 0 ? guess_cell(fold, event->day_hash) : -1;
+        bool is_new = event->combination >= 0 && event->day_row < 0;
+        if (is_new &&
+            p->schemas->metrics[event->metric].dimensions > 0) /* a new cell joins the chain of its day */
+            prefetch_entry(&fold->cell_index, head_hash(p, event));
+    }
+    for (int64_t j = 0; has_more && j < count; j++) {
+        const planned *event = &block[j];
+        if (event->metric < 0) continue;
+        const tm_metric *metric = &p->schemas->metrics[event->metric];
+        if (metric->thresholds > 0 && event->period_row >= 0 &&
+            fold->cells[event->period_row].threshold_row > 0)
+            TM_PREFETCH(&fold->rows[fold->cells[event->period_row].threshold_row - 1]);
+        if (event->combination >= 0 && event->day_row < 0 && metric->dimensions > 0)
+            guess_cell(fold, head_hash(p, event));
+    }
+}
+
+/* ---------------------------------------------------------------- finding and making cells */
+
+/* Return the day cell of an event whose metric has dimensions; -1 if its day has too many combinations.
+ *
+ * If the event's combination has a number, the day has no cell of it yet. */
+static int64_t day_cell(const pass *p, int64_t i, const planned *event) {
+    const tm_fold *fold = p->fold;
+    int64_t combination = event->combination;
+    if (combination < 0) { /* an earlier event of the block may have given it a number */
+        combination = resolve(p, i, event->metric, false);
+        if (combination >= 0) {
+            int64_t key = cell_key(event->metric, (uint32_t)combination);
+            uint64_t hash = cell_hash(event->account, event->day_start, key, fold->seed);
+            int64_t row = find_cell(fold, hash, event->account, event->day_start, key);
+            if (row >= 0) return row;
+        }
+    }
+    int64_t head = find_head(fold, head_hash(p, event), event->account, event->day_start, event->metric);
+    if (head >= 0 && (fold->cells[head].aux & CELL_LENGTH) >= DIMENSION_COMBINATIONS_MAX) {
+        fold->cells[head].aux |= CELL_OVERFLOW;
+        return -1;
+    }
+    if (combination < 0) combination = resolve(p, i, event->metric, true);
+    int64_t key = cell_key(event->metric, (uint32_t)combination);
+    uint64_t hash = cell_hash(event->account, event->day_start, key, fold->seed);
+    int64_t row = new_cell(fold, hash, event->account, event->day_start, key);
+    join_chain(fold, head, row);
+    return row;
+}
+
+/* Bring back an event's period and day from files. Return false as `bring_unit` does. */
+static bool bring_back(const pass *p, planned *event) {
+    const tm_fold *fold = p->fold;
+    bool is_set = event->aggregation == AGGREGATION_COUNT_UNIQUE;
+    int64_t start = event->period.start, key = cell_key(event->metric, PERIOD);
+    if (event->period_row < 0 || !is_cell(&fold->cells[event->period_row], event->account, start, key)) {
+        event->period_row = find_cell(fold, event->period_hash, event->account, start, key);
+        tm_unit_name unit = {event->metric << 1 | 1, event->account, start};
+        if (event->period_row < 0 && !bring_unit(fold, p->dimensions, unit, is_set)) return false;
+    }
+    if (is_set) return true;
+    start = event->day_start;
+    if (event->combination >= 0) {
+        key = cell_key(event->metric, (uint32_t)event->combination);
+        if (event->day_row < 0 || !is_cell(&fold->cells[event->day_row], event->account, start, key))
+            event->day_row = find_cell(fold, event->day_hash, event->account, start, key);
+        if (event->day_row >= 0) return true;
+    }
+    tm_unit_name unit = {event->metric << 1, event->account, start};
+    return find_unit_in_memory(fold, p->schemas, unit) >= 0 || bring_unit(fold, p->dimensions, unit, false);
+}
+
+static bool is_any_full(const pass *p) {
+    return is_full(&p->fold->cell_index) || is_full(&p->fold->member_index) ||
+           is_full(&p->dimensions->combination_index) || is_full(&p->dimensions->value_index);
+}
+
+/* Put the rows of an event's cells into its plan: cells that exist, come back from a file, or are new.
+ *
+ * The day's row is -1 if the day has too many combinations. Return false if the pass has to stop before this
+ * event. */
+static bool fetch_cells(const pass *p, int64_t i, planned *event) {
+    const tm_fold *fold = p->fold;
+    if (is_any_full(p)) return false;
+    if (fold->file_count > 0 && !bring_back(p, event)) return false;
+    int64_t start = event->period.start, key = cell_key(event->metric, PERIOD);
+    int64_t row = event->period_row;
+    if (row < 0 || !is_cell(&fold->cells[row], event->account, start, key))
+        row = find_cell(fold, event->period_hash, event->account, start, key);
+    if (row < 0) row = new_cell(fold, event->period_hash, event->account, start, key);
+    event->period_row = row;
+    if (event->aggregation == AGGREGATION_COUNT_UNIQUE) return true;
+    start = event->day_start;
+    row = -1;
+    if (event->combination >= 0) {
+        key = cell_key(event->metric, (uint32_t)event->combination);
+        row = find_cell(fold, event->day_hash, event->account, start, key);
+    }
+    if (row < 0 && p->schemas->metrics[event->metric].dimensions == 0) {
+        row = new_cell(fold, event->day_hash, event->account, start, key);
+        fold->cells[row].aux = CELL_HEAD | 1;
+    } else if (row < 0) {
+        row = day_cell(p, i, event);
+    }
+    event->day_row = row;
+    return true;
+}
+
+/* Put the row of the cell of an event's own month into its plan, as `fetch_cells` does the others. */
+static bool fetch_month(const pass *p, planned *event) {
+    const tm_fold *fold = p->fold;
+    int64_t start = event->month.start | OWN_MONTH, key = cell_key(event->metric, PERIOD);
+    if (event->month_row >= 0 && is_cell(&fold->cells[event->month_row], event->account, start, key))
+        return true;
+    if (is_any_full(p)) return false;
+    int64_t row = find_cell(fold, event->month_hash, event->account, start, key);
+    if (row < 0 && fold->file_count > 0) {
+        tm_unit_name unit = {event->metric << 1 | 1, event->account, start};
+        if (!bring_unit(fold, p->dimensions, unit, event->aggregation == AGGREGATION_COUNT_UNIQUE))
+            return false;
+        if (is_any_full(p)) return false;
+        row = find_cell(fold, event->month_hash, event->account, start, key);
+    }
+    event->month_row = row >= 0 ? row : new_cell(fold, event->month_hash, event->account, start, key);
+    return true;
+}
+
+/* Whether an event's cells are in memory at their guessed rows: most are, and need no search. */
+static inline bool are_cells_here(const tm_fold *fold, const planned *event) {
+    if (event->period_row < 0) return false;
+    const tm_cell *cell = &fold->cells[event->period_row];
+    if (!is_cell(cell, event->account, event->period.start, cell_key(event->metric, PERIOD))) return false;
+    if (event->aggregation == AGGREGATION_COUNT_UNIQUE) return true;
+    if (event->combination < 0 || event->day_row < 0) return false;
+    int64_t key = cell_key(event->metric, (uint32_t)event->combination);
+    return is_cell(&fold->cells[event->day_row], event->account, event->day_start, key);
+}
+
+/* ---------------------------------------------------------------- the second step */
+
+/* Apply an operation to a value of the set of a period cell. Return the change of the number of members. */
+static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value, int64_t time, int64_t offset,
+    int64_t operation, event_order order) {
+    int64_t added = operation != OPERATION_REMOVE;
+    uint64_t hash = member_hash(owner, value.lo, value.hi, fold->seed);
+    tm_member *member = find_member(fold, hash, owner, value);
+    if (member) {
+        if (!is_next(time, member->time, member->offset, order) && !HAS_DEFECT(DEFECT_SET_BY_ARRIVAL))
+            return 0;
+        int64_t before = member->operation != OPERATION_REMOVE;
+        member->operation = (uint32_t)operation;
+        member->time = time;
+        member->offset = offset;
+        return added - before;
+    }
+    int64_t row = new_member_row(fold);
+    fold->members[row] = (tm_member){(uint32_t)owner, (uint32_t)operation, value.lo, value.hi, time, offset};
+    index_row(&fold->member_index, hash, row);
+    return added;
+}
+
+/* Add a change to its level cells. `day` is its day cell; NULL: its combination has none. */
+static void update_levels(const tm_fold *fold, const planned *event, const tm_cell *day, int64_t value) {
+    tm_cell change = {.account = event->account, .key = cell_key(event->metric, PERIOD)};
+    add_change(&change, value, event->time, 0, order_of(fold));
+    add_to_level(fold, &change, false);
+    if (!day) {
+        mark_level_overflow(fold, event->account, event->metric);
+    } else if (counts_for_level(day)) {
+        change.key = day->key;
+        add_to_level(fold, &change, false);
+    }
+}
+
+static inline void update_cells(const pass *p, int64_t i, const planned *event) {
+    const tm_fold *fold = p->fold;
+    tm_cell *cell = &fold->cells[event->period_row];
+    tm_cell *day =
+        event->day_row >= 0 ? &fold->cells[event->day_row] : NULL; /* NULL: its combination has no cell */
+    tm_cell *month = event->month_row >= 0 ? &fold->cells[event->month_row] : NULL;
+    int64_t offset = p->base_offset + i;
+    if (event->time < fold->counters->earliest) fold->counters->earliest = event->time;
+    if (event->aggregation == AGGREGATION_COUNT) {
+        add_count(cell, event->time, offset, p->order);
+        if (day) add_count(day, event->time, offset, p->order);
+        if (month) add_count(month, event->time, offset, p->order);
+    } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE) {
+        tm_key value = unique_value(p->data, p->columns, i, p->schemas->uids[event->metric]);
+        int64_t operation = operation_of(p->data, p->columns, i);
+        cell->lo += (uint64_t)apply_operation(
+            fold, event->period_row, value, event->time, offset, operation, p->order);
+        cell->count++;
+        if (month) {
+            month->lo += (uint64_t)apply_operation(
+                fold, event->month_row, value, event->time, offset, operation, p->order);
+            month->count++;
+        }
+    } else if (is_over_time(event->aggregation)) {
+        int64_t value = value_of(p->data, p->columns, i);
+        add_change(cell, value, event->time, offset, p->order);
+        if (day) add_change(day, value, event->time, offset, p->order);
+        if (month) add_change(month, value, event->time, offset, p->order);
+        if (has_levels(fold, &p->schemas->metrics[event->metric])) update_levels(fold, event, day, value);
+        fold->counters->changes_from = min_i64(fold->counters->changes_from, event->time);
+        fold->counters->changes++;
+        return; /* its thresholds are a matter of time: see reached_totals.c */
+    } else {
+        int64_t value = value_of(p->data, p->columns, i);
+        add_value(cell, value, event->time, offset, p->order);
+        if (day) add_value(day, value, event->time, offset, p->order);
+        if (month) add_value(month, value, event->time, offset, p->order);
+    }
+    const tm_metric *metric = &p->schemas->metrics[event->metric];
+    int64_t count = metric->thresholds;
+    if ((count | metric->role) == 0) return;
+    if (metric->role == ROLE_ALERTS &&
+        value_of(p->data, p->columns, i) == 0) /* any other value is withheld overage */
+        record_feature_alert(
+            fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
+    if (metric->role == ROLE_ALERTS || count == 0) return;
+    bool is_own = month && metric->months == MONTHS_BILLED;
+    if (is_own) cell = month;
+    wide aggregate = total_of(event->aggregation, figures_of(cell));
+    if (is_below_thresholds(fold, cell, count, aggregate)) return;
+    crossing found = {is_own ? event->month : event->period, offset, p->append_ns};
+    check_thresholds(fold, cell, &p->schemas->thresholds[event->metric * THRESHOLD_POSITIONS_MAX], count,
+        aggregate, found);
+}
+
+static int64_t fold_payload(const pass *p, int64_t first) {
+    planned block[BLOCK];
+    int64_t n = p->columns->events;
+    for (; first < n; first += BLOCK) {
+        int64_t count = min_i64(BLOCK, n - first);
+        plan_block(p, first, count, block);
+        for (int64_t j = 0; j < count; j++) {
+            planned *event = &block[j];
+            if (event->metric < 0) continue;
+            if (has_month(event) && !fetch_month(p, event)) return first + j;
+            if (!are_cells_here(p->fold, event)) {
+                if (!fetch_cells(p, first + j, event))
+                    return first + j - (HAS_DEFECT(DEFECT_FOLD_AGAIN) && j > 0);
+            } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE && is_full(&p->fold->member_index)) {
+                return first + j;
+            }
+            if (is_over_time(event->aggregation) && is_full(&p->fold->cell_index))
+                return first + j; /* for its levels */
+            update_cells(p, first + j, event);
+        }
+    }
+    return n;
+}
+
+int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
+    int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
+    const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
+    int64_t memo_length) {
+    pass p = {data, columns, verdicts, slots, schemas, dimensions, fold, billings, memo, memo_length - 1,
+        base_offset, append_ns, order_of(fold)};
+    return fold_payload(&p, first);
+}
+
+/* ---------------------------------------------------------------- runs of small batches */
+
+int64_t tm_locate_run_columns(
+    const uint8_t *data, int64_t size, const tm_batch *batches, int64_t count, tm_columns *columns) {
+    for (int64_t b = 0; b < count; b++) {
+        int64_t status =
+            tm_locate_columns(data, size, batches[b].payload, batches[b].payload_bytes, &columns[b]);
+        if (status != OK) return status;
+    }
+    return OK;
+}
+
+int64_t tm_chunks_of_run(const uint8_t *data, const tm_batch *batches, int64_t count,
+    const tm_columns *columns, tm_chunk *chunks) {
+    int64_t found = 0;
+    for (int64_t b = 0; b < count; b++) {
+        const tm_batch *batch = &batches[b];
+        bool is_marked = batch->verdicts_end > batch->verdicts;
+        const uint8_t *entry = data + columns[b].chunk_table;
+        int64_t first = 0;
+        for (int64_t c = 0; c < columns[b].chunks; c++, entry += CHUNK_ENTRY_BYTES) {
+            int64_t events = get_u32(entry + 28);
+            if (events < 1 || first + events > columns[b].events) return -1;
+            if (!is_marked || data[batch->verdicts + first] != REPEAT)
+                chunks[found++] = (tm_chunk){get_u64(entry), get_u64(entry + 8), get_u64(entry + 24),
+                    (uint64_t)(batch->base_offset + first), batch->base_offset, batch->append_ns};
+            first += events;
+        }
+    }
+    return found;
+}
+
+void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns,
+    int64_t *position, const int64_t *slots, bool has_dimensions, const tm_schemas *schemas,
+    const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
+    int64_t memo_length) {
+    for (; position[0] < count; position[0]++, position[1] = 0) {
+        const tm_batch *batch = &batches[position[0]];
+        if (has_dimensions && position[1] == 0) /* the memo is valid for one payload's property sets */
+            memset(memo, 0xFF, (size_t)memo_length * sizeof *memo);
+        const uint8_t *verdicts = batch->verdicts_end > batch->verdicts ? data + batch->verdicts : NULL;
+        position[1] = tm_fold_events(data, &columns[position[0]], verdicts, position[1], batch->base_offset,
+            batch->append_ns, slots + batch->slots, schemas, dimensions, fold, billings, memo, memo_length);
+        if (position[1] < columns[position[0]].events) return;
+    }
+}
+
+/* ---------------------------------------------------------------- what else the fold asks */
+
+bool tm_names_unknown_metric(
+    const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, const int64_t *slots) {
+    for (int64_t i = 0; i < columns->events; i++)
+        if ((!verdicts || verdicts[i] == ACCEPTED) && slots[metric_of(data, columns, i)] < 0) return true;
+    return false;
+}
+
+int64_t tm_reindex_cells(const tm_fold *fold, int64_t row) {
+    int64_t count = fold->counters->cells;
+    for (; row < count && !is_full(&fold->cell_index); row++) {
+        if (row + REINDEX_AHEAD < count) {
+            const tm_cell *ahead = &fold->cells[row + REINDEX_AHEAD];
+            prefetch_entry(
+                &fold->cell_index, cell_hash(ahead->account, ahead->start, ahead->key, fold->seed));
+        }
+        const tm_cell *cell = &fold->cells[row];
+        if (cell->key == FREE_CELL) continue;
+        index_row(&fold->cell_index, cell_hash(cell->account, cell->start, cell->key, fold->seed), row);
+        if (cell->start == LEVEL_START) note_level(fold, cell);
+        if (cell->combination == PERIOD || cell->combination == NO_COMBINATION || !(cell->aux & CELL_HEAD))
+            continue;
+        int64_t key =
+            cell_key(cell->metric, HEAD_KEY); /* the head of a chain with combinations has two entries */
+        index_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
+    }
+    return row;
+}
+
+int64_t tm_reindex_members(const tm_fold *fold, int64_t row) {
+    for (; row < fold->counters->members && !is_full(&fold->member_index); row++) {
+        const tm_member *member = &fold->members[row];
+        if (is_free_member(member)) continue;
+        index_row(&fold->member_index, member_hash(member->owner, member->lo, member->hi, fold->seed), row);
+    }
+    return row;
+}
+
+static bool has_sound_thresholds(const tm_fold *fold, const tm_cell *cell) {
+    if (cell->thresholds > THRESHOLD_POSITIONS_MAX || (cell->thresholds > 0 && cell->threshold_row == 0))
+        return false;
+    return (int64_t)cell->threshold_row - 1 + cell->thresholds <= fold->counters->rows;
+}
+
+/* Whether the chain of a day's cells has as many cells as its head says, all of that day. */
+static bool is_sound_chain(const tm_fold *fold, const tm_cell *head) {
+    int64_t left = head->aux & CELL_LENGTH;
+    const tm_cell *cell = head;
+    for (int64_t row; --left > 0; cell = &fold->cells[row]) {
+        row = next_in_day(cell);
+        if (row < 0 || row >= fold->counters->cells) return false;
+        const tm_cell *next = &fold->cells[row];
+        bool is_of_day =
+            next->metric == head->metric && next->start == head->start && next->account == head->account;
+        if (!is_of_day || next->combination == PERIOD || (next->aux & CELL_HEAD)) return false;
+    }
+    return left == 0 && next_in_day(cell) < 0;
+}
+
+int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_t combinations) {
+    int64_t cells = fold->counters->cells, members = fold->counters->members, entries = 0;
+    int64_t chained = 0; /* the cells of all chains so far: none is in two of them */
+    for (int64_t row = 0; row < cells; row++) {
+        const tm_cell *cell = &fold->cells[row];
+        if (cell->key == FREE_CELL) continue;
+        if (cell->metric >= metrics) return -1;
+        entries++;
+        if (cell->combination == PERIOD) {
+            if (!has_sound_thresholds(fold, cell)) return -1;
+            continue;
+        }
+        if (cell->combination >= combinations) return -1;
+        if (cell->aux & CELL_HEAD) {
+            chained += cell->aux & CELL_LENGTH;
+            if (chained > cells || !is_sound_chain(fold, cell)) return -1;
+            entries += cell->combination != NO_COMBINATION; /* a head's second entry */
+        } else if (cell->combination == NO_COMBINATION && cell->next != 0) {
+            return -1; /* this cell is found without a head */
+        }
+    }
+    for (int64_t row = 0; row < members; row++) {
+        if (row + REINDEX_AHEAD < members && fold->members[row + REINDEX_AHEAD].owner < cells)
+            TM_PREFETCH(&fold->cells[fold->members[row + REINDEX_AHEAD].owner].key);
+        const tm_member *member = &fold->members[row];
+        if (is_free_member(member)) continue;
+        if (member->owner >= cells || fold->cells[member->owner].key == FREE_CELL) return -1;
+    }
+    return entries;
+}
+
+void tm_bounds(const tm_schemas *schemas, int64_t metric, int64_t time, bool is_day, int64_t *bounds) {
+    tm_interval found = is_day ? day_of(schemas, metric, time) : period_of(schemas, metric, time);
+    bounds[0] = found.start;
+    bounds[1] = found.end;
+}

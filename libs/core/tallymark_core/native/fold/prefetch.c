@@ -1,0 +1,120 @@
+/* Which units a fold or a read would look for in files, and in which blocks. No result depends on these
+ * lists. */
+#include "chunks/columns.h"
+#include "fold/cell_groups.h"
+#include "metrics/billings.h"
+#include "metrics/calendar.h"
+
+#define MONTH_NS_MAX (INT64_C(1000000000) * 86400 * 32)
+
+/* A list that counts its entries beyond its room. */
+typedef struct {
+    const tm_fold *fold;
+    const tm_schemas *schemas;
+    tm_wanted_units *entries;
+    int64_t room;
+    int64_t count;
+} wanted_list;
+
+static void want_in(wanted_list *list, tm_interval files, tm_unit_name unit) {
+    for (int64_t f = files.start; f < files.end; f++) {
+        if (!may_have_unit(&list->fold->files[f], unit)) continue;
+        if (find_unit_in_memory(list->fold, list->schemas, unit) >= 0) return;
+        if (list->count < list->room) list->entries[list->count] = (tm_wanted_units){f, unit, unit.start};
+        list->count++;
+    }
+}
+
+static void want(wanted_list *list, tm_unit_name unit) {
+    const tm_fold *fold = list->fold;
+    if (is_dropped(fold, unit)) return;
+    want_in(list, files_of_unit(fold->files, fold->file_count, unit), unit);
+    want_in(list, unsorted_files(fold->files, fold->file_count), unit);
+}
+
+int64_t tm_list_period_reads(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
+    int64_t time, tm_wanted_units *wanted, int64_t room) {
+    wanted_list list = {fold, schemas, wanted, room, 0};
+    want(&list, (tm_unit_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
+    return list.count;
+}
+
+/* The highest starts that files have, so that events of the present need no search. */
+typedef struct {
+    int64_t day;
+    int64_t period;
+    int64_t own_month; /* without the bit OWN_MONTH */
+} latest_starts;
+
+static latest_starts latest_starts_of(const tm_fold *fold) {
+    latest_starts latest = {INT64_MIN, INT64_MIN, INT64_MIN};
+    for (int64_t f = 0; f < fold->file_count; f++) {
+        const tm_unit_file *file = &fold->files[f];
+        latest.day = max_i64(latest.day, file->last_start[0]);
+        latest.period = max_i64(latest.period, file->last_start[1]);
+        if (!is_own_month(file->first_start[1])) continue;
+        int64_t last = is_own_month(file->last_start[1]) ? file->last_start[1] & INT64_MAX : INT64_MAX;
+        latest.own_month = max_i64(latest.own_month, last);
+    }
+    return latest;
+}
+
+static void want_of_events(wanted_list *list, latest_starts latest, const uint8_t *data,
+    const tm_columns *columns, bool has_verdicts, const uint8_t *verdicts, int64_t append_ns,
+    const int64_t *slots, const tm_billings *billings) {
+    int64_t metric = -1;
+    tm_interval period = {0, 0}, day = {0, 0};
+    for (int64_t i = 0; i < columns->events; i++) {
+        if (has_verdicts && verdicts[i] != ACCEPTED) continue;
+        int64_t slot = slots[metric_of(data, columns, i)], time = time_of(data, columns, i, append_ns);
+        if (slot != metric || time < max_i64(period.start, day.start) ||
+            time >= min_i64(period.end, day.end)) {
+            metric = slot;
+            period = period_of(list->schemas, metric, time);
+            day = day_of(list->schemas, metric, time);
+        }
+        const tm_metric *schema = &list->schemas->metrics[metric];
+        uint64_t account = account_of(data, columns, i);
+        if (period.start <= latest.period) want(list, (tm_unit_name){metric << 1 | 1, account, period.start});
+        if (day.start <= latest.day && schema->aggregation != AGGREGATION_COUNT_UNIQUE)
+            want(list, (tm_unit_name){metric << 1, account, day.start});
+        if (!billings || schema->months == MONTHS_IGNORED || time - MONTH_NS_MAX > latest.own_month) continue;
+        own_month own = month_at(billings, account, time);
+        if (has_cell(own)) want(list, (tm_unit_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
+    }
+}
+
+int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+    int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
+    const tm_billings *billings, tm_wanted_units *wanted, int64_t room) {
+    wanted_list list = {fold, schemas, wanted, room, 0};
+    want_of_events(
+        &list, latest_starts_of(fold), data, columns, verdicts != NULL, verdicts, append_ns, slots, billings);
+    return list.count;
+}
+
+int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
+    const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
+    const tm_billings *billings, tm_wanted_units *wanted, int64_t room) {
+    wanted_list list = {fold, schemas, wanted, room, 0};
+    latest_starts latest = latest_starts_of(fold);
+    for (int64_t b = 0; b < count; b++) {
+        const tm_batch *batch = &batches[b];
+        want_of_events(&list, latest, data, &columns[b], batch->verdicts_end > batch->verdicts,
+            data + batch->verdicts, batch->append_ns, slots + batch->slots, billings);
+    }
+    return list.count;
+}
+
+void tm_blocks_of_units(
+    const tm_unit_file *files, const tm_wanted_units *wanted, int64_t count, tm_interval *blocks) {
+    for (int64_t i = 0; i < count; i++) {
+        const tm_unit_file *file = &files[wanted[i].file];
+        tm_unit_name last = {wanted[i].first.kind, wanted[i].first.account, wanted[i].last_start};
+        int64_t first = first_block_from(file, wanted[i].first),
+                end = max_i64(first_block_from(file, last), first);
+        while (end < file->block_count && is_same_unit(file->index[end], last)) end++;
+        /* A unit may begin in the block before, and its end shows only in the block behind. */
+        blocks[i] = (tm_interval){max_i64(first - 1, 0), min_i64(end + 1, file->block_count)};
+    }
+}

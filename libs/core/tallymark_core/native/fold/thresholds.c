@@ -1,0 +1,94 @@
+/* What happens when a total reaches a threshold. */
+#include "api/ledger.h"
+#include "common/defects.h"
+#include "fold/thresholds.h"
+
+static const tm_total NEVER_FIRES = {UINT64_MAX, INT64_MAX};
+
+/* Give a cell as many rows as its metric has thresholds. */
+static void renew_rows(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count) {
+    int64_t had = cell->thresholds, old = (int64_t)cell->threshold_row - 1;
+    int64_t first = new_threshold_rows(fold, count);
+    for (int64_t t = 0; t < count; t++)
+        fold->rows[first + t] = t < had ? fold->rows[old + t] : thresholds[t].value;
+    if (had > 0) free_threshold_rows(fold, old, had);
+    cell->threshold_row = (uint32_t)(first + 1);
+    cell->thresholds = (uint8_t)count;
+}
+
+void check_thresholds(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count,
+    wide aggregate, crossing event) {
+    if (cell->thresholds != count) renew_rows(fold, cell, thresholds, count);
+    tm_total *rows = &fold->rows[(int64_t)cell->threshold_row - 1];
+    for (int64_t t = 0; t < count; t++) {
+        wide reached = to_wide(rows[t]);
+        if (aggregate < reached) continue;
+        if (thresholds[t].retired) {
+            rows[t] = NEVER_FIRES;
+            continue;
+        }
+        wide first = 1, last = 1;
+        if (!HAS_DEFECT(DEFECT_FIRE_AGAIN)) rows[t] = NEVER_FIRES;
+        if (thresholds[t].recurring) {
+            wide step = to_wide(thresholds[t].value);
+            first = reached / step;
+            last = aggregate / step;
+            unsigned __int128 next = (unsigned __int128)(last * step) + (unsigned __int128)step;
+            if (next >> 127 == 0) rows[t] = to_total((wide)next);
+        }
+        cell->fired |= (uint8_t)(1u << t);
+        cell->fired_later |= (uint16_t)(1u << t >> 8);
+        fold->alerts[fold->counters->alerts++] = (tm_alert){
+            .account = cell->account,
+            .metric = cell->metric,
+            .threshold = (uint32_t)t,
+            .period = event.period,
+            .value = to_total(aggregate),
+            .first_multiple = to_total(first),
+            .last_multiple = to_total(last),
+            .offset = event.offset,
+            .append_ns = event.append_ns,
+        };
+    }
+}
+
+/* Return the whole number that a property set has under a key; 0 if it has none. */
+static int64_t number_under(const uint8_t *data, span set, const char *key) {
+    int64_t length = (int64_t)strlen(key);
+    for (int64_t position = set.start; position < set.end;) {
+        property found = property_at(data, position);
+        position = found.value.end;
+        if (found.key.end - found.key.start != length ||
+            memcmp(data + found.key.start, key, (size_t)length) != 0)
+            continue;
+        uint64_t number = 0;
+        for (int64_t at = found.value.start; at < found.value.end; at++)
+            number = 10 * number + (uint64_t)(data[at] & 0xF);
+        return (int64_t)number;
+    }
+    return 0;
+}
+
+void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_t *data,
+    const tm_columns *columns, int64_t event, crossing at) {
+    span set = property_set_of(data, columns, properties_of(data, columns, event));
+    int64_t percent = number_under(data, set, "percent"), label = number_under(data, set, "cap");
+    int64_t runs_out = number_under(data, set, "runs_out_ns"), below = number_under(data, set, "below");
+    fold->alerts[fold->counters->alerts++] = (tm_alert){
+        .account = cell->account,
+        .metric = cell->metric,
+        .threshold = label      ? PENDING_CAP
+                     : percent  ? PENDING_PERCENT
+                     : runs_out ? PENDING_PACE
+                                : PENDING_BELOW,
+        .period = {number_under(data, set, "from_ns"), number_under(data, set, "to_ns")},
+        .value = to_total(number_under(data, set, "used")),
+        .first_multiple = to_total(percent    ? percent
+                                   : runs_out ? runs_out
+                                              : below),
+        .last_multiple = {(uint64_t)number_under(data, set, "included"),
+            label ? label : number_under(data, set, "left")},
+        .offset = at.offset,
+        .append_ns = at.append_ns,
+    };
+}

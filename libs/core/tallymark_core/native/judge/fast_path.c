@@ -1,0 +1,56 @@
+/* The short way through the judge: a small payload whose chunks and events are all new, in one call. */
+#include "api/judge.h"
+
+/* Judge the events' ids, and remember them. Return false where one is known, or a shard is full: then none is
+ * remembered. */
+static bool remember_ids(const uint8_t *payload, const tm_columns *columns, const int64_t *slots,
+    const tm_schemas *schemas, const tm_shards *ids, const tm_moment *moment, uint8_t *verdicts) {
+    uint64_t lo[FRESH_EVENTS_MAX], hi[FRESH_EVENTS_MAX], fingerprints[FRESH_EVENTS_MAX];
+    uint8_t wants[FRESH_EVENTS_MAX];
+    int64_t originals[FRESH_EVENTS_MAX];
+    if (!tm_event_keys(payload, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints)) return true;
+    int64_t judged = tm_judge_ids(ids, lo, hi, fingerprints, wants, 0, columns->events, moment->base_offset,
+        moment->floor_offset, moment->keep_offset, verdicts, originals);
+    bool are_new = judged == columns->events;
+    for (int64_t i = 0; i < judged; i++) are_new &= verdicts[i] == ACCEPTED;
+    if (!are_new) tm_forget_ids(ids, lo, hi, wants, verdicts, judged, moment->base_offset);
+    return are_new;
+}
+
+int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics, const tm_moment *moment,
+    const tm_billings *billings, const uint8_t *payload, int64_t length) {
+    tm_columns *columns = judge->columns;
+    const int64_t *slots = metrics->slots;
+    if (tm_validate_payload(payload, length, 0, length, columns) != OK) return 0;
+    int64_t n = columns->events, count = columns->chunks;
+    if (n > FRESH_EVENTS_MAX || count > FRESH_CHUNKS_MAX) return 0;
+    tm_sent_chunk sent[FRESH_CHUNKS_MAX];
+    uint8_t verdicts[FRESH_EVENTS_MAX], is_sealed[FRESH_EVENTS_MAX];
+    int64_t first_offsets[FRESH_CHUNKS_MAX], record_bases[FRESH_CHUNKS_MAX];
+    for (int64_t c = 0; c < count; c++) {
+        const uint8_t *entry = payload + columns->chunk_table + c * CHUNK_ENTRY_BYTES;
+        sent[c] =
+            (tm_sent_chunk){get_u64(entry), get_u64(entry + 8), get_u64(entry + 24), get_i64(entry + 16)};
+    }
+    int64_t fresh = tm_judge_chunks(judge->chunks, sent, count, moment->append_ns, moment->base_offset,
+        verdicts, first_offsets, record_bases);
+    if (fresh != count) return 0;
+    memset(verdicts, ACCEPTED, (size_t)n);
+    if (tm_judge_events(payload, columns, slots, metrics->schemas, moment->append_ns, verdicts) != n)
+        return 0;
+    if (tm_sealed_events(
+            payload, columns, slots, metrics->calendar, billings, moment->sealing_ns, verdicts, is_sealed))
+        return 0;
+    tm_time_range(payload, columns, moment->append_ns, verdicts, judge->times);
+    if (judge->times[0] < moment->earliest_ns) return 0;
+    if (columns->encoding[COLUMN_ID] == PLAIN &&
+        !remember_ids(payload, columns, slots, metrics->schemas, judge->ids, moment, verdicts))
+        return 0;
+    tm_chunk remembered[FRESH_CHUNKS_MAX];
+    for (int64_t c = 0; c < count; c++)
+        remembered[c] = (tm_chunk){sent[c].producer, sent[c].sequence, sent[c].packed,
+            (uint64_t)first_offsets[c], moment->base_offset, moment->append_ns};
+    /* There is room for all of them: `tm_judge_chunks` has just had them in the table. */
+    tm_insert_chunks(judge->chunks, remembered, 0, count);
+    return n;
+}

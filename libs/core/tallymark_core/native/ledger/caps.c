@@ -1,0 +1,509 @@
+/* Caps: how much of a feature each account, or each value of a dimension, has used in the running window (ADR
+ * 38).
+ *
+ * A count belongs to a cap's shape, and not to its amount, so it stays when the amount or the plan changes.
+ * Counts are never removed here: a count whose window is over is 0, and `tm_copy_counts` leaves it out. Which
+ * caps an account has is Python's business: the functions here stop, and say in the state what they need.
+ */
+#include <stddef.h>
+
+#include "api/caps.h"
+#include "ledger/ledger.h"
+#include "metrics/billings.h"
+
+/* ---------------------------------------------------------------- counts */
+
+/* A text of a count: the value of a dimension, or one of the kinds from TEXT_SHARED on. */
+typedef struct {
+    uint32_t kind; /* 0: the bytes are the text */
+    const uint8_t *bytes;
+    int64_t length;
+} cap_text;
+
+static cap_text text_at(const tm_caps *caps, uint32_t place) {
+    if (place >= TEXT_SHARED) return (cap_text){place, NULL, 0};
+    const uint8_t *at = caps->texts + place;
+    return (cap_text){0, at + 2, at[0] | at[1] << 8};
+}
+
+static uint64_t count_hash(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
+    uint64_t inner = fold_multiply(
+        ((uint64_t)value.kind << 32 | (uint64_t)shape.checksum) ^ shape.lo ^ caps->seed, TM_GOLDEN);
+    uint64_t hash = fold_multiply(account ^ inner, TM_GOLDEN ^ (caps->seed | 1));
+    return value.kind ? hash : mix64(hash_bytes(value.bytes, value.length, hash));
+}
+
+static bool is_same_text(cap_text one, cap_text other) {
+    return one.kind == other.kind && one.length == other.length &&
+           (one.length == 0 || memcmp(one.bytes, other.bytes, (size_t)one.length) == 0);
+}
+
+static tm_shape shape_of(const tm_count *count) {
+    return (tm_shape){count->checksum, count->lo, count->hi};
+}
+
+static bool is_same_shape(tm_shape one, tm_shape other) {
+    return one.checksum == other.checksum && one.lo == other.lo && one.hi == other.hi;
+}
+
+static tm_count *find_count(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
+    index_search search = begin_search(&caps->index, count_hash(caps, account, shape, value));
+    for (int64_t row; (row = next_match(&search)) >= 0;) {
+        tm_count *count = &caps->counts[row];
+        if (count->account == account && is_same_shape(shape_of(count), shape) &&
+            is_same_text(text_at(caps, count->text), value))
+            return count;
+    }
+    return NULL;
+}
+
+/* Add a count whose window is over. There is room for it. */
+static tm_count *new_count(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
+    tm_cap_state *state = caps->state;
+    uint32_t place = value.kind;
+    if (!place) {
+        uint8_t *at = caps->texts + state->text_bytes;
+        place = (uint32_t)state->text_bytes;
+        at[0] = (uint8_t)value.length;
+        at[1] = (uint8_t)(value.length >> 8);
+        memcpy(at + 2, value.bytes, (size_t)value.length);
+        state->text_bytes += 2 + value.length;
+    }
+    int64_t row = state->counts++;
+    caps->counts[row] = (tm_count){account, {0, 0, 0}, (uint32_t)shape.checksum, place, shape.lo, shape.hi};
+    index_row(&caps->index, count_hash(caps, account, shape, value), row);
+    return &caps->counts[row];
+}
+
+static void write_count(const tm_caps *caps, int64_t offset, tm_count *count, tm_tally tally) {
+    caps->changes[caps->state->changes++] = (tm_count_change){offset, count - caps->counts, count->tally};
+    count->tally = tally;
+}
+
+static bool has_room_for(const tm_caps *caps, int64_t counts) {
+    const tm_cap_state *state = caps->state;
+    return state->counts + counts <= caps->counts_capacity &&
+           state->changes + counts <= caps->changes_capacity &&
+           state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_capacity &&
+           !is_full(&caps->index);
+}
+
+void tm_roll_back_counts(const tm_caps *caps, int64_t offset) {
+    tm_cap_state *state = caps->state;
+    for (; state->changes > 0 && caps->changes[state->changes - 1].offset >= offset; state->changes--) {
+        const tm_count_change *change = &caps->changes[state->changes - 1];
+        caps->counts[change->row].tally = change->before;
+    }
+}
+
+int64_t tm_copy_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows, int64_t count,
+    tm_count *kept, uint8_t *kept_texts) {
+    int64_t bytes = 0;
+    for (int64_t i = 0; i < count; i++) {
+        kept[i] = counts[rows[i]];
+        if (kept[i].text >= TEXT_SHARED) continue;
+        const uint8_t *at = texts + kept[i].text;
+        size_t length = 2 + (size_t)(at[0] | at[1] << 8);
+        memcpy(kept_texts + bytes, at, length);
+        kept[i].text = (uint32_t)bytes;
+        bytes += (int64_t)length;
+    }
+    return bytes;
+}
+
+int64_t tm_index_counts(const tm_caps *caps, int64_t row) {
+    for (; row < caps->state->counts && !is_full(&caps->index); row++) {
+        const tm_count *count = &caps->counts[row];
+        index_row(
+            &caps->index, count_hash(caps, count->account, shape_of(count), text_at(caps, count->text)), row);
+    }
+    return row;
+}
+
+uint64_t tm_digest_counts(const tm_count *counts, const uint8_t *texts, int64_t count) {
+    uint64_t total = 0;
+    for (int64_t row = 0; row < count; row++) {
+        tm_count one = counts[row];
+        if (one.text < TEXT_SHARED) {
+            const uint8_t *at = texts + one.text;
+            one.text = (uint32_t)hash_bytes(at + 2, at[0] | at[1] << 8, TM_GOLDEN);
+        }
+        total += hash_bytes((const uint8_t *)&one, offsetof(tm_count, lo), TM_GOLDEN ^ one.lo);
+    }
+    return total;
+}
+
+/* ---------------------------------------------------------------- which caps an account has */
+
+bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns) {
+    cap_text assigned = {TEXT_ASSIGNED, NULL, 0};
+    tm_count *count = find_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
+    if (!count && !has_room_for(caps, 1)) return false;
+    if (!count) count = new_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
+    count->tally =
+        (tm_tally){.since_ns = until_ns, .end_ns = TIME_END, .used = caps->state->generation << 32 | rule};
+    return true;
+}
+
+/* Return the first of an account's rules; NULL if Python has to assign them. */
+static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, const use *event) {
+    const tm_count *count = find_count(
+        caps, event->account, (tm_shape){event->feature, 0, 0}, (cap_text){TEXT_ASSIGNED, NULL, 0});
+    if (!count && !has_billing_day(ledger, event->account)) /* every subscriber has one */
+        return &caps->rules[caps->common[event->feature]];
+    if (count && count->tally.used >> 32 == caps->state->generation &&
+        event->append_ns < count->tally.since_ns)
+        return &caps->rules[count->tally.used & 0xFFFFFFFF];
+    caps->state->account = event->account;
+    caps->state->feature = event->feature;
+    return NULL;
+}
+
+/* ---------------------------------------------------------------- windows */
+
+static tm_interval month_window(const tm_ledger *ledger, const use *event) {
+    own_month own = month_at(ledger->billings, event->account, event->append_ns);
+    tm_interval calendar = ledger->features[event->feature].month;
+    return own.is_own ? own.month : (tm_interval){calendar.start, min_i64(calendar.end, own.month.end)};
+}
+
+static bool is_monthly(const tm_cap *rule) {
+    return rule->window == WINDOW_MONTH || rule->window == WINDOW_PLAN_MONTH;
+}
+
+/* Return the window that an event would begin. */
+static tm_interval cap_window(
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event) {
+    int64_t now = event->append_ns;
+    if (rule->window == WINDOW_FIRST_USE) return (tm_interval){now, now + rule->length_ns};
+    if (rule->window == WINDOW_MONTH) return month_window(ledger, event);
+    if (rule->window == WINDOW_PLAN_MONTH) return rule->plan_month;
+    const int64_t *zone = zone_at(ledger->billings, event->account, now);
+    tm_interval days = local_days(zone ? zone : caps->zones + rule->zone, now, rule->window == WINDOW_WEEK);
+    if (rule->window != WINDOW_CLOCK) return days;
+    int64_t start = now - (now - days.start) % rule->length_ns;
+    return (tm_interval){start, min_i64(start + rule->length_ns, days.end)};
+}
+
+/* Return the usage that the ledger has for an account's running month, or its overage. */
+static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const use *event) {
+    int64_t first = tm_first_grant(ledger, event->account, event->feature);
+    int64_t row = first < 0 ? -1 : tm_find_month(ledger, first, event->append_ns);
+    if (row < 0) return 0;
+    const tm_month *month = &ledger->months[row];
+    return clamped(to_wide(month->over) + (rule->is_of_overage ? 0 : to_wide(month->included)));
+}
+
+static bool awaits_recount(const tm_ledger *ledger, const use *event) {
+    int64_t first = tm_first_grant(ledger, event->account, event->feature);
+    return first >= 0 && side_row_of(ledger, first)->history.is_stale;
+}
+
+static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
+    if (!count || count->tally.end_ns <= event->append_ns) return false;
+    if (rule->window == WINDOW_PLAN_MONTH) return count->tally.since_ns >= rule->plan_month.start;
+    return rule->window != WINDOW_MONTH || count->tally.since_ns >= month_window(ledger, event).start;
+}
+
+/* Return a rule's count of a value, or NULL. A window that began under rules without digests runs on to its
+ * end. */
+static tm_count *count_of(
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, cap_text value) {
+    tm_count *count = find_count(caps, event->account, rule->shape, value);
+    if (count && count->tally.end_ns > event->append_ns) return count;
+    tm_count *former = find_count(caps, event->account, (tm_shape){rule->shape.checksum, 0, 0}, value);
+    return is_running(ledger, rule, event, former) ? former : count;
+}
+
+/* Return what a count has now. A monthly cap on all usage has at least the month's usage, also that of times
+ * without the cap. */
+static tm_tally tally_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    const tm_count *count) {
+    bool is_of_month = rule->window == WINDOW_MONTH && !rule->per.end && !rule->where_key.end;
+    if (is_running(ledger, rule, event, count)) {
+        tm_tally tally = count->tally;
+        bool has_digest = rule->shape.lo || rule->shape.hi;
+        if (has_digest && is_monthly(rule)) /* a new anchor may have moved the month's end */
+            tally.end_ns = cap_window(caps, ledger, rule, event).end;
+        if (is_of_month && !awaits_recount(ledger, event))
+            tally.used = max_i64(tally.used, month_usage(ledger, rule, event));
+        return tally;
+    }
+    tm_interval window = cap_window(caps, ledger, rule, event);
+    if (!is_of_month) return (tm_tally){event->append_ns, window.end, 0};
+    return (tm_tally){window.start, window.end, month_usage(ledger, rule, event)};
+}
+
+/* Whether an event that was stored at an instant is too old for the window that a count has. */
+static bool is_late(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    int64_t stored_ns, tm_tally tally) {
+    if (event->time >= stored_ns - CAP_SLACK_NS) return false;
+    int64_t start =
+        rule->window == WINDOW_FIRST_USE ? tally.since_ns : cap_window(caps, ledger, rule, event).start;
+    return event->time < start - CAP_SLACK_NS;
+}
+
+/* ---------------------------------------------------------------- what an event means to a cap */
+
+static cap_text rule_text(const tm_caps *caps, tm_interval place) {
+    return (cap_text){0, caps->rule_texts + place.start, place.end - place.start};
+}
+
+/* The property sets of an event: its own, and one that stands in for properties that it lacks. */
+typedef struct {
+    const uint8_t *data[2];
+    span set[2];
+} described;
+
+/* Return the value of a property; TEXT_SHARED where the event has none, or an empty one. */
+static cap_text value_under(const described *event, cap_text key) {
+    for (int k = 0; k < 2; k++)
+        for (int64_t position = event->set[k].start; position < event->set[k].end;) {
+            const uint8_t *data = event->data[k];
+            property found = property_at(data, position);
+            position = found.value.end;
+            cap_text own = {0, data + found.key.start, found.key.end - found.key.start};
+            if (is_same_text(own, key) && found.value.end > found.value.start)
+                return (cap_text){0, data + found.value.start, found.value.end - found.value.start};
+        }
+    return (cap_text){TEXT_SHARED, NULL, 0};
+}
+
+static int64_t amount_for(const tm_caps *caps, const tm_cap *rule, cap_text value) {
+    if (value.kind) return rule->amount;
+    for (int64_t low = rule->amounts.start, high = rule->amounts.end; low < high;) {
+        int64_t middle = low + (high - low) / 2;
+        cap_text named =
+            rule_text(caps, (tm_interval){caps->amounts[middle].start, caps->amounts[middle].end});
+        int64_t order = value.length - named.length;
+        if (order == 0) order = memcmp(value.bytes, named.bytes, (size_t)value.length);
+        if (order == 0) return caps->amounts[middle].rate;
+        if (order < 0)
+            high = middle;
+        else
+            low = middle + 1;
+    }
+    return rule->amount;
+}
+
+typedef struct {
+    bool applies;
+    bool lacks_dimension;
+    cap_text value; /* of the count */
+} match;
+
+static match match_of(const tm_caps *caps, const tm_cap *rule, const described *sets) {
+    match found = {true, false, {TEXT_SHARED, NULL, 0}};
+    if (rule->where_key.end) {
+        cap_text value = value_under(sets, rule_text(caps, rule->where_key));
+        found.lacks_dimension = value.kind != 0;
+        found.applies = found.lacks_dimension || is_same_text(value, rule_text(caps, rule->where_value));
+    }
+    if (rule->per.end) {
+        found.value = value_under(sets, rule_text(caps, rule->per));
+        found.lacks_dimension |= found.value.kind != 0;
+    }
+    return found;
+}
+
+/* Return how many values an account has begun to count in the running window, and write where that is
+ * counted. */
+static tm_tally values_of(
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, tm_count **count) {
+    *count = count_of(caps, ledger, rule, event, (cap_text){TEXT_VALUES, NULL, 0});
+    return tally_of(caps, ledger, rule, event, *count);
+}
+
+/* ---------------------------------------------------------------- judging and counting */
+
+/* Return why a cap refuses an event, and write its count; 0 if it doesn't. `event->place` is the overage that
+ * the event adds. */
+static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    match found, tm_tally *tally) {
+    int64_t amount = amount_for(caps, rule, found.value);
+    if (!found.applies || (rule->is_of_overage && event->place == 0)) return 0;
+    if (found.lacks_dimension && !rule->shares_missing) return REFUSED_MISSING;
+    if (amount == UNLIMITED) return 0;
+    tm_count *count = rule->is_of_overage ? NULL : count_of(caps, ledger, rule, event, found.value);
+    *tally = tally_of(caps, ledger, rule, event, count);
+    if (is_late(caps, ledger, rule, event, event->append_ns, *tally)) return REFUSED_LATE;
+    if (rule->is_of_overage && event->time < tally->since_ns)
+        return REFUSED_LATE; /* its overage is an earlier month's */
+    wide cost = rule->is_of_overage ? event->place : event->cost;
+    if (cost > amount && !rule->is_of_overage) return REFUSED_TOO_LARGE;
+    if (tally->used + cost > amount) return REFUSED_FULL;
+    if (found.value.kind || is_running(ledger, rule, event, count)) return 0;
+    *tally = values_of(caps, ledger, rule, event, &count);
+    return tally->used >= rule->values_max ? REFUSED_VALUES : 0;
+}
+
+/* Return what is left of a cap that has refused an event; -1 if the refusal isn't about amounts. */
+static int64_t left_of(int64_t amount, const tm_cap *rule, const use *event, int64_t reason, tm_tally tally) {
+    if (reason != REFUSED_FULL && reason != REFUSED_TOO_LARGE) return -1;
+    /* The overage of reservations and of earlier events of the payload is in no count yet. */
+    wide pending = rule->is_of_overage && event->place > event->cost ? event->place - event->cost : 0;
+    wide left = (wide)amount - tally.used - pending;
+    return left > 0 ? clamped(left) : 0;
+}
+
+/* Return whether all caps have room. Otherwise the state names the cap that has room again last. */
+static bool has_room_in_all(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const use *event, const described *sets) {
+    tm_cap_state *state = caps->state;
+    for (state->retry_ns = 0; rule->shape.checksum; rule++) {
+        tm_tally tally = {0};
+        match found = match_of(caps, rule, sets);
+        int64_t reason = refusal_by(caps, ledger, rule, event, found, &tally);
+        int64_t retry_ns = reason == REFUSED_FULL || reason == REFUSED_VALUES ? tally.end_ns : TIME_END;
+        if (!reason || retry_ns <= state->retry_ns) continue;
+        state->rule = rule - caps->rules;
+        state->reason = reason;
+        state->retry_ns = retry_ns;
+        state->left = left_of(amount_for(caps, rule, found.value), rule, event, reason, tally);
+    }
+    return state->retry_ns == 0;
+}
+
+/* Add an event to the count of a shape. Return the count, and write what it had; NULL where the event doesn't
+ * count. */
+static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    cap_text value, int64_t *before) {
+    tm_shape shape = rule->shape;
+    tm_count *count = count_of(caps, ledger, rule, event, value), *values;
+    tm_tally tally = tally_of(caps, ledger, rule, event, count);
+    if (is_late(caps, ledger, rule, event, event->append_ns, tally)) return NULL;
+    if (!value.kind && !is_running(ledger, rule, event, count)) {
+        tm_tally known = values_of(caps, ledger, rule, event, &values);
+        if (known.used >= rule->values_max) return NULL;
+        known.used += 1 + (rule->value_bytes ? value.length / rule->value_bytes : 0);
+        if (!values) values = new_count(caps, event->account, shape, (cap_text){TEXT_VALUES, NULL, 0});
+        write_count(caps, event->offset, values, known);
+    }
+    if (!count) count = new_count(caps, event->account, shape, value);
+    *before = tally.used;
+    tally.used = clamped(tally.used + event->cost);
+    write_count(caps, event->offset, count, tally);
+    return count;
+}
+
+/* Count an alert towards its account's limit. Return false if the limit is reached. */
+static bool add_alert(const tm_caps *caps, const tm_cap *rule, const use *event) {
+    cap_text alerts = {TEXT_VALUES, NULL, 0};
+    tm_count *count = find_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
+    if (!count) count = new_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
+    tm_tally tally = count->tally;
+    if (tally.end_ns <= event->append_ns)
+        tally = (tm_tally){event->append_ns, event->append_ns + CAP_ALERTS_NS, 0};
+    if (tally.used++ >= rule->alerts_max) return false;
+    write_count(caps, event->offset, count, tally);
+    return true;
+}
+
+static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    const tm_count *count, int64_t before) {
+    int64_t amount = amount_for(caps, rule, text_at(caps, count->text));
+    for (int k = 0; amount > 0 && k < FEATURE_THRESHOLDS_MAX && rule->percents[k]; k++) {
+        wide mark = (wide)amount * rule->percents[k];
+        if ((wide)before * 100 >= mark || (wide)count->tally.used * 100 < mark) continue;
+        if (rule->alerts_max && !add_alert(caps, rule, event)) return;
+        int64_t start = rule->window == WINDOW_FIRST_USE ? count->tally.since_ns
+                                                         : cap_window(caps, ledger, rule, event).start;
+        caps->crossings[caps->state->crossings++] = (tm_crossing){rule - caps->rules, count - caps->counts,
+            event->feature, rule->percents[k], count->tally.used, amount, {start, count->tally.end_ns}};
+    }
+}
+
+/* Count an event. Rules of one shape follow each other, and share their counts. */
+static void count_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    const described *sets) {
+    const tm_count *count = NULL;
+    int64_t before = 0;
+    for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
+        if (rule->is_of_overage) continue;
+        if (!is_same_shape(rule->shape, shape)) {
+            match found = match_of(caps, rule, sets);
+            count = found.applies ? add_event(caps, ledger, rule, event, found.value, &before) : NULL;
+        }
+        if (count && event->offset != TENTATIVE) note_crossings(caps, ledger, rule, event, count, before);
+    }
+}
+
+/* Find an account's rules, with room to count an event. Return 0, or what is needed. */
+static int64_t prepare(const tm_caps *caps, const tm_ledger *ledger, const use *event, const tm_cap **rules) {
+    *rules = rules_of(caps, ledger, event);
+    if (!*rules) return CAPS_NEED_RULES;
+    int64_t count = 0, alerts = 0;
+    for (; (*rules)[count].shape.checksum; count++)
+        alerts += (*rules)[count].alerts_max ? FEATURE_THRESHOLDS_MAX : 0;
+    bool has_room = has_room_for(caps, 2 * count + alerts) &&
+                    caps->state->crossings + count * FEATURE_THRESHOLDS_MAX <= caps->crossings_capacity;
+    return has_room ? 0 : CAPS_NEED_ROOM;
+}
+
+int64_t tm_judge_caps(
+    const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length) {
+    tm_cap_request request;
+    memcpy(&request, asked, sizeof request);
+    use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature, request.cost,
+        request.over, 0, false, NULL};
+    const tm_cap *rules;
+    int64_t need = prepare(caps, ledger, &event, &rules);
+    if (need) return need;
+    if (request.checks && !has_room_in_all(caps, ledger, rules, &event, &(described){{set}, {{0, length}}}))
+        return CAPS_REFUSED;
+    if (request.counts) count_event(caps, ledger, rules, &event, &(described){{set}, {{0, length}}});
+    return 0;
+}
+
+int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
+    int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
+    const uint8_t *others, int64_t length, const tm_ledger *ledger, const tm_caps *caps) {
+    for (int64_t i = first; i < last; i++) {
+        use event;
+        if (verdicts && verdicts[i] != ACCEPTED) continue;
+        if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
+        if (event.source || event.cost <= 0 || caps->common[event.feature] < 0) continue;
+        const tm_cap *rules;
+        caps->state->need = prepare(caps, ledger, &event, &rules);
+        if (caps->state->need) return i;
+        span own = property_set_of(data, columns, properties_of(data, columns, i));
+        count_event(caps, ledger, rules, &event, &(described){{data, others}, {own, {0, length}}});
+    }
+    return last;
+}
+
+bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t first_rule, const uint8_t *asked,
+    const uint8_t *set, int64_t length, int64_t stored_ns, int64_t offset) {
+    tm_cap_request request;
+    memcpy(&request, asked, sizeof request);
+    use event = {.offset = offset,
+        .append_ns = request.now_ns,
+        .time = request.time,
+        .account = request.account,
+        .feature = request.feature};
+    const tm_cap *rule = &caps->rules[first_rule];
+    int64_t rules = 0;
+    while (rule[rules].shape.checksum) rules++;
+    if (caps->state->changes + rules > caps->changes_capacity) return false;
+    for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
+        match found = match_of(caps, rule, &(described){{set}, {{0, length}}});
+        if (is_same_shape(rule->shape, shape) || !found.applies) continue;
+        tm_count *count = count_of(caps, ledger, rule, &event, found.value);
+        if (!is_running(ledger, rule, &event, count) || stored_ns < count->tally.since_ns) continue;
+        tm_tally tally = count->tally;
+        tally.used = max_i64(clamped((wide)tally.used + request.cost), 0);
+        if (!is_late(caps, ledger, rule, &event, stored_ns, tally)) write_count(caps, offset, count, tally);
+    }
+    return true;
+}
+
+void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account,
+    int64_t feature, int64_t now, int64_t *found) {
+    use event = {.append_ns = now, .account = account, .feature = feature};
+    const tm_cap *own = &caps->rules[rule];
+    const tm_count *count = count_of(caps, ledger, own, &event, (cap_text){TEXT_SHARED, NULL, 0});
+    tm_tally tally = tally_of(caps, ledger, own, &event, count);
+    found[0] = tally.used;
+    found[1] = own->window == WINDOW_FIRST_USE && !is_running(ledger, own, &event, count) ? 0 : tally.end_ns;
+    found[2] = is_monthly(own) ? cap_window(caps, ledger, own, &event).start : 0;
+}

@@ -1,0 +1,52 @@
+/* What the row of a grant says of its terms and its window. */
+#ifndef TM_GRANTS_H
+#define TM_GRANTS_H
+
+#include "ledger/ledger.h"
+
+static inline bool is_default(const tm_grant *grant) {
+    return grant->every == EVERY_DEFAULT;
+}
+
+static inline bool replaces_default(const tm_grant *grant) {
+    return takes_place_of_default(grant->every);
+}
+
+static inline int64_t turns_of(const tm_ledger *ledger, const tm_grant *grant) {
+    int64_t turns = grant->every & EVERY_PLAN ? side_row_of(ledger, grant - ledger->grants)->turns_ns : 0;
+    return turns ? turns : TIME_END;
+}
+
+/* Return from when on the row of a grant is out of date. */
+static inline int64_t renewal_of(const tm_ledger *ledger, const tm_grant *grant) {
+    return min_i64(grant->window_end, turns_of(ledger, grant));
+}
+
+static inline bool recurs(const tm_grant *grant) {
+    return grant->window_end < TIME_END;
+}
+
+static inline int64_t amount_of(const tm_ledger *ledger, const tm_grant *grant) {
+    return is_default(grant) ? ledger->features[grant->feature].amount : grant->amount;
+}
+
+static inline int64_t overage_max_of(const tm_ledger *ledger, const tm_grant *grant) {
+    return is_default(grant) ? ledger->features[grant->feature].overage_max
+                             : side_row_of(ledger, grant - ledger->grants)->overage_max;
+}
+
+/* Whether the row of a default allowance has the window of an instant. */
+static inline bool is_running(const tm_grant *own, const tm_feature *feature, int64_t now) {
+    if (own->terms) return own->terms == feature->rule && now < own->window_end;
+    return own->window_start == feature->window.start && own->window_end == feature->window.end;
+}
+
+/* Return the row that a default allowance would have in the feature's window, before its first use. */
+static inline tm_grant unused_default(const tm_ledger *ledger, int64_t feature) {
+    tm_grant unused = {.feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
+    unused.window_start = ledger->features[feature].window.start;
+    unused.window_end = ledger->features[feature].window.end;
+    return unused;
+}
+
+#endif

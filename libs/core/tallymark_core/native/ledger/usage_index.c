@@ -1,0 +1,83 @@
+/* Sorts the usage rows of long chains by time, for the events of one call of `tm_draw_events`.
+ *
+ * An index finds the same rows as a walk along its chain. Without memory for an index, the chain is walked.
+ */
+#include "ledger/usage_index.h"
+
+#include <stdlib.h>
+
+#define SLOTS 4096    /* a power of two; half of them are used */
+#define LONG_WALKS 24 /* along a chain, before sorting it pays */
+
+static usage_index *slot_of(const usage_indexes *indexes, int64_t first) {
+    uint64_t slot = mix64((uint64_t)first) % SLOTS;
+    while (indexes->slots[slot].chain && indexes->slots[slot].chain != first + 1) slot = (slot + 1) % SLOTS;
+    return &indexes->slots[slot];
+}
+
+usage_index *index_of(const usage_indexes *indexes, int64_t first) {
+    usage_index *index = indexes && indexes->slots ? slot_of(indexes, first) : NULL;
+    return index && index->entries ? index : NULL;
+}
+
+void drop_index(usage_index *index) {
+    free(index->entries);
+    *index = (usage_index){.chain = index->chain};
+}
+
+void free_indexes(usage_indexes *indexes) {
+    if (!indexes->slots) return;
+    for (int64_t slot = 0; slot < SLOTS; slot++) free(indexes->slots[slot].entries);
+    free(indexes->slots);
+}
+
+int64_t entries_until(const usage_index *index, int64_t time) {
+    int64_t low = 0;
+    for (int64_t high = index->count; low < high;) {
+        int64_t middle = low + (high - low) / 2;
+        if (index->entries[middle].period.start <= time)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+void insert_entry(usage_index *index, int64_t position, usage_entry entry) {
+    if (index->count == index->room) {
+        drop_index(index);
+        return;
+    }
+    memmove(&index->entries[position + 1], &index->entries[position],
+        (size_t)(index->count - position) * sizeof entry);
+    index->entries[position] = entry;
+    index->count++;
+}
+
+static int compare_entries(const void *one, const void *other) {
+    int64_t a = ((const usage_entry *)one)->period.start, b = ((const usage_entry *)other)->period.start;
+    return (a > b) - (a < b);
+}
+
+void note_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t first, int64_t source) {
+    if (indexes && !indexes->slots) indexes->slots = calloc(SLOTS, sizeof(usage_index));
+    if (!indexes || !indexes->slots) return;
+    usage_index *index = slot_of(indexes, first);
+    if (!index->chain && indexes->count >= SLOTS / 2) return;
+    indexes->count += !index->chain;
+    index->chain = first + 1;
+    if (index->entries || ++index->walks < LONG_WALKS) return;
+    int64_t room = LONG_WALKS, count = 0;
+    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) room += 2;
+    usage_entry *entries = malloc((size_t)room * sizeof *entries);
+    if (!entries) return;
+    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
+        const tm_usage *usage = &ledger->usages[row];
+        if (usage->source == source && usage->period.start < usage->period.end)
+            entries[count++] = (usage_entry){usage->period, row};
+    }
+    qsort(entries, (size_t)count, sizeof *entries, compare_entries);
+    *index = (usage_index){first + 1, 0, source, entries, count, room, first_usage(ledger, first)};
+    for (int64_t i = 1; i < index->count; i++) /* where rows overlap, the order of the chain decides */
+        if (index->entries[i - 1].period.end > index->entries[i].period.start) drop_index(index);
+}

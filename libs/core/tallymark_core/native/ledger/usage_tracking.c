@@ -1,0 +1,204 @@
+/* The books of a feature: what each account has used in each of its months, and the marks at which it gets
+ * alerts.
+ *
+ * Overage and alerts become postings, which the leader stores as events behind the record that has caused
+ * them.
+ */
+#include "ledger/ledger.h"
+
+/* ---------------------------------------------------------------- months */
+
+void tm_save_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    uint32_t *hint = &ledger->hints->months[(uint64_t)row % CHANGE_HINTS];
+    if (IS_SAVED(ledger->month_changes, ledger->counters->month_changes, *hint, offset, row)) return;
+    *hint = (uint32_t)ledger->counters->month_changes;
+    ledger->month_changes[ledger->counters->month_changes++] =
+        (tm_month_change){offset, row, ledger->months[row]};
+}
+
+int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time) {
+    int64_t row = (int64_t)side_row_of(ledger, first)->alerts.month - 1;
+    while (row >= 0 && (time < ledger->months[row].period.start || time >= ledger->months[row].period.end))
+        row = (int64_t)ledger->months[row].next - 1;
+    return row;
+}
+
+int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end) {
+    const tm_grant *head = &ledger->grants[first];
+    uint32_t *link = &side_row_of(ledger, first)->alerts.month;
+    int64_t row = ledger->counters->months++, newest = (int64_t)*link - 1;
+    if (newest >= 0 && ledger->months[newest].period.start >
+                           start) { /* the newest month stays first: most events are in it */
+        tm_save_month(ledger, offset, newest);
+        link = &ledger->months[newest].next;
+    } else {
+        tm_save_grant(ledger, offset, first);
+    }
+    ledger->months[row] =
+        (tm_month){.account = head->account, .period = {start, end}, .feature = head->feature, .next = *link};
+    *link = (uint32_t)(row + 1);
+    ledger->month_changes[ledger->counters->month_changes++] =
+        (tm_month_change){.offset = offset, .row = ~row};
+    return row;
+}
+
+/* Have the link to a row of a chain name another row, plus one. */
+static void relink_month(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
+    int64_t first = tm_first_grant(ledger, ledger->months[row].account, ledger->months[row].feature),
+            before = -1;
+    uint32_t *link = &side_row_of(ledger, first)->alerts.month;
+    for (; *link != row + 1; link = &ledger->months[before].next) before = (int64_t)*link - 1;
+    if (before < 0)
+        tm_save_grant(ledger, offset, first);
+    else
+        tm_save_month(ledger, offset, before);
+    *link = target;
+}
+
+void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    relink_month(ledger, offset, row, ledger->months[row].next);
+    int64_t last = --ledger->counters->months;
+    ledger->month_changes[ledger->counters->month_changes++] =
+        (tm_month_change){offset, last, ledger->months[last]};
+    if (row == last) return;
+    relink_month(ledger, offset, last, (uint32_t)(row + 1));
+    tm_save_month(ledger, offset, row);
+    ledger->months[row] = ledger->months[last];
+}
+
+int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first) {
+    int64_t row = tm_find_month(ledger, first, event->time);
+    if (row >= 0) return row;
+    tm_interval month = ledger->features[event->feature].month;
+    if (event->time >= month.start && !has_billing_day(ledger, event->account))
+        return tm_add_month(ledger, event->offset, first, month.start, month.end);
+    ledger->counters->need = first;
+    ledger->counters->need_ns = event->time;
+    return -1;
+}
+
+int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months) {
+    int64_t count = ledger->counters->months;
+    for (int64_t i = ledger->counters->month_changes - 1; i >= 0 && ledger->month_changes[i].offset >= offset;
+        i--) {
+        const tm_month_change *change = &ledger->month_changes[i];
+        if (change->row < 0) {
+            count--;
+        } else {
+            months[change->row] = change->before;
+            count = max_i64(count, change->row + 1); /* the row was dropped */
+        }
+    }
+    return count;
+}
+
+/* ---------------------------------------------------------------- postings */
+
+void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature,
+    int64_t time, int64_t value, int64_t withheld) {
+    int64_t count = ledger->counters->pending_events, sum, withheld_sum;
+    tm_pending_event *last = &ledger->pending_events[max_i64(count - 1, 0)];
+    bool is_alike = count > 0 && last->offset == offset && last->kind == PENDING_OVERAGE &&
+                    last->time == time && last->account == account && last->feature == feature;
+    if (is_alike && !__builtin_add_overflow(last->value, value, &sum) &&
+        !__builtin_add_overflow(last->used, withheld, &withheld_sum)) {
+        last->value = sum;
+        last->used = withheld_sum;
+        return;
+    }
+    ledger->pending_events[ledger->counters->pending_events++] = (tm_pending_event){.offset = offset,
+        .account = account,
+        .time = time,
+        .value = value,
+        .feature = (uint32_t)feature,
+        .used = withheld};
+}
+
+static void queue_alert(
+    const tm_ledger *ledger, const use *event, const feature_balance *found, uint32_t kind, int64_t mark) {
+    ledger->pending_events[ledger->counters->pending_events++] = (tm_pending_event){
+        .offset = event->offset,
+        .account = event->account,
+        .time = event->append_ns,
+        .value = mark,
+        .feature = (uint32_t)event->feature,
+        .kind = kind,
+        .used = clamped(found->used),
+        .included = clamped(found->included),
+        .left = clamped(found->left),
+        .period = found->period,
+    };
+}
+
+/* ---------------------------------------------------------------- marks */
+
+static uint32_t percent_of(const feature_balance *found) {
+    if (found->included == 0 || found->included >= ENDLESS) return 0;
+    wide percent = found->used * 100 / found->included;
+    return percent > UINT32_MAX ? UINT32_MAX : (uint32_t)percent;
+}
+
+/* Arm the marks again that a new window or a larger amount has put ahead of the account. */
+static void arm(tm_alert_state *alerts, const feature_balance *found, uint32_t percent, int64_t left) {
+    bool is_new = found->period_start != alerts->period_start;
+    if ((is_new || percent < alerts->percent) && percent < alerts->percent_high)
+        alerts->percent_high = percent;
+    if (is_new || left > alerts->left) alerts->left_low = max_i64(alerts->left_low, left);
+}
+
+/* Return the default allowance if it is back in a window that a grant has interrupted since the last review;
+ * else NULL. */
+static const tm_grant *returned_default(const tm_ledger *ledger, int64_t first, int64_t now) {
+    const tm_grant *own = NULL;
+    bool was_replaced = false;
+    for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
+        const tm_grant *grant = &ledger->grants[row];
+        if (grant->every == EVERY_DEFAULT) {
+            own = grant;
+        } else if (takes_place_of_default(grant->every)) {
+            if (is_in_force(grant, now)) return NULL;
+            was_replaced |= grant->window_start == side_row_of(ledger, first)->alerts.period_start;
+        }
+    }
+    return was_replaced && own && now < own->window_end && now >= ledger->tranches_ns ? own : NULL;
+}
+
+void check_alerts(const tm_ledger *ledger, const use *event, int64_t first, bool arms) {
+    const tm_feature *feature = &ledger->features[event->feature];
+    feature_balance found = balance_of(ledger, first, event->account, event->feature, event->append_ns);
+    tm_alert_state alerts = side_row_of(ledger, first)->alerts;
+    uint32_t percent = percent_of(&found);
+    int64_t left = clamped(found.left);
+    if (alerts.thresholds_hash == 0) {
+        alerts.percent_high = percent;
+        alerts.left_low = left;
+    } else if (arms) {
+        arm(&alerts, &found, percent, left);
+    }
+    wide earlier = 0; /* usage of a returning default allowance, whose marks have fired */
+    const tm_grant *own =
+        found.period_start < alerts.period_start ? returned_default(ledger, first, event->append_ns) : NULL;
+    if (own && feature->amount > 0) {
+        earlier = to_wide(own->present.used);
+        feature_balance alone = {.included = feature->amount, .used = earlier + to_wide(own->present.beyond)};
+        alerts.percent_high = (uint32_t)max_i64(alerts.percent_high, min_i64(percent, percent_of(&alone)));
+    }
+    for (int k = 0; k < FEATURE_THRESHOLDS_MAX; k++)
+        if (alerts.percent_high < feature->percents[k] && feature->percents[k] <= percent)
+            queue_alert(ledger, event, &found, PENDING_PERCENT, feature->percents[k]);
+    for (int k = 0; k < FEATURE_THRESHOLDS_MAX; k++)
+        if (left + earlier < feature->belows[k] && feature->belows[k] <= alerts.left_low)
+            queue_alert(ledger, event, &found, PENDING_BELOW, feature->belows[k]);
+    if (percent > alerts.percent_high) alerts.percent_high = percent;
+    alerts.left_low = min_i64(alerts.left_low, left);
+    alerts.percent = percent;
+    alerts.left = left;
+    alerts.period_start = found.period_start;
+    alerts.thresholds_hash = (uint32_t)feature->thresholds_hash;
+    /* A new window reaches no mark. But it arms marks, which a later start or expiry may reach. */
+    alerts.due_ns = found.turns == TIME_END ? 0 : min_i64(found.turns, found.resets);
+    if (alerts.due_ns) ledger->counters->due_ns = min_i64(ledger->counters->due_ns, alerts.due_ns);
+    if (memcmp(&alerts, &side_row_of(ledger, first)->alerts, sizeof alerts) == 0) return;
+    tm_save_grant(ledger, event->offset, first);
+    side_row_of(ledger, first)->alerts = alerts;
+}

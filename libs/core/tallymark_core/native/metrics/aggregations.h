@@ -1,0 +1,80 @@
+/* A metric's total from the statistics of its events, as `tallymark_protocol.arithmetic.aggregations` has it
+ * in Python. */
+#ifndef TM_AGGREGATIONS_H
+#define TM_AGGREGATIONS_H
+
+#include "api/metrics.h"
+
+typedef __int128 wide;
+
+static inline wide to_wide(tm_total total) {
+    return (wide)((unsigned __int128)(uint64_t)total.hi << 64 | total.lo);
+}
+
+static inline tm_total to_total(wide number) {
+    return (tm_total){(uint64_t)number, (int64_t)(number >> 64)};
+}
+
+enum { QUOTIENT_SCALE = 1000000 }; /* see `tallymark_protocol.arithmetic.quotients` */
+
+static inline bool is_over_time(int64_t aggregation) {
+    return aggregation == AGGREGATION_TIME_SUM || aggregation == AGGREGATION_TIME_AVERAGE;
+}
+
+/* Divide by a number above 0, and round down. */
+static inline wide floor_divide(wide dividend, wide divisor) {
+    return dividend / divisor - (dividend % divisor < 0);
+}
+
+/* Return an average times QUOTIENT_SCALE; a half is rounded to the even neighbour. */
+static inline wide scaled_average(wide sum, int64_t count) {
+    wide whole = floor_divide(sum, count), rest = (sum - whole * count) * QUOTIENT_SCALE;
+    wide scaled = whole * QUOTIENT_SCALE + rest / count;
+    return scaled + (2 * (rest % count) + (scaled & 1) > count);
+}
+
+/* The statistics from which a total follows. */
+typedef struct {
+    int64_t count;
+    tm_total sum;
+    int64_t min;
+    int64_t max;
+    int64_t latest;
+    int64_t distinct;
+} figures;
+
+/* Return a total that thresholds are compared with. Totals over time need a clock, and are worked out
+ * elsewhere. */
+static inline wide total_of(int64_t aggregation, figures of) {
+    switch ((enum tm_aggregation)aggregation) { /* the compiler names a missing case */
+        case AGGREGATION_COUNT: return of.count;
+        case AGGREGATION_SUM: return to_wide(of.sum);
+        case AGGREGATION_MAX: return of.max;
+        case AGGREGATION_LATEST: return of.latest;
+        case AGGREGATION_COUNT_UNIQUE: return of.distinct;
+        case AGGREGATION_MIN: return of.min;
+        case AGGREGATION_AVERAGE: return of.count > 0 ? floor_divide(to_wide(of.sum), of.count) : 0;
+        case AGGREGATION_TIME_SUM:
+        case AGGREGATION_TIME_AVERAGE: return 0;
+    }
+    __builtin_unreachable();
+}
+
+/* Return the number by which accounts are ranked. */
+static inline wide rank_of(int64_t aggregation, figures of) {
+    if (aggregation == AGGREGATION_AVERAGE && of.count > 0) return scaled_average(to_wide(of.sum), of.count);
+    return total_of(aggregation, of);
+}
+
+static inline void add_moment(tm_moment_sum *sum, tm_moment_sum more) {
+    unsigned __int128 low = (unsigned __int128)sum->mid << 64 | sum->lo;
+    unsigned __int128 added = low + ((unsigned __int128)more.mid << 64 | more.lo);
+    *sum = (tm_moment_sum){(uint64_t)added, (uint64_t)(added >> 64), sum->hi + more.hi + (added < low)};
+}
+
+static inline tm_moment_sum moment_of(int64_t value, int64_t time) {
+    wide product = (wide)value * time;
+    return (tm_moment_sum){(uint64_t)product, (uint64_t)(product >> 64), (uint64_t)(product >> 127)};
+}
+
+#endif

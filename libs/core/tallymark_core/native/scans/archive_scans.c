@@ -1,0 +1,226 @@
+/* Scans over columns of archived events. They fill the same rows as scans over the log, by the same rules.
+ *
+ * Property sets and texts first get the form that they have in the log, so that all later steps are shared.
+ * Malformed texts are reported, and never read beyond their bounds.
+ */
+#include "chunks/columns.h"
+#include "scans/scan_rows.h"
+
+enum {
+    KEY_BYTES = 255,
+    VALUE_BYTES = 65535
+}; /* a set's key has a length of one byte, its value one of two */
+
+static inline int64_t number_at(tm_numbers column, int64_t i) {
+    return column.values[i * column.step];
+}
+
+static inline int64_t byte_at(tm_bytes column, int64_t i) {
+    return column.values[i * column.step];
+}
+
+/* Return the account's first row at or after row i; the number of rows if there is none. */
+static int64_t next_of_account(const tm_archived_events *events, int64_t i, uint64_t account) {
+    if (events->account.step == 1)
+        return next_equal((const uint8_t *)events->account.values, i, events->count, account);
+    return i < events->count && (uint64_t)events->account.values[0] == account ? i : events->count;
+}
+
+/* Return the group of a row's property set, GROUP_REFUSED if a filter refuses it, or what is full. */
+static int64_t group_of(
+    const tm_scan *scan, const tm_archived_events *events, int64_t i, int64_t offset, int64_t *memo) {
+    int64_t set = events->set_of.values[i * events->set_of.step];
+    int64_t epoch = 0,
+            high = events->since_count; /* an epoch: how many declarations came at or before the offset */
+    while (epoch < high) {
+        int64_t middle = (epoch + high) >> 1;
+        if (events->sinces[middle] <= offset)
+            epoch = middle + 1;
+        else
+            high = middle;
+    }
+    int64_t *group = &memo[set * (events->since_count + 1) + epoch];
+    if (*group != GROUP_UNKNOWN) return *group;
+    span bounds = {events->set_bounds[set].start, events->set_bounds[set].end};
+    int64_t found = resolve_group(scan, events->sets, bounds, offset);
+    if (found != GROUPS_FULL && found != VALUES_FULL) *group = found;
+    return found;
+}
+
+static tm_key value_in_set(const tm_archived_events *events, int64_t i, uint64_t uid) {
+    int64_t kind = byte_at(events->kind, i);
+    if (kind == 0) return (tm_key){(uint64_t)number_at(events->number, i), 0};
+    tm_interval text = events->text_bounds[i];
+    if (kind == TAG_U64) return (tm_key){get_u64(events->texts + text.start + 1), 0};
+    return blake2b_128(0, uid, events->texts + text.start, text.end - text.start);
+}
+
+/* Add a row of the archive, if it is wanted. Return the scan's status. */
+static int64_t add_archived(
+    const tm_scan *scan, const tm_archived_events *events, int64_t i, int64_t *memo, int64_t *interval) {
+    const tm_scan_request *request = scan->request;
+    int64_t account = number_at(events->account, i), offset = events->offsets[i], time = events->times[i];
+    int64_t bucket = find_bucket(scan, (uint64_t)account, time, offset, interval);
+    if (bucket < 0 || is_skipped(scan, offset)) return SCAN_DONE;
+    int64_t group = scan->dimension_count > 0 ? group_of(scan, events, i, offset, memo) : 0;
+    if (group == GROUPS_FULL) return SCAN_NEEDS_GROUPS;
+    if (group == VALUES_FULL) return SCAN_NEEDS_VALUES;
+    if (group == GROUP_REFUSED) return SCAN_DONE;
+    if (needs_uniques(scan)) return SCAN_NEEDS_UNIQUES;
+    tm_scan_row *row = find_scan_row(scan, bucket, request->keep_accounts ? account : 0, group);
+    if (!row) return SCAN_NEEDS_ROWS;
+    time = time_in_rows(scan, time, offset, number_at(events->append_ns, i));
+    if (request->aggregation != SCAN_UNIQUES) {
+        add_to_row(scan, row, number_at(events->number, i), time, offset);
+    } else {
+        tm_key value = value_in_set(events, i, (uint64_t)request->uid);
+        add_unique(scan, row, value, time, offset, byte_at(events->operation, i));
+    }
+    return SCAN_DONE;
+}
+
+int64_t tm_scan_archived(
+    const tm_scan *scan, const tm_archived_events *events, int64_t first, int64_t last, int64_t *memo) {
+    const tm_scan_request *request = scan->request;
+    int64_t interval = 0;
+    for (int64_t i = scan->state->event; i < events->count; i++) {
+        if (!request->all_accounts) i = next_of_account(events, i, request->account);
+        if (i >= events->count) break;
+        if (number_at(events->uid, i) != request->uid) continue;
+        if (events->offsets[i] < first || events->offsets[i] >= last) continue;
+        int64_t status = add_archived(scan, events, i, memo, &interval);
+        if (status == SCAN_DONE) continue;
+        scan->state->event = i;
+        return status;
+    }
+    scan->state->event = 0;
+    return SCAN_DONE;
+}
+
+int64_t tm_select_archived(
+    const tm_archived_events *events, const tm_event_choice *choice, int64_t last, tm_hit *found) {
+    int64_t count = 0;
+    for (int64_t i = 0; i < events->count; i++) {
+        if (!choice->all_accounts) i = next_of_account(events, i, choice->account);
+        if (i >= events->count) break;
+        int64_t offset = events->offsets[i], time = events->times[i];
+        if (offset < choice->first_offset || offset >= last || time < choice->start || time >= choice->end)
+            continue;
+        if (!choice->all_metrics && number_at(events->uid, i) != choice->uid) continue;
+        found[count++] = (tm_hit){offset, i};
+    }
+    return count;
+}
+
+/* ---------------------------------------------------------------- texts, back in the form of the log */
+
+/* A text that is read and one that is written, and how far each has got. `at` is -1 once the text is none of
+ * ours. */
+typedef struct {
+    const uint8_t *data;
+    int64_t at;
+    int64_t end;
+    uint8_t *out;
+    int64_t to;
+    int64_t room;
+} copying;
+
+/* Return the character that the four hexadecimal digits at `text` stand for; -1 if it isn't written like
+ * that. */
+static int64_t control_character(const uint8_t *text) {
+    int64_t character = 0;
+    for (int k = 0; k < 4; k++) {
+        uint8_t c = text[k];
+        if (!((c >= '0' && c <= '9') || (c >= 'a' && c <= 'f'))) return -1;
+        character = 16 * character + (c <= '9' ? c - '0' : c - 'a' + 10);
+    }
+    return character < 32 ? character : -1;
+}
+
+/* Pass over a character. Return false if another one, or none, is there. */
+static bool pass_over(copying *text, uint8_t character) {
+    if (text->at >= text->end || text->data[text->at] != character) return false;
+    text->at++;
+    return true;
+}
+
+/* Copy a JSON string without its quotes. Return false if there is none, or no room. */
+static bool copy_string(copying *text) {
+    if (!pass_over(text, '"')) return false;
+    while (text->at < text->end) {
+        int64_t c = text->data[text->at++];
+        if (c == '"') return true;
+        if (c == '\\') {
+            if (text->at >= text->end) return false;
+            c = text->data[text->at++];
+            if (c == 'u') {
+                if (text->at + 4 > text->end) return false;
+                c = control_character(text->data + text->at);
+                text->at += 4;
+                if (c < 0) return false;
+            } else if (c != '"' && c != '\\') {
+                return false;
+            }
+        }
+        if (text->to >= text->room) return false;
+        text->out[text->to++] = (uint8_t)c;
+    }
+    return false;
+}
+
+/* Copy a set, from a JSON object to the log's form. Return whether it is one. */
+static bool copy_set(copying *text) {
+    uint8_t opening = '{';
+    while (pass_over(text, opening)) {
+        int64_t key = ++text->to; /* behind its length */
+        if (!copy_string(text) || text->to - key > KEY_BYTES) return false;
+        if (!pass_over(text, ':')) return false;
+        int64_t key_end = text->to, value = text->to += 2;
+        if (!copy_string(text) || text->to - value > VALUE_BYTES || text->to > text->room) return false;
+        text->out[key - 1] = (uint8_t)(key_end - key);
+        put_u16(text->out + key_end, (uint16_t)(text->to - value));
+        opening = ',';
+    }
+    return opening == ',' && text->at == text->end - 1 && text->data[text->at] == '}';
+}
+
+int64_t tm_parse_sets(const uint8_t *data, const int32_t *ends, int64_t count, uint8_t *out, int64_t room,
+    tm_interval *bounds) {
+    copying text = {.data = data, .out = out, .room = room};
+    bounds[0] = (tm_interval){0, 0};
+    for (int64_t k = 0; k < count; k++) {
+        text.at = ends[k];
+        text.end = ends[k + 1];
+        bounds[k + 1].start = text.to;
+        /* An empty text stands among the words for rows that have none. */
+        if (text.at < text.end && !copy_set(&text)) return -1;
+        bounds[k + 1].end = text.to;
+    }
+    return text.to;
+}
+
+int64_t tm_tag_texts(const int8_t *kinds, const uint8_t *data, const int32_t *ends, int64_t count,
+    uint8_t *out, tm_interval *bounds) {
+    int64_t to = 0;
+    for (int64_t i = 0; i < count; i++) {
+        const uint8_t *text = data + ends[i];
+        int64_t length = ends[i + 1] - ends[i];
+        bounds[i].start = to;
+        if (kinds[i] != 0) out[to++] = (uint8_t)kinds[i];
+        if (kinds[i] == TAG_TEXT) {
+            copy_bytes(out + to, text, length);
+            to += length;
+        } else if (kinds[i] == TAG_U64) {
+            uint64_t number = 0;
+            if (length < 1 || length > 20) return -1;
+            for (int64_t k = 0; k < length; k++) {
+                if (text[k] < '0' || text[k] > '9') return -1;
+                number = number * 10 + (uint64_t)(text[k] - '0');
+            }
+            put_u64(out + to, number);
+            to += 8;
+        }
+        bounds[i].end = to;
+    }
+    return to;
+}
