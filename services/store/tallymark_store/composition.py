@@ -47,10 +47,11 @@ from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.corrections.work import Tools
 from tallymark_store.dedicated_threads import DedicatedThreads
+from tallymark_store.engine.definitions import Definitions
+from tallymark_store.engine.legacy_versions import accepts_zone_updates
 from tallymark_store.engine.poll_interval import PollInterval, idle_factor
 from tallymark_store.engine.ports import Ports
-from tallymark_store.engine.store import Definitions, Store, StoreData
-from tallymark_store.fold.rules import NEVER
+from tallymark_store.engine.store import Store, StoreData
 from tallymark_store.replicas.backups import Backups
 from tallymark_store.replicas.hosted import HostedReplicas
 from tallymark_store.replicas.loans import Loans
@@ -399,7 +400,7 @@ def running_work(
     def may_change_clocks() -> bool:
         """Return whether this store leads partitions, all of them by rules that let metrics get other clock changes."""
         leading = [partition for partition in store.partitions.values() if partition.epoch > 0]
-        return bool(leading) and all(partition.judged.rules.ordered_from != NEVER for partition in leading)
+        return bool(leading) and all(accepts_zone_updates(partition) for partition in leading)
 
     work = [
         parts.placement.run(),
@@ -416,7 +417,11 @@ def running_work(
     if memory_budget.cells_of(config.memory_bytes) is not None:
         work.append(parts.capacity.watch_memory())
     if opened.histories.waiting:
-        work.append(opened.histories.settle(store))
+        work.append(
+            opened.histories.remove_file_when_committed(
+                store.partitions, store.folding, store.progress, ports.offload
+            )
+        )
     return work if archiver is None else work + _work_of(archiver)
 
 

@@ -24,7 +24,7 @@ async def catch_up(parts: StoreParts) -> int:
         await parts.recounts.catch_up(partition, partition.judged.ledger.stale())
         await parts.recounts.shed(partition)
     await _fold_all(parts)
-    next_ns = min(await parts.threshold_watch.check(), await store.pace_watch.check())
+    next_ns = min(await parts.threshold_watch.check(), await store.ledger_keeper.pace_watch.check())
     await _fold_all(parts)
     await parts.spilling.catch_up()
     await parts.capacity.check_if_due()

@@ -33,7 +33,7 @@ async def hand_over(store: Store) -> None:
                     target = _successor(replica, own_node)
                     if replica.accepts_appends and target:
                         store.replicating.call(number, replica.hand_over, target)
-                await store.wait_progress()
+                await store.progress.wait()
     except (TimeoutError, UnavailableError) as error:
         _log.warning("not every leadership was handed over: %s", str(error) or "timed out")
 

@@ -21,9 +21,10 @@ from tallymark_store.calls.threshold_watch import is_watched
 from tallymark_store.composition import Erasures, StoreParts, compose, running_work
 from tallymark_store.config import StoreConfig
 from tallymark_store.coordinator_copy.keeper import CopyKeeper
+from tallymark_store.engine.definitions import Definitions
 from tallymark_store.engine.derived_metrics import DerivedMetrics
 from tallymark_store.engine.ports import Ports
-from tallymark_store.engine.store import Definitions, Store
+from tallymark_store.engine.store import Store
 from tallymark_store.hand_over import hand_over
 from tallymark_store.replication.background import Background
 from tallymark_store.startup import OpenedData, check_revision, open_data

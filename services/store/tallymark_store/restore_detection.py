@@ -61,7 +61,7 @@ async def begin_life(
             else:
                 outdated.add(number)
     if put_back:
-        histories.put_back(put_back)  # before the number is raised: nothing would tell afterwards
+        histories.note_restored(put_back)  # before the number is raised: nothing would tell afterwards
     states = {
         number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
         for number, state in file.states.items()

@@ -156,7 +156,7 @@ class StoreService(HandlerBase):
         parts = None if self.failed.is_set() else self.node.parts
         if parts is not None:
             connection.take_append = (
-                parts.store.appends.take
+                parts.store.appends.append
             )  # from now on, if the gateway is in this process
         for frame in frames:
             if frame.type not in _APPENDS:

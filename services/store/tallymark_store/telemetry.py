@@ -303,7 +303,7 @@ class StoreTelemetry:
         _add_capacity(scrape, parts.capacity.capacity())
         for number, partition in sorted(store.partitions.items()):
             _add_partition(scrape, partition, store.replicas.get(number))
-            scrape.add(WAITING, store.appends.waiting_count(number), str(number))
+            scrape.add(WAITING, len(store.committer.pending[number]), str(number))
             for change in CHANGES:
                 changes = store.counters.leadership.get((number, change), 0)
                 scrape.add(LEADERSHIP, changes, str(number), change)

@@ -113,7 +113,7 @@ class Node(StoreNode):
             followed.halt()
         self.parts.lease.lease = 0
         self.parts.lease.close()
-        self.parts.store.appends.threads.close()  # type: ignore[attr-defined]
+        self.parts.store.committer.threads.close()  # type: ignore[attr-defined]
 
 
 class Cluster:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from types import SimpleNamespace
 
 import numpy as np
@@ -77,7 +78,7 @@ def _store(partitions, replicas):
     sync_ns.observe(150_000)
     return SimpleNamespace(
         counters=StoreCounters(),
-        appends=SimpleNamespace(waiting_count=lambda _: 2),
+        committer=SimpleNamespace(pending=defaultdict(lambda: [None, None])),
         events_folded=6,
         backlog_bytes=77,
         tail=SimpleNamespace(waiting_count=2),

@@ -47,7 +47,7 @@ class AuditedChanges:
 
     def __init__(self, store: Store, rng: random.Random) -> None:
         self._store = store
-        self._own = OwnEvents(store, rng)
+        self._own = OwnEvents(store.appends, store.clock, rng)
 
     async def open(self, partition: Partition, entry: AuditEntry | None) -> AuditEntry | None:
         """Have a partition know the metric of the entries.
@@ -63,7 +63,7 @@ class AuditedChanges:
         record = store.catalog.get(code) or await store.catalog.fetch(code)
         if record is None:
             return None
-        leading = store.appends.leading(partition.partition)
+        leading = store.leading(partition.partition)
         if leading.judged.schemas.slot_of(code) < 0:
             store.control_records.append_schema(leading, record)
         # A billing day takes a metric that the fold lacks for one with usage.

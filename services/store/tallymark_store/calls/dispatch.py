@@ -156,7 +156,7 @@ class Calls:
         store = self._store
         await store.catalog.wait_revision(call.revision)
         await self._sources.wait_revision(call.source)
-        partition = store.appends.leading(call.partition)
+        partition = store.leading(call.partition)
         generation = store.generation(call.partition)
         if partition.schemas_stale:
             store.control_records.refresh_schemas(partition)

@@ -180,7 +180,7 @@ class EntitlementCalls:
                 await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
                 async with nullcontext() if call.since is None else self._corrections.turn(partition):
                     await self._store.wait_applied(partition)
-                    leading = self._store.appends.leading(partition.partition)
+                    leading = self._store.leading(partition.partition)
                     if not self._changes.is_made(leading, entry):
                         self._set_billing(leading, call, entry)
                 found = self._billing(partition, call.account_id)
@@ -290,14 +290,14 @@ class EntitlementCalls:
     def _set_cap(self, partition: Partition, call: CapSet, place: int, entry: AuditEntry | None) -> bool:
         """Write what a call changes; return whether it, or an earlier attempt at it, has changed anything."""
         store, subject = self._store, (call.account_id, call.feature, call.code, call.by_customer)
-        store.raise_rules(store.appends.leading(partition.partition))
+        store.raise_rules(store.leading(partition.partition))
         if partition.judged.rules.version < V12_PLANS_AND_BILLS:
             raise UnavailableError("a store in the cluster doesn't support caps yet: finish the upgrade")
         if partition.judged.erased.offset_of(call.account_id) >= 0:
             raise InvalidRequestError(f"account {call.account_id} was erased, so it has no caps")
         if self._changes.is_made(partition, entry):
             return True
-        now_ns = partition.judged.stamp(store.appends.wall_ns(partition.partition))
+        now_ns = partition.judged.stamp(store.wall_ns(partition.partition))
         customer = (
             self._customers.admit(call.account_id, now_ns, removes=call.cap is None)
             if call.by_customer
@@ -379,7 +379,7 @@ class EntitlementCalls:
         place = partition.judged.ledger.place_of(uid)
         if place < 0:
             self._store.raise_rules(partition)
-            self._store.control_records.refresh_schemas(self._store.appends.leading(partition.partition))
+            self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
             place = partition.judged.ledger.place_of(uid)
         if place < 0:
             raise UnavailableError(

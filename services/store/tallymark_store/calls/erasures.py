@@ -90,9 +90,9 @@ class ErasureCalls:
     def _leading(self, number: int) -> Partition:
         """Return a partition that is led here, and whose log may have erasures.
 
-        Raises as `Appends.leading`.
+        Raises as `Store.leading`.
         """
-        partition = self._store.appends.leading(number)
+        partition = self._store.leading(number)
         if partition.judged.rules.version < V10_ERASURES:
             self._store.raise_rules(partition)
         if partition.judged.rules.version < V10_ERASURES:

@@ -79,7 +79,7 @@ class NameCalls:
         partition = store.serving(number)
         generation = store.generation(number)
         if call.registers:
-            partition = store.appends.leading(number)
+            partition = store.leading(number)
         known = partition.judged.names
         numbers: list[int] = []
         refused: dict[int, int] = {}
@@ -131,7 +131,7 @@ class NameCalls:
 
     async def forget(self, call: StoreForgetName) -> AccountsResult:
         """Forget a name, if it is registered. Raises as `numbers` does."""
-        partition = self._store.appends.leading(call.partition)
+        partition = self._store.leading(call.partition)
         generation = self._store.generation(call.partition)
         known = partition.judged.names
         number, is_known = known.find(encode_name(call.name), self._partition_count)

@@ -61,13 +61,13 @@ class ReadCalls:
 
     async def answer(self, call: Read) -> Message:
         """Answer a read. Raises TallymarkError."""
-        self._store.reads_in_progress += 1
+        self._store.committer.reads_in_progress += 1
         try:
             if call.consistency == Consistency.STALE:
                 return await self._answer_stale(call)
             return await self._answer_as_leader(call)
         finally:
-            self._store.reads_in_progress -= 1
+            self._store.committer.reads_in_progress -= 1
 
     def answer_now(self, call: StoreRealtime) -> RealtimeResult | None:
         """Answer a read of a running total that waits for nothing; None: `answer` is to do it.
@@ -153,7 +153,7 @@ class ReadCalls:
         number = partition.partition
         async with self._confirming.setdefault(number, asyncio.Lock()):
             del self._confirmations[number, generation]  # reads that come from now on need a later record
-            self._store.appends.leading(number)
+            self._store.leading(number)
             self._store.control_records.start_epoch(partition, partition.epoch)
             await self._store.wait_committed(partition, partition.log_end, generation)
 

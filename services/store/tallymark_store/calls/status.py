@@ -114,7 +114,7 @@ class StatusCalls:
 
     async def end_restore(self, number: int) -> PartitionStatus:
         """Have log time seal periods again; a second call changes nothing. Raises TallymarkError."""
-        partition = self._store.appends.leading(number)
+        partition = self._store.leading(number)
         generation = self._store.generation(number)
         if partition.judged.rules.restored_ns >= 0:
             self._store.control_records.append_rules(partition, EndRestore())

@@ -110,7 +110,7 @@ class SubscriptionCalls:
                 return await self._count(partition)
 
     def _now_ns(self, partition: Partition) -> int:
-        return partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
+        return partition.judged.stamp(self._store.wall_ns(partition.partition))
 
     # ------------------------------------------------------------ reading
 
@@ -163,7 +163,7 @@ class SubscriptionCalls:
             store.control_records.refresh_schemas(partition)
 
     def _leading(self, partition: Partition) -> Partition:
-        if self._store.appends.leading(partition.partition) is not partition:
+        if self._store.leading(partition.partition) is not partition:
             raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
         return partition
 

@@ -138,13 +138,13 @@ class ThresholdWatch:
         began_ns = self._reads.now_ns(partition)
         if changes == known.changes and began_ns < known.next_ns:
             return
-        self._store.appends.leading(partition.partition)
+        self._store.leading(partition.partition)
         due = await self._reads.run_on_all_accounts(
             partition, partial(self._begin, partition, record, period, known), None
         )
         totals = list(due.totals.items())
         for first in range(0, len(totals), _TOTALS_MAX):
-            leading = self._store.appends.leading(partition.partition)
+            leading = self._store.leading(partition.partition)
             schemas = leading.judged.schemas
             slot = schemas.slot_of(record.schema.code)
             if leading.epoch != epoch or slot < 0 or schemas.record(slot) != record:
@@ -166,7 +166,7 @@ class ThresholdWatch:
 
         Raises TallymarkError.
         """
-        self._store.appends.leading(partition.partition)
+        self._store.leading(partition.partition)
         now_ns, epoch = self._reads.now_ns(partition), partition.epoch
         known.own_next_ns = TIME_END_NS
         if now_ns >= period[1]:
@@ -208,7 +208,7 @@ class ThresholdWatch:
             known.own_next_ns = min(known.own_next_ns, month.end_ns, now_ns + wait_ns)
         if total < next_value(record.schema.thresholds, known.own.get((account, month.start_ns), 0)):
             return
-        leading = self._store.appends.leading(partition.partition)
+        leading = self._store.leading(partition.partition)
         slot = leading.judged.schemas.slot_of(record.schema.code)
         if leading.epoch == epoch and slot >= 0 and leading.judged.schemas.record(slot) == record:
             row = [signed(word) for word in (account, *int128.to_words(total))]

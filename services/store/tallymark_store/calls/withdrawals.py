@@ -23,7 +23,6 @@ from tallymark_protocol.chunks.payload import (
 )
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
 from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, Withdrawn
-from tallymark_store.engine.own_appends import append_own
 from tallymark_store.engine.store import Store
 from tallymark_store.partition import judge, withdrawn_takes
 from tallymark_store.partition.dedup import NEW, REPEAT
@@ -68,7 +67,7 @@ class WithdrawalCalls:
             RemoteProtocolError: the payload is malformed.
         """
         store, number = self._store, call.partition
-        partition = store.appends.leading(number)
+        partition = store.leading(number)
         generation = store.generation(number)
         done = await self._take_back(partition, np.frombuffer(call.payload, np.uint8))
         if not done.voids:
@@ -84,7 +83,7 @@ class WithdrawalCalls:
         chunks = judge.chunk_words(payload, columns)
         if len(chunks) != 1:
             raise InvalidRequestError("only one chunk can be withdrawn at a time")
-        now_ns = self._store.appends.wall_ns(partition.partition)
+        now_ns = self._store.wall_ns(partition.partition)
         append_ns = partition.judged.stamp(now_ns)
         found, _ = judge.judge_chunks(partition, chunks, partition.log_end, append_ns, now_ns)
         verdict = int(found.verdicts[0])
@@ -168,4 +167,4 @@ class WithdrawalCalls:
         now_ns = self._store.clock.now_ns()
         (chunk,) = encode_events(events, self._rng.getrandbits(64), 1, now_ns).chunks
         payload = payload_of_chunk(chunk.data)
-        await append_own(self._store, partition.partition, payload)
+        await self._store.appends.append_own(partition.partition, payload)

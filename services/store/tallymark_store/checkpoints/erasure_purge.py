@@ -218,9 +218,9 @@ class Purger:
         store = self._store
         if store.wal.segment <= segment:
             store.wal.leave_segment()
-            store.appends.mark()
+            store.committer.write_marker()
         try:
             async with asyncio.timeout(_LEAVE_S):
-                await store.wait_synced(Position(segment + 1, 0))
+                await store.committer.wait_synced(Position(segment + 1, 0))
         except TimeoutError:
             _log.info("the log has not begun its next segment yet")

@@ -141,7 +141,7 @@ class Recycler:
         wal = self._store.wal
         floor = self._trim() if self._archiving.drops_log else 0
         start = wal.snapshot()
-        await self._store.wait_synced(start.position)
+        await self._store.committer.wait_synced(start.position)
         await self._offload(wal_start.write_wal_start, self._disk, start)
         removed: int = await self._offload(wal.remove_segments_before, floor) if floor else 0
         return removed

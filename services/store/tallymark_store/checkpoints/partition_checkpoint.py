@@ -130,7 +130,7 @@ class PartitionCheckpoints:
         if written is None:
             return
         await self._wait_seen(partition, seen, generation)
-        await store.wait_durable(partition, offset)
+        await store.committer.wait_durable(partition, offset)
         if not await manifests.publish(partition, written):
             return
         if is_renewed and partition.fold is state.fold:  # else the totals were counted again meanwhile

@@ -27,7 +27,7 @@ async def publish_snapshot(
 ) -> checkpoint.Manifest | None:
     """Publish a copy's snapshot. Arguments, result and errors are those of `Manifests.publish_snapshot`."""
     start = partition.index.log_start
-    await store.wait_durable(partition, start)
+    await store.committer.wait_durable(partition, start)
     if archiving.archiver is not None:
         await archiving.archiver.snapshots.install(partition.partition, start)
     return await manifests.publish_snapshot(partition, manifest)

@@ -77,7 +77,7 @@ class CorrectionCalls:
         Raises as `Work.run`, and NotFoundError where there is no such metric or adjustment.
         """
         call = asked.call
-        partition = self._store.appends.leading(call.partition)
+        partition = self._store.leading(call.partition)
         if isinstance(call, CorrectionPreview):
             check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
             await self._uid(call.terms.metric_code)
@@ -100,7 +100,7 @@ class CorrectionCalls:
         """Let a block alone change a partition's adjustments and closed bills, while the fold has all earlier changes."""
         async with self._settling[partition.partition]:
             await self.wait_folded(partition)
-            if self._store.appends.leading(partition.partition) is not partition:
+            if self._store.leading(partition.partition) is not partition:
                 raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
             yield
 
@@ -113,7 +113,7 @@ class CorrectionCalls:
     async def wait_folded(self, partition: Partition) -> None:
         """Wait until the fold has all that the log has now, while this store leads the partition."""
         store, generation = self._store, self._store.generation(partition.partition)
-        store.appends.leading(partition.partition)
+        store.leading(partition.partition)
         await store.wait_committed(partition, partition.log_end, generation)
         await store.wait_applied(partition)
         await store.wait_committed(partition, 0, generation)

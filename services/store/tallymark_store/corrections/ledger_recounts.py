@@ -111,7 +111,7 @@ class LedgerRecounts:
                 return
             if judged.rules.version < V13_TERMS or not judged.ledger.versions.beginnings:
                 return
-            now_ns = store.appends.wall_ns(number)
+            now_ns = store.wall_ns(number)
             generation, last_month = store.generation(number), last_month_to_shed(now_ns)
             *shed, shed_ns = self._shed.get(number, (-1, NO_MONTH, 0))
             if last_month < FIRST_MONTH or (

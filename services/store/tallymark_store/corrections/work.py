@@ -50,7 +50,6 @@ from tallymark_store.corrections.plans import (
 from tallymark_store.corrections.recounts import Recount, recounts_of, tables_of
 from tallymark_store.corrections.selection import Chooser, id_text
 from tallymark_store.corrections.totals import changes_of
-from tallymark_store.engine.own_appends import append_own
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.correction_steps import Ints, Step, packed
@@ -99,7 +98,7 @@ class Work:
         self._call = call
         self._terms = call.terms
         self._codes = [call.terms.metric_code, *second_metrics]
-        self._partition = tools.store.appends.leading(call.partition)
+        self._partition = tools.store.leading(call.partition)
         self._generation = tools.store.generation(call.partition)
 
     async def run(self) -> CorrectionEffect:
@@ -171,7 +170,7 @@ class Work:
     def _check_leading(self) -> None:
         number = self._call.partition
         if (
-            self._store.appends.leading(number) is not self._partition
+            self._store.leading(number) is not self._partition
             or self._store.generation(number) != self._generation
         ):
             raise UnavailableError(
@@ -514,7 +513,9 @@ class Work:
         producer, refusals = self._tools.rng.getrandbits(64), set()
         for chunk in encode_events(new, producer, 1, store.clock.now_ns()).chunks:
             self._check_leading()
-            for outcome in (await append_own(store, number, payload_of_chunk(chunk.data))).chunks or ():
+            for outcome in (
+                await store.appends.append_own(number, payload_of_chunk(chunk.data))
+            ).chunks or ():
                 if outcome.error is not None:
                     raise UnavailableError(outcome.error.message)
                 refusals |= {Reason(reason) for _, reason, _ in outcome.exceptions}

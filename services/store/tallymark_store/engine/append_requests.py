@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import asyncio
+from typing import NamedTuple
 
 import google_crc32c
 import numpy as np
@@ -16,20 +17,19 @@ from tallymark_protocol.errors import (
     Reason,
     RemoteProtocolError,
     WireError,
+    error_from_wire,
+    to_wire,
 )
 from tallymark_protocol.messages import Appended, AppendHeader, FrameType
 from tallymark_protocol.wire.codec import decode, encode
+from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.monitoring.instruments import count_in
-from tallymark_store.engine.own_appends import OwnAppend
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.metrics.schemas import PayloadMetrics
 from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Prepared, as_array
 from tallymark_store.partition.restrictions import Mask
-
-if TYPE_CHECKING:
-    from tallymark_protocol.wire.frames import Frame
 
 _EVENTS = int(FrameType.APPEND)
 _REPEAT = int(Reason.REPEAT)
@@ -59,6 +59,34 @@ class FramedAppend:
     def refused(self, error: BaseException | WireError) -> None:
         """Send the error."""
         self._connection.respond_error(self._request_id, error)
+
+
+class OwnAppend:
+    """An append that the leader asks itself for.
+
+    Attributes:
+        is_restricted: whether full memory may refuse its events. It doesn't refuse a correction, which could
+            not be finished then.
+    """
+
+    is_restricted = False
+
+    def __init__(self, kind: int, header: AppendHeader, payload: Bytes | bytes) -> None:
+        self.kind = kind
+        self.header = header
+        self.payload = payload
+        self.future: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
+
+    def appended(self, answer: Appended) -> None:
+        """Take what became of the events."""
+        if not self.future.done():
+            self.future.set_result(answer)
+
+    def refused(self, error: BaseException | WireError) -> None:
+        """Take the error that stands for an answer."""
+        wire = error if isinstance(error, WireError) else to_wire(error)
+        if not self.future.done():
+            self.future.set_exception(error_from_wire(wire.code, wire.retriable, wire.message, wire.details))
 
 
 class CheckedPayload(NamedTuple):

@@ -22,19 +22,17 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 import msgspec
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_store.engine.fold_scheduler import Folding
+from tallymark_store.engine.progress import Progress
 from tallymark_store.fold.rules import BeginHistory
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import PartitionIndex
-
-if TYPE_CHECKING:
-    from tallymark_store.engine.store import Store
 
 _log = logging.getLogger(__name__)
 
@@ -126,9 +124,9 @@ class Histories:
         self._name = self._restored.history  # of the histories that this process begins; 0: none so far
         self.waiting = set(self._restored.ends)
         if found is not None and not found.history:
-            self.put_back(range(partition_count))
+            self.note_restored(range(partition_count))
 
-    def put_back(self, numbers: Iterable[int]) -> None:
+    def note_restored(self, numbers: Iterable[int]) -> None:
         """Note durably that these partitions' logs were put back to an earlier state. Raises DiskError."""
         ends = dict(self._restored.ends)
         for number in numbers:
@@ -156,19 +154,25 @@ class Histories:
         self._name = self._name or new_name(self._rng)
         return BeginHistory(self._name, partition.judged.stamp(now_ns), partition.epoch, restored_ns)
 
-    async def settle(self, store: Store) -> None:
+    async def remove_file_when_committed(
+        self,
+        partitions: Mapping[int, Partition],
+        folding: Folding,
+        progress: Progress,
+        offload: Callable[..., Awaitable[object]],
+    ) -> None:
         """Remove RESTORED once the new histories' records are committed. Raises UnavailableError."""
         for number in sorted(self.waiting):
             while number in self.waiting:
-                partition = store.partitions.get(number)
+                partition = partitions.get(number)
                 if partition is not None and partition.error is None:
-                    await store.wait_applied(partition)
+                    await folding.wait_applied(partition)
                     if partition.fold.rules.history == self._name:
                         self.waiting.discard(number)
                         break
-                await store.wait_progress()
+                await progress.wait()
         try:
-            await store.offload(self._disk.remove, NAME)
-            await store.offload(self._disk.sync_dir)
+            await offload(self._disk.remove, NAME)
+            await offload(self._disk.sync_dir)
         except DiskError as error:
             _log.warning("the file %s couldn't be removed, and stays until a later start: %s", NAME, error)

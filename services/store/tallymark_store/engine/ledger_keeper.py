@@ -12,7 +12,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from itertools import accumulate, islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -21,6 +21,13 @@ from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric
 from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_runtime.catalogs.metrics import MetricCatalog
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.engine.control_records import ControlRecords
+from tallymark_store.engine.estimates import Estimates
+from tallymark_store.engine.leader_clock import LeaderClock
+from tallymark_store.engine.led_partitions import LedPartitions
+from tallymark_store.engine.pace_watch import PaceWatch
 from tallymark_store.ledger.decisions.alert_checks import due_review
 from tallymark_store.ledger.records import DropPendingEvents, PaceAlerts, Recount
 from tallymark_store.ledger.recount.ended_months import EndedMonths
@@ -28,14 +35,8 @@ from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected
 from tallymark_store.ledger.recount.shedding import NO_MONTH
 from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
 from tallymark_store.ledger.storage.usage_rows import UsageRow
-from tallymark_store.partition import judge
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.pending_event_records import pending_event_record
-from tallymark_store.partition.prepared import Prepared
-from tallymark_store.wal import RecordKind, RecordMeta
-
-if TYPE_CHECKING:
-    from tallymark_store.engine.store import Store
 
 _log = logging.getLogger(__name__)
 
@@ -77,10 +78,26 @@ class LedgerKeeper:
             events.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(
+        self,
+        partitions: dict[int, Partition],
+        catalog: MetricCatalog,
+        *,
+        led: LedPartitions,
+        records: ControlRecords,
+        estimates: Estimates,
+        clock: Clock,
+        leader_clock: LeaderClock,
+    ) -> None:
         self.recounts_due = asyncio.Event()
         self.catch_up: Callable[[Partition, Sequence[Chain]], Awaitable[None]] = self._recount_at_once
-        self._store = store
+        self.pace_watch = PaceWatch(self.led, self.write_alerts, estimates, clock)
+        self._partitions = partitions
+        self._catalog = catalog
+        self._led = led
+        self._records = records
+        self._clock = clock
+        self._leader_clock = leader_clock
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
@@ -108,7 +125,7 @@ class LedgerKeeper:
     def write_alerts(self, partition: Partition, alerts: PaceAlerts) -> None:
         """Write alerts on the pace, and store their postings. Raises TallymarkError."""
         self.check_leading(partition)
-        self._store.control_records.append_ledger_change(partition, alerts)
+        self._records.append_ledger_change(partition, alerts)
         self.post(partition)
 
     def recount_briefly(self, partition: Partition, chains: Sequence[Chain], work: int = _BRIEF_WORK) -> bool:
@@ -160,7 +177,7 @@ class LedgerKeeper:
 
     def check_leading(self, partition: Partition) -> None:
         """Raise UnavailableError unless recounts may be written to this replica of a partition."""
-        if self._store.appends.leading(partition.partition) is not partition:
+        if self._led.leading(partition.partition) is not partition:
             raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
 
     async def _recount_at_once(self, partition: Partition, chains: Sequence[Chain]) -> None:
@@ -236,7 +253,7 @@ class LedgerKeeper:
         rest: list[Chain] = []
         done = 0
         for place in sorted({place for _, place in due}):
-            now_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
+            now_ns = partition.judged.stamp(self._leader_clock.wall_ns(partition.partition))
             sealed_ns = self.sealed_ns(partition, ledger.features[place])
             found = []
             for account in (account for account, own in due if own == place):
@@ -265,7 +282,7 @@ class LedgerKeeper:
             if not found:
                 continue
             change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
-            self._store.control_records.append_ledger_change(partition, change)
+            self._records.append_ledger_change(partition, change)
             unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
         while ledger.features and ledger.pending_events and self._post_some(partition):
             pass
@@ -273,13 +290,13 @@ class LedgerKeeper:
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
         """Return the instant before which the months of a feature end that the grace time of one of its metrics has closed."""
-        records = (self._store.catalog.get(draw.metric) for draw in feature.feature.draws)
+        records = (self._catalog.get(draw.metric) for draw in feature.feature.draws)
         graces = [
             one.schema.grace_seconds
             for one in records
             if one is not None and one.schema.grace_seconds is not None
         ]
-        return self._store.control_records.sealing_ns(partition) - min(graces) * SECOND_NS if graces else 0
+        return self._records.sealing_ns(partition) - min(graces) * SECOND_NS if graces else 0
 
     def _post_some(self, partition: Partition) -> bool:
         """Write one record. Return False where the catalog has yet to learn of a metric."""
@@ -294,10 +311,12 @@ class LedgerKeeper:
         if len(codes) < len(found):
             rows = rows[np.isin(keys, list(codes))]
         if len(rows):
-            now_ns = self._store.appends.wall_ns(partition.partition)
-            self._write(partition, pending_event_record(partition, rows, codes, end, now_ns))
+            now_ns = self._leader_clock.wall_ns(partition.partition)
+            self._records.append_pending_events(
+                partition, pending_event_record(partition, rows, codes, end, now_ns)
+            )
         else:
-            self._store.control_records.append_ledger_change(partition, DropPendingEvents(end))
+            self._records.append_ledger_change(partition, DropPendingEvents(end))
         return True
 
     def _code_of(self, partition: Partition, key: int) -> str | None:
@@ -306,33 +325,17 @@ class LedgerKeeper:
         feature, schemas, catalog = (
             partition.judged.ledger.features[place],
             partition.judged.schemas,
-            self._store.catalog,
+            self._catalog,
         )
         assert feature.tracking_uids is not None, "only books have postings"
-        uid, code = (
-            feature.tracking_uids[is_alert],
-            (alerts_metric if is_alert else overage_metric)(feature.feature.code),
-        )
+        uid = feature.tracking_uids[is_alert]
+        code = alerts_metric(feature.feature.code) if is_alert else overage_metric(feature.feature.code)
         if schemas.slot_of_uid(uid) < 0:
             record = catalog.get(code)
             if record is None or record.uid != uid:
                 return "" if uid <= catalog.newest_uid else None
-            self._store.control_records.append_schema(partition, record)
+            self._records.append_schema(partition, record)
         return code if schemas.slot_of(code) == schemas.slot_of_uid(uid) else ""
-
-    def _write(self, partition: Partition, prepared: Prepared) -> None:
-        store, number, item = self._store, partition.partition, prepared.item
-        assert item is not None, "postings make a record"
-        count, times = item.end_offset - item.base_offset, (prepared.min_time_ns, prepared.max_time_ns)
-        store.wal.append(
-            RecordMeta(
-                number, RecordKind.EVENTS, partition.epoch, item.base_offset, count, item.append_ns, *times
-            ),
-            prepared.record,
-        )
-        judge.remember(partition, prepared)
-        store.folding.add(partition, item, may_alert=prepared.may_alert)
-        store.appends.written(number)
 
     # ------------------------------------------------------------ the timer
 
@@ -344,14 +347,14 @@ class LedgerKeeper:
     def _poll(self) -> None:
         self._timer = None
         if self.led():
-            self._store.pace_watch.start_if_due()
+            self.pace_watch.start_if_due()
             self.watch(_AGAIN_S if self.write_due() else POLL_S)
 
     def led(self) -> list[Partition]:
         """Return the partitions that this store leads, and that track the monthly usage of some feature."""
         return [
             partition
-            for _, partition in sorted(self._store.partitions.items())
+            for _, partition in sorted(self._partitions.items())
             if partition.epoch
             and partition.error is None
             and any(record.tracking_uids for record in partition.judged.ledger.features)
@@ -364,14 +367,14 @@ class LedgerKeeper:
 
     def _write_due_in(self, partition: Partition) -> bool:
         """Write what is due in a partition; return whether accounts were reviewed."""
-        store, ledger = self._store, partition.judged.ledger
-        review = due_review(ledger, partition.judged.stamp(store.clock.now_ns()))
+        ledger = partition.judged.ledger
+        review = due_review(ledger, partition.judged.stamp(self._clock.now_ns()))
         if review is None and not ledger.has_work:
             return False
         try:
-            store.appends.leading(partition.partition)
+            self._led.leading(partition.partition)
             if review is not None:
-                store.control_records.append_ledger_change(partition, review)
+                self._records.append_ledger_change(partition, review)
         except TallymarkError as error:  # no room, no leadership, or a failed log
             _log.info("partition %d: writing a review is delayed: %s", partition.partition, error)
             return False
@@ -381,6 +384,6 @@ class LedgerKeeper:
     def close(self) -> None:
         """Stop the timer."""
         self._is_closed = True
-        self._store.pace_watch.close()
+        self.pace_watch.close()
         if self._timer is not None:
             self._timer.cancel()

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import google_crc32c
 
@@ -16,44 +14,21 @@ from tallymark_protocol.errors import (
     InvalidRequestError,
     Reason,
     UnavailableError,
-    WireError,
-    error_from_wire,
-    to_wire,
 )
-from tallymark_protocol.messages import Appended, AppendHeader, FrameType
+from tallymark_protocol.messages import AppendHeader, FrameType
 from tallymark_protocol.model import Event
-from tallymark_store.partition.prepared import Prepared
-from tallymark_store.partition.reused_ids import NewUsage, merged
-
-if TYPE_CHECKING:
-    from tallymark_store.engine.store import Store
-    from tallymark_store.partition.partition import Partition
-    from tallymark_store.partition.prepared import Bytes
-
-
-async def append_own(
-    store: Store,
-    number: int,
-    payload: Bytes | bytes,
-    kind: int = int(FrameType.APPEND),
-    *,
-    is_restricted: bool = False,
-) -> Appended:
-    """Store a partition's payload as if a gateway had sent it.
-
-    `is_restricted` as in `OwnAppend`. Raises as the leader answers.
-    """
-    request = OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
-    request.is_restricted = is_restricted
-    store.appends.take_own(request)
-    return await request.future
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.engine.append_requests import OwnAppend
+from tallymark_store.engine.appends import Appends
+from tallymark_store.partition.partition import Partition
 
 
 class OwnEvents:
     """Stores a few events at a time under one producer id, of which a partition remembers only the latest sequences."""
 
-    def __init__(self, store: Store, rng: random.Random) -> None:
-        self._store = store
+    def __init__(self, appends: Appends, clock: Clock, rng: random.Random) -> None:
+        self._appends = appends
+        self._clock = clock
         self._rng = rng
         self._producer = 0  # drawn at the first use
         self._sequence = 0
@@ -69,8 +44,8 @@ class OwnEvents:
             InvalidRequestError: an event can't be encoded.
             UnavailableError, BackpressureError: as the leader answers.
         """
-        payload = self._payload(events, partition.judged.stamp(self._store.clock.now_ns()))
-        answer = await append_own(self._store, partition.partition, payload, is_restricted=is_restricted)
+        payload = self._payload(events, partition.judged.stamp(self._clock.now_ns()))
+        answer = await self._appends.append_own(partition.partition, payload, is_restricted=is_restricted)
         if answer.chunks is None:
             return {}
         (outcome,) = answer.chunks
@@ -84,59 +59,14 @@ class OwnEvents:
         header = AppendHeader(partition.partition, int(google_crc32c.value(payload)), True)
         request = OwnAppend(int(FrameType.APPEND), header, payload)
         request.future.cancel()  # nobody awaits the answer
-        self._store.appends.append_at(request, now_ns)
+        self._appends.append_at(request, now_ns)
 
     def _payload(self, events: Sequence[Event], now_ns: int) -> bytes:
         self._producer = self._producer or self._rng.getrandbits(64)
         self._sequence += 1
-        chunks, bad = encode_events(
-            events, self._producer, self._sequence, now_ns, FLAG_TOGETHER * (len(events) > 1)
-        )
+        flags = FLAG_TOGETHER if len(events) > 1 else 0
+        chunks, bad = encode_events(events, self._producer, self._sequence, now_ns, flags)
         if bad:
             raise InvalidRequestError(bad[0].message)
         (chunk,) = chunks
         return payload_of_chunk(chunk.data)
-
-
-async def with_new_usage(
-    store: Store, partition: Partition, prepared: Prepared, usage: list[NewUsage], kind: int
-) -> Appended:
-    """Store new usage that came with the ids of voided events; return the answer to the payload in which the usage came.
-
-    Raises:
-        UnavailableError: the leadership has ended. A repeat of the payload stores the same usage, once.
-    """
-    generation = store.generation(partition.partition)
-    answer = prepared.answer
-    for one in usage:
-        answer = merged(answer, one, await append_own(store, partition.partition, one.payload, kind))
-    await store.wait_committed(partition, prepared.commit_offset, generation)
-    return answer
-
-
-class OwnAppend:
-    """An append that the leader asks itself for.
-
-    Attributes:
-        is_restricted: whether full memory may refuse its events. It doesn't refuse a correction, which could
-            not be finished then.
-    """
-
-    is_restricted = False
-
-    def __init__(self, kind: int, header: AppendHeader, payload: Bytes | bytes) -> None:
-        self.kind = kind
-        self.header = header
-        self.payload = payload
-        self.future: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
-
-    def appended(self, answer: Appended) -> None:
-        """Take what became of the events."""
-        if not self.future.done():
-            self.future.set_result(answer)
-
-    def refused(self, error: BaseException | WireError) -> None:
-        """Take the error that stands for an answer."""
-        wire = error if isinstance(error, WireError) else to_wire(error)
-        if not self.future.done():
-            self.future.set_exception(error_from_wire(wire.code, wire.retriable, wire.message, wire.details))

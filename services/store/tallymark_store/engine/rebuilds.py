@@ -15,19 +15,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
 
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.logged_runs import replay
+from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.files.cell_files import TotalsDamagedError
 from tallymark_store.partition.partition import Partition
-from tallymark_store.wal import DamagedError
-
-if TYPE_CHECKING:
-    from tallymark_store.engine.ports import Offload
-    from tallymark_store.engine.store import Store
+from tallymark_store.replication.replica import Replica
+from tallymark_store.wal import DamagedError, Wal
 
 _log = logging.getLogger(__name__)
 
@@ -35,20 +33,36 @@ STEP: Final = 4_000_000  # offsets that a thread folds at a time: a stop of the 
 
 
 class TotalsRebuilds:
-    """Counts the totals of a store's partitions again, where that mends them.
+    """Recounts the totals of a store's partitions from the log, if that repairs them.
 
     Args:
-        store: whose totals.
-        give_up_checkpoint: has the next start find no checkpoint of a partition, durably.
-        offload: runs the fold of the log in a thread.
+        wal: the store's log.
+        partitions: the store's partitions, by number.
+        replicas: their replicas, by number.
+        withdraw_checkpoint: durably removes a partition's checkpoint, so that a restart folds the whole log.
+        offload: runs the fold in a thread.
+        on_damage: is called if the log is damaged too.
+        on_rebuilt: is called with the number of a partition that is available again.
     """
 
     def __init__(
-        self, store: Store, give_up_checkpoint: Callable[[int], Awaitable[None]], offload: Offload
+        self,
+        wal: Wal,
+        partitions: dict[int, Partition],
+        replicas: Mapping[int, Replica],
+        *,
+        withdraw_checkpoint: Callable[[int], Awaitable[None]],
+        offload: Offload,
+        on_damage: Callable[[Partition, DamagedError], None],
+        on_rebuilt: Callable[[int], None],
     ) -> None:
-        self._store = store
+        self._wal = wal
+        self._partitions = partitions
+        self._replicas = replicas
+        self._withdraw_checkpoint = withdraw_checkpoint
         self._offload = offload
-        self._give_up_checkpoint = give_up_checkpoint
+        self._on_damage = on_damage
+        self._on_rebuilt = on_rebuilt
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
     def begin(self, partition: Partition, error: DamagedError) -> bool:
@@ -56,7 +70,7 @@ class TotalsRebuilds:
         number = partition.partition
         if number in self._tasks:
             return True  # further damage shows in this count, as it reads the whole log
-        replica = self._store.replicas.get(number)
+        replica = self._replicas.get(number)
         is_only = replica is not None and len(replica.membership.members) == 1
         if not isinstance(error, TotalsDamagedError) or partition.error is not None or not is_only:
             return False
@@ -69,42 +83,39 @@ class TotalsRebuilds:
         self._tasks[number] = asyncio.get_running_loop().create_task(self._run(partition, partition.error))
         return True
 
-    async def _run(self, partition: Partition, told: WireError) -> None:
+    async def _run(self, partition: Partition, recounting_error: WireError) -> None:
         number = partition.partition
         damage: DamagedError | None = None
         try:
-            await self._give_up_checkpoint(number)
+            await self._withdraw_checkpoint(number)
             await self._fold_again(partition)
         except DamagedError as error:
             damage = error
         except Exception as error:
             _log.exception("partition %d: its totals could not be recounted", number)
-            message = (
-                f"{told.message}, but the recount failed: {type(error).__name__} {error}; restart the server"
-            )
+            message = f"{recounting_error.message}, but the recount failed: {type(error).__name__} {error}; restart the server"
             partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), False, message)
         finally:
             del self._tasks[number]
-        if partition.error is not told or self._store.partitions.get(number) is not partition:
+        if partition.error is not recounting_error or self._partitions.get(number) is not partition:
             return  # the log has failed, or the copy was discarded
         partition.error = None
         if damage is not None:
-            self._store.report_damage(partition, damage)
+            self._on_damage(partition, damage)
             return
         _log.warning("partition %d: its totals were recounted, and it is available again", number)
-        self._store.tail.changed(number)
-        self._store.folding.soon()
+        self._on_rebuilt(number)
 
     async def _fold_again(self, partition: Partition) -> None:
         """Fold the log anew, and give the partition the new totals, as of the same offset."""
-        wal = self._store.wal
+        wal = self._wal
         counted = Partition(
             partition.partition,
             dedup_window_ns=partition.dedup_window_ns,
             indexes=wal.partitions,
             salt=partition.salt,
         )
-        while self._store.partitions.get(partition.partition) is partition:
+        while self._partitions.get(partition.partition) is partition:
             # A read that was under way may still fold a record or two.
             if counted.applied < partition.applied:
                 upto = min(counted.applied + STEP, partition.applied)

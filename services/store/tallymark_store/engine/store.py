@@ -17,22 +17,23 @@ from typing import NamedTuple, Protocol
 
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError, WireError, to_wire
-from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store.dedicated_threads import DedicatedThreads
 from tallymark_store.engine.alert_tail import AlertTail
 from tallymark_store.engine.appends import Appends
+from tallymark_store.engine.committer import Committer
 from tallymark_store.engine.control_records import ControlRecords
-from tallymark_store.engine.derived_metrics import DerivedMetrics
+from tallymark_store.engine.definitions import Definitions
 from tallymark_store.engine.estimates import Estimates
 from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.histories import Histories
+from tallymark_store.engine.leader_clock import LeaderClock
+from tallymark_store.engine.led_partitions import LedPartitions
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
-from tallymark_store.engine.pace_watch import PaceWatch
 from tallymark_store.engine.ports import Ports
+from tallymark_store.engine.progress import Progress
 from tallymark_store.engine.rebuilds import TotalsRebuilds
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.files.month_files import MonthFileDamagedError
-from tallymark_store.fold.rules import V2_HISTORIES, RaiseVersion
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.totals_lock import LOCKED_PARTITIONS_MAX
 from tallymark_store.replication.driver import Identity, Replicating, SnapshotPort
@@ -41,11 +42,11 @@ from tallymark_store.replication.key_requests import KeyRequests
 from tallymark_store.replication.ports import Membership, ReplicaConfig
 from tallymark_store.replication.promises import ReplicasFile
 from tallymark_store.replication.replica import Replica
-from tallymark_store.wal import DamagedError, Position, Wal
+from tallymark_store.wal import DamagedError, Wal
 
 _log = logging.getLogger(__name__)
 
-CLOCKS_S = 0.02  # how often it is looked whether all members' clocks are known
+CLOCK_POLL_S = 0.02  # how often it is looked whether all members' clocks are known
 DAMAGED_FILE_ADVICE = (
     "stop the server, and replace the file with the object in your backup whose name ends in the same way"
 )
@@ -77,15 +78,6 @@ class StoreData(NamedTuple):
     partitions: dict[int, Partition]  # by number
     file: ReplicasFile  # the promises that the replicas must not forget
     histories: Histories  # says with which record a leadership has to begin
-
-
-class Definitions(NamedTuple):
-    """The metrics and features, which a store follows from the coordinator."""
-
-    metrics: MetricCatalog
-    sources: SourceCatalog
-    features: FeatureCatalog
-    derived_metrics: DerivedMetrics  # follows from the sources
 
 
 class Store:
@@ -123,24 +115,39 @@ class Store:
         self.clock = clock = ports.clock
         self.stopped = stopped
         self.moving = ports.moving
-        # By partition: how often a leadership, or a copy, has ended here.
-        self.generations: dict[int, int] = {}
-        self.counters = StoreCounters()
-        self._histories = data.histories
         self.offload = ports.offload
         self.check_pages = ports.check_pages
-        self.reads_in_progress = 0  # that wait or run in steps
+        self.counters = StoreCounters()
+        self.progress = progress = Progress(stopped)
         self._config = config
         self._loop = asyncio.get_running_loop()
         self._checkpoints = checkpoints
         self._snapshots = snapshots
         self._report = ports.report
         self._halted = False
-        self.waiters: list[asyncio.Future[None]] = []  # for the next sync or commit
-        self.appends = Appends(self, ports.threads)
-        self.control_records = ControlRecords(self)
-        self.ledger_keeper = LedgerKeeper(self)
-        self.replicating = Replicating(
+        self._totals_threads = DedicatedThreads(LOCKED_PARTITIONS_MAX, "totals")
+        self.tail = AlertTail(
+            lambda number: self._led.serving(number),  # noqa: PLW0108 - both objects are created below
+            lambda partition: self.folding.alerts_soon(partition),  # noqa: PLW0108
+            ports.offload,
+        )
+        self.folding: Folding = Folding(
+            wal,
+            partitions,
+            clock,
+            pause_reading=ports.pause_reading,
+            on_damage=self.report_damage,
+            on_failed=self.log_failed,
+            on_folded=self.tail.folded,
+            watched=self.tail.watching,
+            totals_offload=ports.dedicated_offload or self._totals_threads,
+            check_pages=ports.check_pages,
+            offload=ports.offload,
+        )
+        self.committer = committer = Committer(
+            wal, partitions, self.folding, progress, make_threads=ports.threads, on_failed=self.log_failed
+        )
+        self.replicating = committer.replicating = Replicating(
             wal,
             partitions,
             clock,
@@ -150,38 +157,68 @@ class Store:
             transport=ports.transport,
             keys=keys,
             leadership=self,
-            commits=self.appends,
+            commits=committer,
             snapshots=snapshots,
             new_copy_id=ports.new_id,
         )
-        self.replicas = self.replicating.replicas  # by partition; those with a copy here
-        self._hold_threads = DedicatedThreads(LOCKED_PARTITIONS_MAX, "totals")
-        # It is made below.
-        self.tail = AlertTail(
-            self.serving,
-            lambda partition: self.folding.alerts_soon(partition),  # noqa: PLW0108
-            ports.offload,
-        )
-        self.folding = Folding(
+        self.replicas = self.replicating.replicas  # by partition, if this store has a replica of it
+        leader_clock = LeaderClock(clock, self.replicating.fitness)
+        self.control_records = records = ControlRecords(
             wal,
             partitions,
-            clock,
-            pause_reading=ports.pause_reading,
-            on_damage=self.report_damage,
-            on_failed=self.log_failed,
-            on_folded=self.tail.folded,
-            watched=self.tail.watching,
-            totals_offload=self._hold_threads if ports.dedicated_offload is None else ports.dedicated_offload,
-            check_pages=ports.check_pages,
-            offload=ports.offload,
+            definitions,
+            replicating=self.replicating,
+            clock=leader_clock,
+            folding=self.folding,
+            committer=committer,
+            # See below.
+            on_urgent_recounts=lambda partition: self.ledger_keeper.post(partition),  # noqa: PLW0108
+            on_feature=lambda: self.ledger_keeper.watch(),  # noqa: PLW0108
+        )
+        self._led: LedPartitions = LedPartitions(
+            partitions, self.replicating, records, data.histories, clock, ports.moving
         )
         self.estimates = Estimates(self.folding, clock, ports.check_pages, ports.offload)
-        self.pace_watch = PaceWatch(
-            self.ledger_keeper.led, self.ledger_keeper.write_alerts, self.estimates, clock
+        self.ledger_keeper: LedgerKeeper = LedgerKeeper(
+            partitions,
+            self.catalog,
+            led=self._led,
+            records=records,
+            estimates=self.estimates,
+            clock=clock,
+            leader_clock=leader_clock,
         )
-        self.rebuilds = TotalsRebuilds(self, checkpoints.withdraw, ports.offload)
-
-    # ------------------------------------------------------------ requests
+        self.appends = Appends(
+            wal,
+            partitions,
+            definitions,
+            ports,
+            led=self._led,
+            clock=leader_clock,
+            records=records,
+            ledger_keeper=self.ledger_keeper,
+            folding=self.folding,
+            committer=committer,
+            progress=progress,
+            counters=self.counters,
+            on_damage=self.report_damage,
+        )
+        self.rebuilds = TotalsRebuilds(
+            wal,
+            partitions,
+            self.replicas,
+            withdraw_checkpoint=checkpoints.withdraw,
+            offload=ports.offload,
+            on_damage=self.report_damage,
+            on_rebuilt=self._on_rebuilt,
+        )
+        # Shortcuts to the methods that most request handlers need.
+        self.serving = self._led.serving
+        self.leading = self._led.leading
+        self.wall_ns = leader_clock.wall_ns
+        self.generation = progress.generation
+        self.wait_committed = committer.wait_committed
+        self.wait_applied = self.folding.wait_applied
 
     @property
     def backlog_bytes(self) -> int:
@@ -193,48 +230,7 @@ class Store:
         """Events that were folded since the start."""
         return self.folding.events_folded
 
-    def serving(self, number: int, *, also_closed: bool = False) -> Partition:
-        """Return a partition that this process leads.
-
-        Raises:
-            UnavailableError: it does not, the partition's copy here is damaged, or the cluster is closed for
-                a move and `also_closed` isn't set.
-        """
-        if self.moving.is_closed and not also_closed:
-            raise UnavailableError(self.moving.refusal().message)
-        partition = self.partitions.get(number)
-        if partition is None or partition.error is not None or partition.epoch == 0:
-            raise self.refusal(number)
-        return partition
-
-    def refusal(self, number: int) -> UnavailableError:
-        """Return why this process doesn't serve a partition."""
-        partition = self.partitions.get(number)
-        if partition is not None and partition.error is not None:
-            error = partition.error
-            return UnavailableError(error.message, code=error.code, retriable=error.retriable)
-        return UnavailableError(f"partition {number} is not led by this store", code=ErrorCode.NOT_LEADER)
-
-    def begin_history(self, partition: Partition) -> None:
-        """Write that a new history begins, if one does, before the first event of this leadership.
-
-        Raises:
-            BackpressureError: there is no room for the record.
-            UnavailableError: this node's clock must not stamp.
-        """
-        change = self._histories.next(
-            partition,
-            is_only_member=self.replicas[partition.partition].is_only_member,
-            epoch_base=self.replicating.keys.epoch_base,
-            now_ns=self.clock.now_ns(),
-        )
-        if change is not None:
-            if self.replicating.fitness.rules_version(partition.partition) < V2_HISTORIES:
-                return  # a store with a copy couldn't read the record yet
-            if partition.judged.rules.version < V2_HISTORIES:
-                self.control_records.append_rules(partition, RaiseVersion(V2_HISTORIES))
-            self.control_records.append_rules(partition, change)
-        partition.history_due = False
+    # ------------------------------------------------------------ damage
 
     def report_damage(self, partition: Partition, error: DamagedError) -> None:
         """Refuse a partition in which a read has found damage; its copy counts for nothing, also after a restart.
@@ -258,7 +254,11 @@ class Store:
         if replica is not None and replica.role is not Role.DAMAGED:
             self.replicating.call(partition.partition, replica.damaged, error.message)
         self.wal.mark_damaged(partition.partition)
-        self.appends.mark()
+        self.committer.write_marker()
+
+    def _on_rebuilt(self, number: int) -> None:
+        self.tail.changed(number)
+        self.folding.soon()
 
     def can_restore(self, partition: Partition) -> bool:
         """Return whether other replicas or a complete log have what a partition's files have."""
@@ -278,6 +278,8 @@ class Store:
             return WireError(int(ErrorCode.NOT_LEADER), True, error.message, error.details)
         message = error.message if DAMAGE_ADVICE in error.message else f"{error.message}; {DAMAGE_ADVICE}"
         return WireError(error.code, False, message, error.details)
+
+    # ------------------------------------------------------------ definitions
 
     def on_metric_change(self, record: MetricRecord) -> None:
         """Take notice that a metric was created, changed or deleted."""
@@ -303,16 +305,16 @@ class Store:
             must_decide = self.clock.monotonic_ns() >= decide_ns
             if not self.replicating.fitness.may_begin(number, must_decide=must_decide):
                 if replica.role is Role.STARTING and replica.epoch == epoch:
-                    self._loop.call_later(CLOCKS_S, start)
+                    self._loop.call_later(CLOCK_POLL_S, start)
                 return
             try:
                 self.control_records.start_epoch(partition, epoch)
             except BackpressureError as error:
-                self._begin_without_room(partition, replica, epoch, error)
+                self._begin_without_space(partition, replica, epoch, error)
 
         self.folding.promote(partition, start)
 
-    def _begin_without_room(
+    def _begin_without_space(
         self, partition: Partition, replica: Replica, epoch: int, error: BackpressureError
     ) -> None:
         """Try again to write the epoch's first record, for which the log has no room: with appends, and each second."""
@@ -323,7 +325,7 @@ class Store:
             # The only copy has every acknowledged event, so it can serve reads without an epoch start.
             partition.epoch = epoch
             partition.epoch_due = True
-            self.notify()
+            self.progress.notify()
         elif self.replicating.fitness.others_have_room(partition.partition):
             self.replicating.call(
                 partition.partition, replica.resign, "the log has no space to begin the epoch"
@@ -352,21 +354,18 @@ class Store:
         self.control_records.try_refresh_schemas(partition)
         self.raise_rules(partition)
         try:
-            self.begin_history(partition)
+            self._led.begin_history(partition)
         except (BackpressureError, UnavailableError) as error:
             _log.warning("partition %d: writing its new history is delayed: %s", number, error)
         if partition.judged.ledger.features:
             self.ledger_keeper.watch()
             if not partition.history_due and self.replicas[number].accepts_appends:
                 self.ledger_keeper.post(partition)
-        self.notify()
+        self.progress.notify()
 
     def raise_rules(self, partition: Partition) -> None:
         """Have a partition that is led here follow the newest rules that every store with a copy knows."""
-        if self.replicas[partition.partition].accepts_appends and partition.error is None:
-            self.control_records.raise_rules(
-                partition, self.replicating.fitness.rules_version(partition.partition)
-            )
+        self._led.raise_rules(partition)
 
     def step_down(self, partition: Partition, epoch: int, reason: str) -> None:
         """Lead a partition no longer: refuse the appends that wait, and take the judge's state back to the fold's offset."""
@@ -375,14 +374,14 @@ class Store:
             number, "lost" if partition.epoch else "failed", epoch=epoch, reason=reason
         )
         self.folding.stop_promoting(number)
-        self.end_generation(number)
+        self.progress.end_generation(number)
         self.folding.drop(number)
         self.estimates.forget(number)
         partition.demote()
-        self.appends.deposed(number)
+        self.committer.deposed(number)
         self.tail.changed(number)
         self.folding.soon()
-        self.notify()
+        self.progress.notify()
 
     def discarded(self, partition: Partition, copy_id: str) -> None:
         """Discard all that a copy had, and register the copy that begins in its place."""
@@ -391,7 +390,7 @@ class Store:
         self.forget(number)
         self.replicating.keys.register_copy(number, copy_id)
         self.tail.changed(number)
-        self.notify()
+        self.progress.notify()
 
     def forget(self, number: int) -> None:
         """Discard a copy's checkpoint and state; the caller empties its log."""
@@ -403,89 +402,14 @@ class Store:
         )
         fresh.high_watermark = 0
         self.partitions[number] = fresh
-        self.end_generation(number)
+        self.progress.end_generation(number)
 
-    # ------------------------------------------------------------ waiting for syncs and commits
+    # ------------------------------------------------------------ start and end
 
     def start(self) -> None:
         """Start the log's threads."""
-        self.appends.start()
+        self.committer.start()
         self.folding.soon()
-
-    def notify(self) -> None:
-        """Wake the coroutines in `wait_progress`."""
-        waiting, self.waiters = self.waiters, []
-        for future in waiting:
-            if not future.done():
-                future.set_result(None)
-
-    async def wait_progress(self) -> None:
-        """Wait for the next sync, commit, or change of a leadership.
-
-        Raises:
-            UnavailableError: the log has failed.
-        """
-        if self.stopped.is_set():
-            raise UnavailableError("the log has failed")
-        future = self._loop.create_future()
-        self.waiters.append(future)
-        await future
-
-    async def wait_synced(self, position: Position) -> None:
-        """Wait until everything of the log below `position` is durable."""
-        while not self.wal.is_synced(position):
-            self.appends.threads.wake()
-            await self.wait_progress()
-
-    def generation(self, number: int) -> int:
-        """Return a number that rises whenever a leadership of this store, or a copy, ends: its uncommitted records may go."""
-        return self.generations.get(number, 0)
-
-    def end_generation(self, number: int) -> None:
-        """Note that a leadership, or a copy, has ended."""
-        self.generations[number] = self.generations.get(number, 0) + 1
-
-    async def wait_committed(self, partition: Partition, offset: int, generation: int | None = None) -> None:
-        """Wait until everything of a partition below `offset` is committed.
-
-        Raises:
-            UnavailableError: the leadership has ended (since `generation`), so these records may never be
-                committed.
-        """
-        number = partition.partition
-        if generation is None:
-            generation = self.generation(number)
-        self._check_generation(number, generation)
-        while partition.high_watermark < offset:
-            self.appends.threads.wake()
-            await self.wait_progress()
-            self._check_generation(number, generation)
-
-    async def wait_durable(self, partition: Partition, offset: int) -> None:
-        """Wait until everything of a partition below `offset`, which is committed, is on this store's disk as well.
-
-        Raises:
-            UnavailableError: the copy was discarded.
-        """
-        number = partition.partition
-        while True:
-            if self.partitions.get(number) is not partition:
-                raise UnavailableError(f"this replica of partition {number} was discarded")
-            replica = self.replicas.get(number)
-            if replica is None or replica.durable_end >= offset:
-                return
-            self.appends.threads.wake()
-            await self.wait_progress()
-
-    def _check_generation(self, number: int, generation: int) -> None:
-        if self.generation(number) != generation:
-            raise UnavailableError(
-                f"the leadership of partition {number} has ended", code=ErrorCode.NOT_LEADER
-            )
-
-    async def wait_applied(self, partition: Partition) -> None:
-        """Wait until the fold has reached the high watermark as it is now. Raises DamagedError."""
-        await self.folding.wait_applied(partition)
 
     def log_failed(self, error: BaseException) -> None:
         """Answer nothing more and end the process: the log has failed, and the disk's content is unknown."""
@@ -495,13 +419,11 @@ class Store:
         wire = to_wire(error)
         for partition in self.partitions.values():
             partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), True, wire.message)
-        self.appends.forget_waiting()
+        self.committer.pending.clear()  # no responses: the outcome of these appends is unknown
         self.stopped.set()
         self.tail.close()
         self.replicating.close()
-        self.notify()  # the waiting coroutines find that the log has failed
-
-    # ------------------------------------------------------------ end
+        self.progress.notify()  # the waiting coroutines find that the log has failed
 
     def halt(self) -> None:
         """Stop at once, as in a crash: write, send and answer nothing more."""
@@ -509,7 +431,8 @@ class Store:
         self.ledger_keeper.close()
         self.rebuilds.halt()
         self.folding.close()
-        self.appends.halt()
+        self.appends.cancel_tasks()
+        self.committer.halt()
         self.replicating.close()
 
     async def close(self) -> None:
@@ -517,8 +440,9 @@ class Store:
         self.ledger_keeper.close()
         await self.rebuilds.close()
         self.tail.close()
-        await self.appends.close(self.offload)
+        self.appends.cancel_tasks()
+        await self.committer.close(self.offload)
         self.replicating.close()
         self.folding.close()
         self.folding.finish(self.partitions.values())
-        self._hold_threads.close()
+        self._totals_threads.close()

@@ -192,7 +192,7 @@ class Installer:
         store.replicating.logs[number].reset(offer.offset, epoch=offer.last_epoch, append_ns=offer.append_ns)
         self._manifests.forget(number)  # its checkpoint is of the log that is gone
         store.partitions[number] = partition
-        store.end_generation(number)
+        store.progress.end_generation(number)
         if self._archiving.archiver is not None:
             self._archiving.archiver.snapshots.log_replaced(number)
         store.replicating.call(

@@ -107,7 +107,7 @@ class Leadership(Protocol):
 
 
 class Commits(Protocol):
-    """What the store does with the log while it is written and committed: `appends.Appends`."""
+    """What the store does with the log while it is written and committed: `committer.Committer`."""
 
     def sync_soon(self) -> None:
         """Sync what was written to the log."""

@@ -64,7 +64,7 @@ class World:
             stopped=asyncio.Event(),
             events_folded=0,
             replicating=SimpleNamespace(file=SimpleNamespace(is_new=False)),
-            refuse=lambda partition, error: self.refused.append((partition.partition, error.message)),
+            report_damage=lambda partition, error: self.refused.append((partition.partition, error.message)),
         )
         self.archiver = Archiver(
             self.store,  # type: ignore[arg-type]

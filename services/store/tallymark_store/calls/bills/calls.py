@@ -135,7 +135,7 @@ class BillCalls:
         await self._store.catalog.renew()
         await self._store.features.renew()
         if partition.schemas_stale:
-            self._store.control_records.refresh_schemas(self._store.appends.leading(partition.partition))
+            self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
 
     async def _catch_up(self, partition: Partition, accounts: list[int] | None) -> None:
         """Make the recounts and marks that are due for some accounts, or for all, and have the fold know their results."""
@@ -148,7 +148,7 @@ class BillCalls:
         await self._recounts.catch_up(partition, chains)
         records = self._store.control_records
         if (final := final_lines(partition.fold, accounts, records.sealing_ns(partition))) is not None:
-            records.append_correction(self._store.appends.leading(partition.partition), final)
+            records.append_correction(self._store.leading(partition.partition), final)
         if ledger.features or partition.log_end > end:
             await self._store.wait_committed(partition, partition.log_end, generation)
         await self._store.wait_applied(partition)

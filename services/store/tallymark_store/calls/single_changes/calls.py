@@ -30,7 +30,7 @@ class SingleChanges:
     def __init__(self, store: Store, reads: ReadCalls, rng: random.Random) -> None:
         self._store = store
         self._reads = reads
-        self._own = OwnEvents(store, rng)
+        self._own = OwnEvents(store.appends, store.clock, rng)
         self._levels = Levels(store, reads, self._own)
         self._turns: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._latest = LatestCalls()
@@ -44,7 +44,7 @@ class SingleChanges:
             return VoidResult(await events.named(name))
         metrics = [await self._metric(code) for code in (name.metric_code, *asked.second_metrics)]
         async with self._turn(name.account_id, name.metric_code):
-            partition = self._store.appends.leading(asked.partition)
+            partition = self._store.leading(asked.partition)
             made_at = entry_offset(partition, asked.audit)  # the entry is in the record of the void
             # A retry must not void the new usage that has come with the id since.
             _, until = self._latest.note(
@@ -71,7 +71,7 @@ class SingleChanges:
             await self._store.catalog.wait_revision(asked.metrics_revision)
         metric = await self._metric(call.metric_code)
         async with self._turn(call.account_id, call.metric_code):
-            partition = self._store.appends.leading(asked.partition)
+            partition = self._store.leading(asked.partition)
             subject = call.account_id, call.metric_code, call.time_ns, *call.properties.items()
             if self._latest.note(call.order, subject, 0)[0] > call.order.sequence:
                 raise changed("the level of that instant", "was set by a later call of this client")

@@ -113,6 +113,6 @@ class ShiftedLevels:
 
     async def _note(self, partition: Partition, change: LevelsRestored) -> None:
         store, generation = self._store, self._store.generation(partition.partition)
-        store.control_records.append_correction(store.appends.leading(partition.partition), change)
+        store.control_records.append_correction(store.leading(partition.partition), change)
         await store.wait_committed(partition, partition.log_end, generation)
         await store.wait_applied(partition)

@@ -89,7 +89,7 @@ class Void:
         self._asked = asked
         self._call = call
         self._metric, *self._seconds = metrics
-        self._partition = store.appends.leading(asked.partition)
+        self._partition = store.leading(asked.partition)
         self._is_by_id = call.event.place is None
 
     async def run(self) -> VoidResult:

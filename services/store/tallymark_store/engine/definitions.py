@@ -1,0 +1,17 @@
+"""The definitions that a store follows at the coordinator."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
+from tallymark_store.engine.derived_metrics import DerivedMetrics
+
+
+class Definitions(NamedTuple):
+    """The catalogs of metrics, their sources, and features."""
+
+    metrics: MetricCatalog
+    sources: SourceCatalog
+    features: FeatureCatalog
+    derived_metrics: DerivedMetrics  # computed from `sources`
