@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final
 
-from tallymark import AsyncClient, Event, MetricSchema
+from tallymark import AsyncClient, Event, MetricSchema, internal
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.closed_loop import closed_loop
 from tallymark_bench.harness.figures import BATCH, Figure, Options, rate
@@ -28,12 +28,14 @@ async def names(options: Options) -> AsyncIterator[Figure]:
             known = [f"customer {number:07}" for number in range(options.accounts)]
             await client.account_number(known[0], registers=True)
             before = measured_server.own_memory_bytes(server.process.pid)
-            learned = await client._names.learn(known, asyncio.get_running_loop().time() + _REGISTERING_S)
+            learned = await internal.name_cache(client).learn(
+                known, asyncio.get_running_loop().time() + _REGISTERING_S
+            )
             if learned.error is not None:
                 raise learned.error
             each = (measured_server.own_memory_bytes(server.process.pid) - before) / len(known)
             batches = [known[start : start + BATCH] for start in range(0, len(known), BATCH)]
-            numbers = client._names.numbers
+            numbers = internal.name_cache(client).numbers
             assert len(numbers) == len(known), "the client knows all names"
             resolved = 0
             begun = time.perf_counter()

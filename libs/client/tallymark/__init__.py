@@ -10,6 +10,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 # Each subpackage imports only from the subpackages listed below it:
 #
 #     asgi.py, wsgi.py   middleware that meters the requests of a web application
+#     internal.py    what Tallymark's own servers and command use beyond the public API
 #     blocking/      the blocking client, derived from the asynchronous one
 #     middleware.py  what both kinds of middleware decide
 #     client.py      the asynchronous client: construction, connecting and closing

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 
+from tallymark import internal
 from tallymark.answers.results import StoredEvent
 from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol import limits
@@ -44,7 +45,7 @@ async def copies_among(
             originals = Counter(
                 [
                     _content(one, has_values=has_values)
-                    async for one in client._events(_around(own, source), timeout)
+                    async for one in internal.events(client, _around(own, source), timeout)
                 ]
             )
         except (NotAllowedError, InvalidRequestError) as error:

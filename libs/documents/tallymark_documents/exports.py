@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from operator import methodcaller
 from typing import IO, Any, Final, NamedTuple
 
-from tallymark import OTHER, AggType, AsyncClient, MetricSchema, Period
+from tallymark import OTHER, AggType, AsyncClient, MetricSchema, Period, internal
 from tallymark.answers.bills import name_of, total_decimals
 from tallymark.answers.corrections import change_of
 from tallymark.answers.results import Other, group_of, period_of_argument, wide
@@ -84,10 +84,10 @@ async def _write(
     text_of = lru_cache(maxsize=4_096)(rfc3339)
     lines = running = 0
     ends: set[int] = set()
-    now_ns = client._server_ns()
+    now_ns = internal.server_ns(client)
     with writer() as write:
         rows: list[list[str]] = []
-        async with client.operations._reading(codes, None):
+        async with internal.without_operations(client, codes):
             for source in sources:
                 async for some in source():
                     rows += [
@@ -118,7 +118,7 @@ async def settle_run(client: AsyncClient, codes: Sequence[str], invoice: str) ->
         ids: dict[str, list[str]] = {}
         for code, name in due[first : first + SETTLED_MAX]:
             ids.setdefault(code, []).append(name)
-        await client.operations._run(SettleRequest(ids, None, settlement), None)
+        await internal.run_operation(client.operations, SettleRequest(ids, None, settlement), None)
     return settlement
 
 
@@ -252,12 +252,12 @@ class Rows:
             source = LineSource(
                 0, schema.code, int(schema.agg_type), schema.decimals, keys=self._keys(schema)
             )
-            for one in await client.adjustments._lines(schema.code, None, None):
+            for one in await internal.adjustment_lines(client.adjustments, schema.code, None, None):
                 if one.settlement == settlement:
                     yield list(self._adjustment_rows(source, one, _payer(one)))
         for code in features:
             decimals = (await client.metrics.get(grants_metric(code))).decimals or 0
-            for one in await client.adjustments._lines(overage_metric(code), None, None):
+            for one in await internal.adjustment_lines(client.adjustments, overage_metric(code), None, None):
                 if one.settlement == settlement:
                     yield [self._feature_adjustment([*map(str, _payer(one)), code], one, decimals)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from tallymark import Adjustment, AsyncClient, FeatureLine, Period, PlanLine
+from tallymark import Adjustment, AsyncClient, FeatureLine, Period, PlanLine, internal
 from tallymark.answers.bills import bills_of
 from tallymark.answers.corrections import adjustment_of
 from tallymark.answers.results import period_of_argument, wide
@@ -87,7 +87,7 @@ class PlanRows:
         settlement = await settle_run(client, [*codes], invoice)
         for code, feature in codes.items():
             decimals = (await client.metrics.get(grants_metric(feature))).decimals if feature else 0
-            for line in await client.adjustments._lines(code, None, None):
+            for line in await internal.adjustment_lines(client.adjustments, code, None, None):
                 if line.settlement == settlement:
                     one = adjustment_of(line)
                     number, name = line.payer or (line.change.account_id, line.change.account)

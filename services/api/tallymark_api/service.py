@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, internal
 from tallymark_api import limits
 from tallymark_api.config import ApiConfig, has_waiting_takes
 from tallymark_api.counters import ApiCounters
@@ -191,22 +191,18 @@ class ApiService:
             await self._gateways_changed.wait()
         identity = identity_of(asyncio.get_running_loop())
 
-        def new_client(key_digest: bytes = b"") -> AsyncClient:
-            return AsyncClient(
-                addresses,
-                timeout=limits.CALL_SECONDS,
-                _identity=identity._replace(acts_for=key_digest),
-                _inside=self._nodes.inside,
-                _delegation=CallersRights(),
-            )
+        new_client = functools.partial(
+            internal.node_client,
+            inside=self._nodes.inside,
+            timeout=limits.CALL_SECONDS,
+            delegation=CallersRights(),
+        )
+        client = new_client(addresses, identity)
 
         def key_client(key_digest: bytes) -> AsyncClient:
-            own = new_client(key_digest)
-            own._addresses = client._gateways._addresses()  # the first gateways may be gone
-            own._names = client._names  # a name that one key's request forgets is gone for all
-            return own
+            gateways = internal.known_gateways(client)  # the first gateways may be gone
+            return new_client(gateways, identity._replace(acts_for=key_digest), sibling=client)
 
-        client = new_client()
         while True:
             try:
                 await client.connect()
@@ -233,8 +229,7 @@ class ApiService:
             isinstance(self._clock, TestClock),
         )
         outbox = self._config.outbox or None
-        taking = AsyncClient(addresses, outbox=outbox, _identity=identity, _inside=self._nodes.inside)
-        taking._names = client._names
+        taking = internal.node_client(addresses, identity, self._nodes.inside, outbox=outbox, sibling=client)
         self._gate = gate.Gate(self._around, taking, self._clock.monotonic_ns)
         if self.stripe is not None:
             self.stripe.start(client)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, internal
 from tallymark_framing.identity import identity_of
 from tallymark_ingest.accounts.erasures import ErasureAdmin
 from tallymark_ingest.accounts.joins import JoinAdmin
@@ -570,8 +570,8 @@ class GatewayCalls:
                 continue
             if marks.marks or marks.of_all is not None:
                 left_s = max(less_margin(call_deadline() - asyncio.get_running_loop().time()), 0.001)
-                await (await self.runner.connected())._query(
-                    BillsReview(partition=partition), BillsPage, left_s
+                await internal.query(
+                    await self.runner.connected(), BillsReview(partition=partition), BillsPage, left_s
                 )
 
     async def _submit(self, connection: ServerConnection, call: OperationSubmit) -> Message:
@@ -621,7 +621,7 @@ class GatewayCalls:
         if not call.cursor and (found.is_due or is_joined):
             left_s = max(less_margin(call_deadline() - asyncio.get_running_loop().time()), 0.001)
             review = BillsReview(call.account_id, -1 if is_joined else call.partition)
-            await (await self.runner.connected())._query(review, BillsPage, left_s)
+            await internal.query(await self.runner.connected(), review, BillsPage, left_s)
             found = await ask()
             assert isinstance(found, AdjustmentsPage), "adjustments are listed"
         return await self._joins.with_payers(found, joins) if is_joined and call.account_id is None else found

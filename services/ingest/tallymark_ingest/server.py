@@ -15,7 +15,7 @@ import random
 from functools import partial
 from typing import Final
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, internal
 from tallymark_framing.identity import identity_of
 from tallymark_framing.link import Link
 from tallymark_framing.write_turns import turn_of
@@ -267,13 +267,13 @@ class GatewayServer(HandlerBase):
 
     def _new_client(self) -> AsyncClient:
         """Return a client for the steps of operations, which begins with this gateway."""
-        return AsyncClient(
+        return internal.node_client(
             self._config.advertise or self.address,
+            self._identity,
+            self._stores.nodes.inside,
             timeout=STEP_S,
-            _identity=self._identity,
-            _inside=self._stores.nodes.inside,
-            _delegation=CallersRights(),
-            _rng=self._rng,
+            delegation=CallersRights(),
+            rng=self._rng,
         )
 
     def on_call_now(self, connection: ServerConnection, request_id: int, call: Call, deadline: float) -> bool:

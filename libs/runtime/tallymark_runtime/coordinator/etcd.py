@@ -437,7 +437,7 @@ class _WatchStream:
             # etcd resets a stream right after the status that says why. grpclib has both, and raises the
             # reset.
             try:
-                self._stream._maybe_raise()
+                self._stream._maybe_raise()  # noqa: SLF001
             except GRPCError as status:
                 error = status
         return error_of(error, self._endpoint.address)

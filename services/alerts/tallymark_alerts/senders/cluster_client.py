@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, internal
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.cluster.catalog import NodeCatalog
@@ -36,8 +36,8 @@ class ClusterClient:
             addresses = self._nodes.addresses("ingest")
             if not addresses:
                 raise UnavailableError("the cluster has no gateway yet")
-            client = AsyncClient(
-                addresses, _identity=identity_of(asyncio.get_running_loop()), _inside=self._nodes.inside
+            client = internal.node_client(
+                addresses, identity_of(asyncio.get_running_loop()), self._nodes.inside
             )
             try:
                 await client.connect(timeout=CONNECT_S)

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from tallymark import AccountTotal, AlreadyExistsError, AsyncClient, Event, StoredEvent, Totals
+from tallymark import AccountTotal, AlreadyExistsError, AsyncClient, Event, StoredEvent, Totals, internal
 from tallymark.answers.feature_usage import is_unknown_call
 from tallymark.cluster.erasures import unless_erased
 from tallymark.connections.calls import some_at_once
@@ -113,8 +113,8 @@ class ClusterUsage:
         marks: dict[int, Marks] = {}
         found: dict[int, Used] = {}
         version = self._joins_version
-        async for page in self._client._pages_of_totals(
-            self._ledger, span, STEP, None, "quorum", TIMEOUT_S, alone=True
+        async for page in internal.pages_of_totals(
+            self._client, self._ledger, span, STEP, None, "quorum", TIMEOUT_S, alone=True
         ):
             version = page.joins
             for row in page.totals:
@@ -124,8 +124,11 @@ class ClusterUsage:
         if has_usage:
             found |= await self._usage(span)
         if version != self._joins_version:
-            joins: JoinsResult = await self._client._call(
-                JoinList(None, reported_metric(self._sender.metric_code)), JoinsResult, TIMEOUT_S
+            joins: JoinsResult = await internal.call(
+                self._client,
+                JoinList(None, reported_metric(self._sender.metric_code)),
+                JoinsResult,
+                TIMEOUT_S,
             )
             self._joins, self._terms = {join.account_id: join for join in joins.joins}, {}
             for term in joins.terms:
@@ -159,8 +162,8 @@ class ClusterUsage:
         ends = [span.start_ns]
         with _unless_too_old(), unless_erased():
             while ends[-1] < span.end_ns:
-                month: BillingResult = await self._client._call(
-                    BillingGet(account_id, ends[-1]), BillingResult, TIMEOUT_S
+                month: BillingResult = await internal.call(
+                    self._client, BillingGet(account_id, ends[-1]), BillingResult, TIMEOUT_S
                 )
                 ends.append(month.end_ns if month.day else span.end_ns)
         return [end_ns for end_ns in ends[1:] if end_ns < span.end_ns]
@@ -226,14 +229,18 @@ class ClusterUsage:
         """
         code, client = self._sender.metric_code, self._client
         with _unless_too_old():
-            begun = await client._call(OperationsCheck([code], waits=False), OperationsRevision, TIMEOUT_S)
+            begun = await internal.call(
+                client, OperationsCheck([code], waits=False), OperationsRevision, TIMEOUT_S
+            )
             self._operations_revision = begun.revision
         with _unless_too_old():
             calls = [
                 CorrectionList(partition, code, cursor=-1)
-                for partition in await client._partitions(None, TIMEOUT_S)
+                for partition in await internal.partitions(client, None, TIMEOUT_S)
             ]
-            pages = await some_at_once(client._call(call, CorrectionsPage, TIMEOUT_S) for call in calls)
+            pages = await some_at_once(
+                internal.call(client, call, CorrectionsPage, TIMEOUT_S) for call in calls
+            )
             return sum(page.steps for page in pages)
         return 0
 
@@ -243,7 +250,7 @@ class ClusterUsage:
             return False
         asked = OperationsCheck([self._sender.metric_code], account_id, self._operations_revision)
         try:
-            await self._client._call(asked, OperationsRevision, TIMEOUT_S)
+            await internal.call(self._client, asked, OperationsRevision, TIMEOUT_S)
         except UnavailableError as error:
             if error.code != ErrorCode.CHANGED:
                 raise
@@ -252,7 +259,7 @@ class ClusterUsage:
 
     async def follow(self, revision: int) -> None:
         """Wait until all totals go by the metrics as of a revision of the coordinator."""
-        await self._client._call(MetricBegins("", revision), BeginsResult, TIMEOUT_S)
+        await internal.call(self._client, MetricBegins("", revision), BeginsResult, TIMEOUT_S)
 
     async def filed(self, account_id: int, span: Period) -> list[Filed]:
         """Return the reports that the report log has for some hours, by hour and number."""

@@ -7,7 +7,7 @@ from contextlib import suppress
 from fractions import Fraction
 from typing import Final
 
-from tallymark import AlreadyExistsError, AsyncClient, Totals
+from tallymark import AlreadyExistsError, AsyncClient, Totals, internal
 from tallymark.answers.corrections import change_of
 from tallymark_alerts.senders.ports import Used
 from tallymark_alerts.senders.records import Sender
@@ -147,7 +147,7 @@ class AdjustmentUsage(ClusterUsage):
         Return 0: a settled adjustment never changes.
         """
         sender, code = self._sender, reported_metric(self._sender.metric_code)
-        if sender.paused or self._client._server_ns() < sender.start_ns + _CLOCKS_NS:
+        if sender.paused or internal.server_ns(self._client) < sender.start_ns + _CLOCKS_NS:
             return 0
         found = await self._client.adjustments.list(code, timeout=TIMEOUT_S)
         ids = [
@@ -164,7 +164,7 @@ class AdjustmentUsage(ClusterUsage):
         """Return the adjustments that the sender has settled within a span."""
         code = reported_metric(self._sender.metric_code)
         own = []
-        for one in await self._client.adjustments._lines(code, account_id, TIMEOUT_S):
+        for one in await internal.adjustment_lines(self._client.adjustments, code, account_id, TIMEOUT_S):
             if one.settlement == Settlement("invoice", self._sender_id):
                 own.append(one)
                 if one.payer is not None:

@@ -5,7 +5,13 @@ from __future__ import annotations
 import datetime as dt
 import re
 
-from tallymark import AsyncClient, InvalidRequestError, Period, current_billing_period, last_billing_period
+from tallymark import (
+    AsyncClient,
+    InvalidRequestError,
+    Period,
+    current_billing_period,
+    last_billing_period,
+)
 from tallymark.answers.results import PeriodLike, period_of_argument
 from tallymark.history.period_bounds import bounds_of
 from tallymark.reading.bill_pages import billed_range, line_page
@@ -41,7 +47,7 @@ async def billed_period(
         if month is None:
             return period
         with with_right_to_read():  # the account's billing day
-            number = await client._number_of(account, limits.CALL_SECONDS)
+            number = await client.account_number(account, timeout=limits.CALL_SECONDS)
             return billed_range(
                 await line_page(client, number, metric, period_of_argument(period), limits.CALL_SECONDS)
             )

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from tallymark import internal
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import LongAnswers, Pieces
 from tallymark_api.requests.metric_cache import MetricCache
@@ -285,7 +286,7 @@ def _check_size(bytes_max: int, size: int) -> None:
 
 async def _check_cluster(context: ApiContext, meant: str) -> None:
     """Refuse a request for another cluster: its client's address may have led to that one before."""
-    own = (await context.client._topology(limits.CALL_SECONDS)).cluster
+    own = (await internal.topology(context.client, limits.CALL_SECONDS)).cluster
     if own and meant != own:
         raise problem(409, "other_cluster", f"the request is for the cluster {meant:.64}, and this is {own}")
 

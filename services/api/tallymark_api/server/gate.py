@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
-from tallymark import AsyncClient, Feature, Reason, Taken
+from tallymark import AsyncClient, Feature, Reason, Taken, internal
 from tallymark.answers.failures import unknown_metric
 from tallymark.limits.take_calls import TakeRequest
 from tallymark_api import limits
@@ -118,12 +118,9 @@ class Gate:
     def __init__(self, context: ApiContext, client: AsyncClient, monotonic_ns: Callable[[], int]) -> None:
         self._context = context
         self._client = client
-        client._connects_itself = True
-        client._share_takes_min = limits.GATE_SHARE_TAKES_MIN
-        # The file of refused events would keep the names of erased accounts in the server's own folder.
-        client._track_options = msgspec.structs.replace(client._track_options, records_refusals=False)
+        internal.configure_gate(client, share_takes_min=limits.GATE_SHARE_TAKES_MIN)
         self._queues = GateQueues()
-        self._has_outbox = client._track_options.outbox is not None
+        self._has_outbox = internal.has_outbox(client)
         self._monotonic_ns = monotonic_ns
         # By account and feature: until when the entry holds, and all that the account has in its window, if
         # that is known.
@@ -132,7 +129,7 @@ class Gate:
 
     def resume(self) -> None:
         """Send what earlier processes have left in the outbox."""
-        self._client._start_tracker()
+        internal.start_tracker(self._client)
 
     async def close(self, timeout: float) -> None:
         """Store the takes, and release the shares."""
@@ -148,7 +145,7 @@ class Gate:
         if (terms := self._from_shares.get(name)) is None:
             return None
         known, feature, (account, code, unit, _, _, properties, _), _, policy, until_ns = terms
-        takes = self._client._local_takes
+        takes = internal.running_local_takes(self._client)
         if (
             known is permissions
             and now_ns < until_ns
@@ -199,7 +196,7 @@ class Gate:
     def _take_locally(self, take: TakeRequest) -> Taken | None:
         if not self._has_outbox:
             return None
-        return self._client._start_local_takes().take(
+        return internal.start_local_takes(self._client).take(
             take.account, take.metric_code, take.value, take.properties
         )
 
@@ -208,8 +205,8 @@ class Gate:
 
         It may refuse because of this gate's own shares, which then go back first.
         """
-        ask = self._client._take_beside_shares if self._has_outbox else self._client._take_one
-        return await ask(take, otherwise, timeout)
+        ask = internal.take_beside_shares if self._has_outbox else internal.take_one
+        return await ask(self._client, take, otherwise, timeout)
 
     async def _terms_of(self, request: Request, permissions: Permissions) -> _Terms:
         check_rights(permissions, _PERMIT)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from tallymark import AsyncClient, NotFoundError
+from tallymark import AsyncClient, NotFoundError, internal
 from tallymark_api import limits
 from tallymark_api.stripe.objects import Subscription
 from tallymark_api.stripe.records import LOOKUP_KEYS, Mismatch, MismatchError
@@ -98,7 +98,7 @@ class Directory:
         if mapped := self._accounts.get(customer):
             return list(mapped)
         try:
-            number = await self._client._registered_number(customer, None)
+            number = await internal.registered_number(self._client, customer, None)
         except NotFoundError:
             return []
         return [] if number in self.customers else [number]
@@ -122,7 +122,7 @@ class Directory:
 
     async def map(self, account: int, customer: str) -> None:
         """Give an account a customer. The caller holds `turn`."""
-        await self._client.senders._set_customers({account: customer}, None, is_followed=True)
+        await internal.set_customers(self._client.senders, {account: customer}, None, is_followed=True)
         if former := self.customers.get(account):
             self._accounts[former].remove(account)
         self.customers[account] = customer

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 import msgspec
 
-from tallymark import AsyncClient, MetricSchema
+from tallymark import AsyncClient, MetricSchema, internal
 from tallymark_api import limits
 from tallymark_api.uploads.cloud_event_files import CloudFile, read_cloud_file, store_cloud_file
 from tallymark_api.uploads.documents import (
@@ -179,11 +179,11 @@ async def _store(read: _Read | CloudFile, params: FileParams, order: FileToLoad)
     if way.files is not None:
         authority, certificate, key = way.files
         context = CertificateFiles(certificate, key).use_in(node_context(authority))
-    async with AsyncClient(
+    async with internal.node_client(
         way.addresses,
+        Identity(way.credential, context),
+        lambda address: way.inside.get(address, address),
         timeout=limits.CALL_SECONDS,
-        _identity=Identity(way.credential, context),
-        _inside=lambda address: way.inside.get(address, address),
     ) as client:
         codes = None if order.codes is None else _GivenCodes(client, order)
         if isinstance(read, CloudFile):

@@ -17,7 +17,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, internal
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest
 from tallymark_protocol.periods.bill_periods import month_number
@@ -76,7 +76,7 @@ class BillSchedule:
 
     async def review(self) -> None:
         """Create the adjustments that are due. Raises TallymarkError."""
-        await (await self._connected())._query(BillsReview(), BillsPage, _CALL_S)
+        await internal.query(await self._connected(), BillsReview(), BillsPage, _CALL_S)
 
     async def close_due_bills(self) -> None:
         """Close the bills that are due, once a day. Raises TallymarkError."""
@@ -88,7 +88,7 @@ class BillSchedule:
             for one in range(month - 1 if saved is None else min(saved, month - 1), month + 1):
                 if one < month and (saved is None or saved < one):
                     await self._coordinator.put(CLOSING_MONTH, str(one).encode())
-                await client.operations._run(CloseRequest(one, days=self._days), _CALL_S)
+                await internal.run_operation(client.operations, CloseRequest(one, days=self._days), _CALL_S)
             self._done_day = day
 
     def next_closing_ns(self, bill_end_after: Callable[[int], int]) -> int:

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from tallymark import AsyncClient, Event
+from tallymark import AsyncClient, Event, internal
 from tallymark_ingest.history.single_changes import SingleChanges
 from tallymark_protocol.messages import EventName, EventVoid, TakeRefund, VoidRequest
 from tallymark_protocol.rules.access import EVERYTHING
@@ -34,5 +34,5 @@ async def refund(
             void = msgspec.structs.replace(void, reason=_NOT_STORED)
             voided = await changes.void_unaudited(void)
         if voided is not None and voided.recounts:  # of metrics that can't subtract, such as a maximum
-            await (await connected()).operations._run(VoidRequest(void), None)
+            await internal.run_operation((await connected()).operations, VoidRequest(void), None)
     return voided is not None and voided.reason != _NOT_STORED

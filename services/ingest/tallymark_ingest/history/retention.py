@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import reduce
 from typing import Final, NamedTuple
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, internal
 from tallymark.connections.calls import some_at_once
 from tallymark_ingest.accounts.names import Ask
 from tallymark_ingest.cluster.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
@@ -187,7 +187,7 @@ class RetentionKeeper:
         wanted = pending if is_deleting else survey.allowed()
         if wanted == survey.horizons:
             return TIME_END_NS
-        await (await self._connected())._query(BillsReview(), BillsPage, _CALL_S)
+        await internal.query(await self._connected(), BillsReview(), BillsPage, _CALL_S)
         survey = await self._survey(stores)
         holds = await self._holds(survey, wanted)
         if is_deleting and not holds:
@@ -263,7 +263,7 @@ class RetentionKeeper:
         ]
         client = await self._connected()
         if (await self._coordinator.range(SENDERS)).items:
-            senders: SendersResult = await client.senders._call(SenderList(), SendersResult, _CALL_S)
+            senders: SendersResult = await internal.call_alerts(client, SenderList(), SendersResult, _CALL_S)
             holds += filter(None, map(_hold_of, senders.senders))
         until_ns = wanted.needed_until(survey.horizons)
         holds = [hold for hold in holds if hold.since_ns < until_ns]
@@ -332,8 +332,8 @@ async def _with_open_bill(client: AsyncClient, month: int) -> str | None:
     """Return an account whose bill of a month is neither closed nor empty; None if there is none."""
     cursor = ""
     while True:
-        page: BillsPage = await client._query(
-            QueryBills(month_spec(month), cursor=cursor), BillsPage, _CALL_S
+        page: BillsPage = await internal.query(
+            client, QueryBills(month_spec(month), cursor=cursor), BillsPage, _CALL_S
         )
         found = [(one.account, one.account_id) for one in page.unanswered]
         found += [(bill.account, bill.account_id) for bill in page.bills if bill.state != "closed"]

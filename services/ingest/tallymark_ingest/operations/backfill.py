@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from tallymark import AsyncClient, MetricSchema, StoredEvent
+from tallymark import AsyncClient, MetricSchema, StoredEvent, internal
 from tallymark.cluster.erasures import unless_erased
 from tallymark.history.corrections import may_be_twin, voided
 from tallymark_ingest.operations import loads
@@ -158,7 +158,7 @@ async def _begins(client: AsyncClient, metric_code: str, counted: str) -> Begins
         UnavailableError: the metric counts the events of another one by now.
     """
     question = MetricBegins(metric_code, knows_source_offsets=True)
-    found: BeginsResult = await client._call(question, BeginsResult, STEP_S)
+    found: BeginsResult = await internal.call(client, question, BeginsResult, STEP_S)
     if found.source_metric == counted and found.source_offsets.keys() == found.offsets.keys():
         return found
     raise UnavailableError(
@@ -170,7 +170,7 @@ async def _begins(client: AsyncClient, metric_code: str, counted: str) -> Begins
 
 async def _accounts(client: AsyncClient, code: str) -> AsyncIterator[int]:
     """Iterate over the accounts of a metric, whichever of its loads count meanwhile."""
-    async for page in client._pages_of_totals(code, ALL_TIME, timeout=_PAGE_S, alone=True):
+    async for page in internal.pages_of_totals(client, code, ALL_TIME, timeout=_PAGE_S, alone=True):
         for row in page.totals:
             yield row.account_id
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from tallymark import Correction
+from tallymark import Correction, internal
 from tallymark_ingest.history.corrections import covered_effect
 from tallymark_ingest.history.single_changes import covered_result
 from tallymark_ingest.operations import loads
@@ -109,7 +109,9 @@ async def correct(run: Run, request: CorrectRequest) -> Outcome:
 
 
 async def _known(run: Run, terms: CorrectionTerms) -> Sequence[Correction]:
-    return await run.client.corrections._find(terms.metric_code, terms.choice.account_id, terms.name, STEP_S)
+    return await internal.find_corrections(
+        run.client.corrections, terms.metric_code, terms.choice.account_id, terms.name, STEP_S
+    )
 
 
 async def _terms_of(run: Run, terms: CorrectionTerms) -> tuple[CorrectionTerms, Correction | None]:
@@ -167,7 +169,7 @@ async def _open_ns(run: Run, code: str) -> int:
     if schema.grace_seconds is None:
         return 0
     zone = (await run.client.metrics.zones([code], timeout=STEP_S))[code]
-    return NO_BILLINGS.open_since(schema, zone, run.client._server_ns())
+    return NO_BILLINGS.open_since(schema, zone, internal.server_ns(run.client))
 
 
 async def _apply_load(run: Run, terms: CorrectionTerms, plan: _Findings) -> None:
@@ -250,7 +252,9 @@ async def _backfill_again(run: Run, codes: Sequence[str]) -> None:
             + hashlib.blake2b(f"{run.record.entry.name} {code}".encode(), digest_size=8).hexdigest()
         )
         with with_metrics([code]), contextlib.suppress(NotAllowedError):
-            await run.client._call(OperationSubmit(name, BackfillRequest(code), 0), OperationStatus, STEP_S)
+            await internal.call(
+                run.client, OperationSubmit(name, BackfillRequest(code), 0), OperationStatus, STEP_S
+            )
 
 
 async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -> _Findings:
@@ -296,7 +300,7 @@ async def void(run: Run, request: VoidRequest) -> Outcome:
             if effect.events and own.amendment is not None:
                 return _voided(found)
         # Another correction may have stored an event in the place of a voided one meanwhile.
-        answer: VoidResult = await run.client._call(call, VoidResult, STEP_S)
+        answer: VoidResult = await internal.call(run.client, call, VoidResult, STEP_S)
         own = next((terms for terms in answer.recounts if terms.metric_code == call.event.metric_code), None)
         is_same = (
             found.event is not None and answer.event is not None and found.event.offset == answer.event.offset
@@ -345,8 +349,8 @@ async def _with_effect(
     if plan.effect is not None or not plan.is_new:
         return plan
     dry_run = partial(kind, is_dry_run=True)
-    effects = await run.client.corrections._ask(
-        dry_run, terms, sorted(terms.until), STEP_S, lambda _: run.heartbeat()
+    effects = await internal.run_correction_step(
+        run.client.corrections, dry_run, terms, sorted(terms.until), STEP_S, lambda _: run.heartbeat()
     )
     covered = _sum([covered_effect(one, current_permissions().metrics) for one in effects])
     effect = msgspec.structs.replace(covered, uncorrected=_sum(effects).uncorrected)
@@ -364,7 +368,9 @@ async def _in_partitions(
         else:
             run.heartbeat()
 
-    return await run.client.corrections._ask(kind, terms, sorted(terms.until), STEP_S, on_answer)
+    return await internal.run_correction_step(
+        run.client.corrections, kind, terms, sorted(terms.until), STEP_S, on_answer
+    )
 
 
 async def _reviewed(
@@ -376,8 +382,11 @@ async def _reviewed(
     """
     if any(change.is_sealed for effect in effects for change in effect.changes):
         with contextlib.suppress(TallymarkError):
-            await run.client._query(
-                BillsReview(terms.choice.account_id, operation=run.record.entry.name), BillsPage, _REVIEW_S
+            await internal.query(
+                run.client,
+                BillsReview(terms.choice.account_id, operation=run.record.entry.name),
+                BillsPage,
+                _REVIEW_S,
             )
     return effects
 

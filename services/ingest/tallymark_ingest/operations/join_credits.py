@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from tallymark import internal
 from tallymark.answers.entitlements import granted
 from tallymark.answers.results import StoredEvent
 from tallymark.reading.queries import AsyncQueryCalls
@@ -83,7 +84,9 @@ class _Grants(NamedTuple):
         """Return what the account has of each grant; nothing where the feature was deleted."""
         asked = Entitlement(self.account, self.feature)
         try:
-            found: EntitlementResult = await self.client._call(asked, EntitlementResult, self.timeout)
+            found: EntitlementResult = await internal.call(
+                self.client, asked, EntitlementResult, self.timeout
+            )
         except NotFoundError:
             return EntitlementResult([], 0, 0)
         return found
@@ -109,14 +112,14 @@ class _Grants(NamedTuple):
 
     async def made_at(self, offset: int) -> StoredEvent:
         """Return the event that made a grant. Raises InvalidRequestError where the event is gone."""
-        async for event in self.client._events(self.question(offset, offset + 1), self.timeout):
+        async for event in internal.events(self.client, self.question(offset, offset + 1), self.timeout):
             if event.id is not None:
                 return event
         raise self.gone()
 
     async def with_id(self, event_id: str) -> StoredEvent:
         """Return the first event with an id. Raises InvalidRequestError where the event is gone."""
-        async for event in self.client._events(self.question(event_id=event_id), self.timeout):
+        async for event in internal.events(self.client, self.question(event_id=event_id), self.timeout):
             return event
         raise self.gone()
 
@@ -130,7 +133,7 @@ class _Grants(NamedTuple):
     async def check_unerased(self) -> None:
         """Raise the error of `erased_account` where the account is erased."""
         with suppress(NotFoundError):  # the feature was deleted
-            async for _ in self.client._events(self.question(0, 1), self.timeout):
+            async for _ in internal.events(self.client, self.question(0, 1), self.timeout):
                 pass
 
     def gone(self) -> _GoneError:
@@ -174,7 +177,7 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
         InvalidRequestError: a grant has something left, and its event is gone.
     """
     asked = FeatureList(knows_prices=True, knows_books=True)
-    features: FeaturesResult = await client._call(asked, FeaturesResult, timeout)
+    features: FeaturesResult = await internal.call(client, asked, FeaturesResult, timeout)
     found, used_up = [], []
     for feature in features.features:
         if not feature.draws:
@@ -314,7 +317,7 @@ class _Comparison:
         if not self._join.is_joined:
             return False
         asked = JoinList(self._join.account_id)
-        found: JoinsResult = await grants.client._call(asked, JoinsResult, grants.timeout)
+        found: JoinsResult = await internal.call(grants.client, asked, JoinsResult, grants.timeout)
         return any(one.changes == self._join.changes for one in found.joins)
 
 
@@ -376,7 +379,7 @@ async def _reopening(grants: _Grants, made: StoredEvent, name: str) -> _Reopenin
     amount: int | None = 0
     highest, offset, has_moved_again = 0, 0, False
     added: dict[str, int] = {}
-    async for event in grants.client._events(grants.question(closed.offset), grants.timeout):
+    async for event in internal.events(grants.client, grants.question(closed.offset), grants.timeout):
         terms, event_id = terms_of(int(event.value), event.properties), str(event.id)
         if terms is None or terms.changes != grant_id or event_id.startswith(f"{name}/out"):
             continue
@@ -418,7 +421,7 @@ async def _revisions(grants: _Grants, made: StoredEvent) -> list[int]:
     """Return the amount with which a grant was made, and the differences of its revisions."""
     assert made.id is not None, "a grant has an id"
     found, grant_id = [int(made.value)], encode_event_id(made.id)
-    async for event in grants.client._events(grants.question(made.offset), grants.timeout):
+    async for event in internal.events(grants.client, grants.question(made.offset), grants.timeout):
         terms = terms_of(int(event.value), event.properties)
         if terms is not None and terms.changes == grant_id and terms.revised:
             found.append(terms.revised)
@@ -434,7 +437,7 @@ async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> tu
     """Return the amount that a grant had before the first event with an id, and when that event was stored."""
     assert made.id is not None, "a grant has an id"
     amount, grant_id = sum(await _revisions(grants, made)), encode_event_id(made.id)
-    async for event in grants.client._events(grants.question(made.offset), grants.timeout):
+    async for event in internal.events(grants.client, grants.question(made.offset), grants.timeout):
         if event.id == closing:
             return amount, event.stored_at_ns
         terms = terms_of(int(event.value), event.properties)

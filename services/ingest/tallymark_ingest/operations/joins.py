@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from tallymark import internal
 from tallymark_ingest.operations import join_credits
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
 from tallymark_protocol.messages import (
@@ -61,7 +62,7 @@ async def _settled(run: Run, info: JoinInfo | None, *, insists: bool) -> JoinInf
 
 
 async def _ask(run: Run, call: JoinCall) -> JoinInfo | None:
-    found: JoinsResult = await run.client._call(call, JoinsResult, STEP_S)
+    found: JoinsResult = await internal.call(run.client, call, JoinsResult, STEP_S)
     return next(iter(found.joins), None)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tallymark import internal
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
 from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
@@ -44,7 +45,7 @@ def _is_reverted(info: LoadInfo, version: str) -> bool:
 
 async def info_of(run: Run, metric_code: str, name: str) -> LoadInfo:
     """Return a load. Raises NotFoundError."""
-    found: LoadsResult = await run.client._call(LoadList(metric_code), LoadsResult, STEP_S)
+    found: LoadsResult = await internal.call(run.client, LoadList(metric_code), LoadsResult, STEP_S)
     for info in found.loads:
         if info.name == name:
             return info
@@ -85,8 +86,11 @@ async def switch(run: Run, call: LoadApply | LoadRevert) -> None:
     info = await info_of(run, call.metric_code, call.name)
     await run.check_owned()
     try:
-        await run.client._call(
-            type(call)(call.metric_code, call.name, call.code, info.changed_at_ns), LoadsResult, STEP_S
+        await internal.call(
+            run.client,
+            type(call)(call.metric_code, call.name, call.code, info.changed_at_ns),
+            LoadsResult,
+            STEP_S,
         )
     except UnavailableError as error:
         error.retriable |= error.code == ErrorCode.CHANGED  # the next attempt reads the load again

@@ -10,6 +10,7 @@ from collections import Counter
 
 import msgspec
 
+from tallymark import internal
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
 from tallymark_protocol.messages import MigrateRequest, MigrationResult, MigrationStep
 
@@ -51,7 +52,7 @@ async def _step(run: Run, request: MigrateRequest, state: _State, *, is_preview:
         state.cursor,
         is_preview,
     )
-    page: MigrationResult = await run.client._call(step, MigrationResult, STEP_S)
+    page: MigrationResult = await internal.call(run.client, step, MigrationResult, STEP_S)
     result = MigrationResult(
         request.version,
         dict(Counter(state.result.at_once) + Counter(page.at_once)),

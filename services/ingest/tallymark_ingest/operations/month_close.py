@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark import internal
 from tallymark_ingest.operations.run import Outcome, Run
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
@@ -51,7 +52,9 @@ async def close(run: Run, request: CloseRequest) -> Outcome:
         begun = await _step(run, ClosingStep("begin", request.month, ended_ns, account))
         state = await run.save(_State(ended_ns, begun.offsets, began_ns=_began_ns(state, begun, count)))
     if state.partition < 0:
-        await client._query(BillsReview(account, operation=run.record.entry.name), BillsPage, _STEP_S)
+        await internal.query(
+            client, BillsReview(account, operation=run.record.entry.name), BillsPage, _STEP_S
+        )
         state = await run.save(msgspec.structs.replace(state, partition=0))
     while state.partition < (count if account is None else 1):
         run.advance(state.partition * 100 + (state.after + 1) * 100 // 2**64, count * 100)
@@ -139,7 +142,7 @@ def _outcome(request: CloseRequest, result: ClosingResult) -> Outcome:
 
 
 async def _step(run: Run, step: ClosingStep) -> ClosingResult:
-    found: ClosingResult = await run.client._query(
-        msgspec.structs.replace(step, operation=run.record.entry.name), ClosingResult, _STEP_S
+    found: ClosingResult = await internal.query(
+        run.client, msgspec.structs.replace(step, operation=run.record.entry.name), ClosingResult, _STEP_S
     )
     return found

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
+from tallymark import internal
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
 from tallymark_protocol.errors import NotFoundError
 from tallymark_protocol.messages import AdjustmentSettle, AdjustmentsPage, SettleRequest
@@ -36,7 +37,7 @@ async def settle(run: Run, request: SettleRequest) -> Outcome:
             call = AdjustmentSettle(
                 partition, code, request.account_id, names[first : first + _AT_ONCE], request.settlement
             )
-            await run.client._call(call, AdjustmentsPage, STEP_S)
+            await internal.call(run.client, call, AdjustmentsPage, STEP_S)
             done += len(call.ids)
             run.advance(done, total)
     return Outcome(is_new)

@@ -25,6 +25,7 @@ from tallymark import (
     TallymarkError,
     Totals,
     UnavailableError,
+    internal,
 )
 from tallymark_framing.identity import identity_of
 from tallymark_ingest.unimeter import schemas, usage
@@ -221,9 +222,7 @@ class UnimeterCalls:
         async with self._connecting:
             if self._client is None:
                 identity = identity_of(self._loop)._replace(credential="", renewed=None)
-                client = AsyncClient(
-                    [self._gateway()], timeout=CALL_SECONDS, _identity=identity, _inside=self._inside
-                )
+                client = internal.node_client([self._gateway()], identity, self._inside, timeout=CALL_SECONDS)
                 await client.connect()
                 self._client = client
         return self._client

@@ -296,14 +296,14 @@ async def connected(options: Options) -> AsyncIterator[AsyncClient]:
     """
     import logging
 
-    from tallymark import AsyncClient
+    from tallymark import AsyncClient, internal
 
     # Commands report errors in their own words, so the SDK's log messages are dropped.
     logging.getLogger("tallymark").addHandler(logging.NullHandler())
     await probe(options)
     client = AsyncClient(options.addresses, timeout=options.timeout)
     progress = OperationProgress()
-    client.operations._on_progress = progress.show
+    internal.report_progress(client, progress.show)
     await client.connect()
     try:
         yield client

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from tallymark import internal
 from tallymark.cluster.clock import advance_call
 from tallymark_api import limits
 from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Route
@@ -34,10 +35,10 @@ class ClockOut(msgspec.Struct, frozen=True):
 
 async def advance(context: ApiContext, call: Call) -> Answer:
     """Move the clock. All attempts at a request have one seed, and so move it once."""
-    order = CallOrder(int.from_bytes(call.seed[:7]) + 1) if call.seed else context.client._next_order()
+    order = CallOrder(int.from_bytes(call.seed[:7]) + 1) if call.seed else internal.next_order(context.client)
     try:
-        now = await context.client._advance(
-            advance_call(order, **msgspec.structs.asdict(call.document)), limits.CALL_SECONDS
+        now = await internal.advance_clock(
+            context.client, advance_call(order, **msgspec.structs.asdict(call.document)), limits.CALL_SECONDS
         )
     except UnavailableError as error:
         if error.code != ErrorCode.TIMEOUT:

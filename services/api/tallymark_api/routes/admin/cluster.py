@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tallymark import internal
 from tallymark_api import limits
 from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Route
 from tallymark_documents.cluster import ClusterOut, cluster_out
@@ -10,7 +11,7 @@ from tallymark_protocol.messages import ClusterInfo, ClusterStatus
 
 async def show(context: ApiContext, _: Call) -> Answer:
     """Return the state of the cluster."""
-    info: ClusterInfo = await context.client._call(ClusterStatus(), ClusterInfo, limits.CALL_SECONDS)
+    info: ClusterInfo = await internal.call(context.client, ClusterStatus(), ClusterInfo, limits.CALL_SECONDS)
     return Answer(200, cluster_out(info))
 
 

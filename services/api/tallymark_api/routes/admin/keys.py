@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import NotAllowedError
+from tallymark import NotAllowedError, internal
 from tallymark_api import limits
 from tallymark_api.requests.route import (
     ADMINISTERING,
@@ -70,14 +70,15 @@ async def list_keys(context: ApiContext, _: Call) -> Answer:
 async def create_key(context: ApiContext, call: Call) -> Answer:
     """Create a key."""
     wanted: NewKey = call.document
-    made = await context.client.keys.create(
+    made = await internal.create_key(
+        context.client,
+        call.seed,
         wanted.name,
         wanted.allow,
         accounts=wanted.accounts,
         metric_codes=wanted.metrics,
         expires_in=wanted.expires_in,
         timeout=limits.CALL_SECONDS,
-        _seed=call.seed,
     )
     return Answer(201, key_out(made))
 
@@ -97,12 +98,13 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
             "a customer token must be issued by a key: send a key with the right `read` as `Authorization: "
             "Bearer tm_…`"
         )
-    token = await context.client.keys.token(
+    token = await internal.create_token(
+        context.client,
+        call.key_digest,
         account,
         expires_in=wanted.expires_in,
         sets_caps=wanted.sets_caps,
         timeout=limits.CALL_SECONDS,
-        _issuer=call.key_digest,
     )
     return Answer(201, TokenOut(token))
 

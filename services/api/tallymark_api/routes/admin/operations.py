@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError
+from tallymark import InvalidRequestError, internal
 from tallymark.cluster.operations import operation_of
 from tallymark_api import limits
 from tallymark_api.requests import cursors
@@ -48,7 +48,7 @@ async def list_operations(context: ApiContext, call: Call) -> Answer:
         else await context.client.account_number(values.account(params.account))
     )
     asked = AuditList(account, params.key, params.running == "true", _position(params.cursor), params.limit)
-    page: AuditPage = await context.client._call_new(asked, AuditPage, limits.CALL_SECONDS)
+    page: AuditPage = await internal.call_new(context.client, asked, AuditPage, limits.CALL_SECONDS)
     following = page.following and cursors.encoded(msgspec.msgpack.encode(page.following))
     return Answer(
         200, OperationsOut([operation_out(operation_of(one, page.names)) for one in page.entries], following)

@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from tallymark import AggType, Bill, CapState, Entitlement, MetricSchema, Period
+from tallymark import AggType, Bill, CapState, Entitlement, MetricSchema, Period, internal
 from tallymark.answers.bills import bills_of
 from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
@@ -264,7 +264,7 @@ class _ViewReader:
         covered = self._permissions.metrics
         asked = QueryBills(
             period_of_argument(Period(max(self._at_ns - 63 * _DAY_NS, 0), self._at_ns + 63 * _DAY_NS)),
-            await self._client._registered_number(self._account, limits.CALL_SECONDS),
+            await internal.registered_number(self._client, self._account, limits.CALL_SECONDS),
             covered=None if covered is None else sorted(covered),
         )
         page = await self._unless_refused(bill_page(self._client, asked, limits.CALL_SECONDS), _BILL)

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from tallymark import internal
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route, nothing
 from tallymark_documents import values
@@ -53,7 +54,7 @@ class Quote(msgspec.Struct, frozen=True, kw_only=True):
 async def quote(context: ApiContext, call: Call) -> Answer:
     """Return what a model call can cost."""
     asked = ModelQuoteGet(**msgspec.structs.asdict(call.document))
-    found = await context.client._quote(asked, limits.CALL_SECONDS)
+    found = await internal.quote(context.client, asked, limits.CALL_SECONDS)
     check_metrics(call.permissions, found.metrics.values())
     variants = [Variant(one.name, one.tier, one.above) for one in found.variants]
     amount = values.shown(found.amount, found.decimals)

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from tallymark import internal
 from tallymark.limits.shares import InUse
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
@@ -79,7 +80,9 @@ async def check_shares(context: ApiContext, call: Call) -> Answer:
     """Say which shares have ended."""
     asked: SharesToCheck = call.document
     shares = [InUse(values.account(one.account), one.metric, one.feature, one.rate) for one in asked.shares]
-    return Answer(200, EndedShares(await context.client._ended_shares(shares, timeout=limits.CALL_SECONDS)))
+    return Answer(
+        200, EndedShares(await internal.ended_shares(context.client, shares, timeout=limits.CALL_SECONDS))
+    )
 
 
 async def share(context: ApiContext, call: Call) -> Answer:
@@ -87,7 +90,8 @@ async def share(context: ApiContext, call: Call) -> Answer:
     asked: NewShare = call.document
     wanted, decimals = await stored_value(context, asked.metric, asked.wanted)
     covered = call.permissions.metrics
-    found = await context.client._share(
+    found = await internal.reserve_share(
+        context.client,
         values.account(asked.account),
         asked.metric,
         asked.id,

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError, Subscription
+from tallymark import InvalidRequestError, Subscription, internal
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
 from tallymark_api.routes.allowances.features import decimals_by_feature
@@ -239,7 +239,9 @@ async def list_subscribers(context: ApiContext, call: Call) -> Answer:
     params: SubscriberParams = call.params
     if params.plan == "":
         raise InvalidRequestError("the plan code is empty: omit it to mean all plans")
-    found, cursor = await context.client.plans._page(params.plan, params.cursor, limits.CALL_SECONDS)
+    found, cursor = await internal.page_of_subscriptions(
+        context.client.plans, params.plan, params.cursor, limits.CALL_SECONDS
+    )
     return Answer(200, SubscriberPage(await _documents(context, found), cursor or None))
 
 

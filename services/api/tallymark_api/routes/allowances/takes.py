@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError, LimitReachedError, Reason
+from tallymark import InvalidRequestError, LimitReachedError, Reason, internal
 from tallymark.limits.reservations import with_estimates
 from tallymark_api import limits
 from tallymark_api.requests.event_bodies import keyed_digest
@@ -166,8 +166,8 @@ async def settle(context: ApiContext, call: Call) -> Answer:
         raise InvalidRequestError(f"estimated names {strange[0]!r:.80}, which used lacks")
     usage = with_estimates(used, wanted.estimated, wanted.properties)
     time_ns = None if time is None else to_ns(time)
-    settlement = context.client._settlement_of(account, wanted.feature, wanted.id, usage, time_ns)
-    await context.client._queue(settlement, limits.CALL_SECONDS)
+    settlement = internal.settlement_of(context.client, account, wanted.feature, wanted.id, usage, time_ns)
+    await internal.queue_errand(context.client, settlement, limits.CALL_SECONDS)
     return Answer(204)
 
 
@@ -175,7 +175,9 @@ async def refund(context: ApiContext, call: Call) -> Answer:
     """Void the take that a secret stands for."""
     wanted: Refund = call.document
     account = values.account(wanted.account)
-    found = await context.client._refund(account, wanted.metric, wanted.secret, timeout=limits.CALL_SECONDS)
+    found = await internal.refund(
+        context.client, account, wanted.metric, wanted.secret, timeout=limits.CALL_SECONDS
+    )
     return Answer(200, RefundAnswer(found))
 
 

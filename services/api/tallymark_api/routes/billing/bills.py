@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from tallymark import internal
 from tallymark.answers.bills import bills_of, name_of
 from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
@@ -83,7 +84,7 @@ async def list_bills(context: ApiContext, call: Call) -> Answer:
     client, account, covered = context.client, asked_account(call), call.permissions.metrics
     asked = QueryBills(
         period_of_argument(period_of(params)),
-        None if account is None else await client._registered_number(account, limits.CALL_SECONDS),
+        None if account is None else await internal.registered_number(client, account, limits.CALL_SECONDS),
         group_by=params.group_by.split(",") if params.group_by else [],
         cursor=params.cursor,
         limit=params.limit,

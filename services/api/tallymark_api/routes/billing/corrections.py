@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalChange
+from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalChange, internal
 from tallymark.history.named_corrections import terms_of
 from tallymark_api import limits
 from tallymark_api.requests.periods import billed_period
@@ -116,7 +116,9 @@ async def _terms(context: ApiContext, code: str, choice: EventChoice) -> Correct
     if schema is None:
         raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
     period = await billed_period(context.client, choice, code, account)
-    chosen = await context.client.corrections._choice(code, period, account, choice.load, _TIMEOUT)
+    chosen = await internal.choose_events(
+        context.client.corrections, code, period, account, choice.load, _TIMEOUT
+    )
     value = None if choice.value is None else values.number_of(choice.value, schema.places)
     chosen = msgspec.structs.replace(chosen, id_prefix=choice.id_prefix, repeats=choice.repeats)
     return terms_of(code, chosen, choice.where, value, choice.factor, choice.properties)
@@ -126,7 +128,10 @@ async def preview(context: ApiContext, call: Call) -> Answer:
     """Say what a correction would change."""
     terms = await _terms(context, call.path["code"], call.document)
     return Answer(
-        200, await _effect(context, call, await context.client.corrections._preview(terms, _TIMEOUT))
+        200,
+        await _effect(
+            context, call, await internal.preview_correction(context.client.corrections, terms, _TIMEOUT)
+        ),
     )
 
 
@@ -139,12 +144,14 @@ async def apply(context: ApiContext, call: Call) -> Answer:
             "the period has changed since the preview: preview again, or name it by from and to"
         )
     if new.until is not None:
-        if not new.until.keys() <= set(await context.client._partitions(None, _TIMEOUT)):
+        if not new.until.keys() <= set(await internal.partitions(context.client, None, _TIMEOUT)):
             raise InvalidRequestError("`until` must come from a preview of the same selection")
         terms = msgspec.structs.replace(terms, until=new.until)
-    elif not await corrections._find(terms.metric_code, terms.choice.account_id, new.name, _TIMEOUT):
+    elif not await internal.find_corrections(
+        corrections, terms.metric_code, terms.choice.account_id, new.name, _TIMEOUT
+    ):
         terms = (
-            await corrections._preview(terms, _TIMEOUT)
+            await internal.preview_correction(corrections, terms, _TIMEOUT)
         ).terms  # a repeat would preview the amended events
     effect = await corrections.apply(
         terms, new.name, reason=new.reason, author=new.author, with_load=new.with_load, timeout=_TIMEOUT

@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from tallymark import Event, IngestError, Reason, Receipt
+from tallymark import Event, IngestError, Reason, Receipt, internal
 from tallymark_api import limits
 from tallymark_api.requests.event_bodies import (
     LINES,
@@ -31,7 +31,7 @@ from tallymark_api.requests.json_arrays import PIECE_BYTES, json_pieces, line_pi
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Repeats, Route
 from tallymark_documents import values
 from tallymark_documents.cloud_events import BATCH, CloudEvent, check, usage_of
-from tallymark_documents.events import _ABSENT, _COUNT, event_of
+from tallymark_documents.events import event_of
 from tallymark_documents.problems import (
     TITLES,
     Problem,
@@ -43,10 +43,12 @@ from tallymark_documents.problems import (
 from tallymark_documents.usage import NewEvent, Stored
 from tallymark_framing.turns import Turns, in_steps
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.access import EVERYTHING, Right, ingest_refusals, rights_to_store
 
+_ABSENT: Final = values.ABSENT
+_COUNT: Final = AggType.COUNT  # looking up a member of an enum is slow
 _TOGETHER: Final = 5_000  # events that go to the cluster in one call
 SENDERS: Final = (Right.INGEST, Right.MANAGE, Right.CREDIT)  # one of them is needed to store any event
 
@@ -84,7 +86,7 @@ async def read(context: ApiContext, call: Call) -> Reading:
 async def store(context: ApiContext, call: Call) -> Answer:
     """Store the events that `read` has found in a request."""
     if not call.document.events and not call.document.refused:
-        topology = await context.client._topology(limits.CALL_SECONDS)
+        topology = await internal.topology(context.client, limits.CALL_SECONDS)
         window_s = topology.dedup_window_ns // SECOND_NS
         return Answer(200, Stored(0, 0, dedup_window_seconds=window_s, cluster=topology.cluster))
     stored, duplicates, refused = await store_events(context, call, call.document)
@@ -118,7 +120,7 @@ async def store_events(
             continue
         some = positions[first : first + _TOGETHER]
         found_refused = _refused(receipt, some, part)
-        unsent = {some[bad.index] for bad in receipt._bad}
+        unsent = {some[index] for index in internal.unsent_indexes(receipt)}
         unlogged += [event for event in found_refused if event.index in unsent]
         refused += found_refused
     if unlogged and context.refused is not None:

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from tallymark import internal
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, metric_in_path
 from tallymark_documents.loads import LoadOut, load_out
@@ -107,7 +108,9 @@ async def apply_load(context: ApiContext, call: Call) -> Answer:
 async def apply_loads(context: ApiContext, call: Call) -> Answer:
     """Have the loads of several metrics count."""
     wanted: LoadsToApply = call.document
-    await context.client.operations._run(LoadsRequest(wanted.name, wanted.versions), limits.CALL_SECONDS)
+    await internal.run_operation(
+        context.client.operations, LoadsRequest(wanted.name, wanted.versions), limits.CALL_SECONDS
+    )
     return Answer(
         200,
         LoadsOut([load_out(await context.client.loads.get(code, wanted.name)) for code in wanted.versions]),

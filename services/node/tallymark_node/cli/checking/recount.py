@@ -150,12 +150,18 @@ def _facts_over_time(aggregation: Aggregation, total: Total) -> dict[str, Any]:
 
 async def _timeline_of(client: AsyncClient, schema: MetricSchema, answer: Usage) -> Timeline:
     """Return the timeline of an answer, as of the moment at which the store has worked it out."""
+    from tallymark import internal
+
     zone, held, period = (
         (await client.metrics.zones([schema.code]))[schema.code],
         answer.value.held,
         answer.period,
     )
-    now_ns = client._server_ns() if held is None or held == NOTHING_HELD else period.start_ns + held.length_ns
+    now_ns = (
+        internal.server_ns(client)
+        if held is None or held == NOTHING_HELD
+        else period.start_ns + held.length_ns
+    )
     return Timeline(schema, zone, [(period.start_ns, period.end_ns)], now_ns)
 
 

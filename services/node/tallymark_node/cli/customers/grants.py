@@ -174,11 +174,12 @@ async def end(options: Options, account: int | str, feature: str, grant_id: str)
 
     Its remaining amount is forfeited, and the usage that it covered stays covered.
     """
+    from tallymark import internal
     from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         found_id, found = await _find(client, account, feature, grant_id)
-        now_ns = client._gateways.now_ns()
+        now_ns = internal.server_ns(client)
         if found.expires_at is None or to_ns(found.expires_at) > now_ns:
             await client.change_grant(account, feature, found_id, expires_at=now_ns)
     _report(options, "ended", grant_id)

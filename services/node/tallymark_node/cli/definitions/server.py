@@ -7,7 +7,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from tallymark import AsyncClient, EventSource, Feature, MetricSchema, Period, Plan
+from tallymark import AsyncClient, EventSource, Feature, MetricSchema, Period, Plan, internal
 from tallymark.reading.kept_time import in_kept_time, unless_deleted
 from tallymark_alerts.webhooks.calls import check_secret
 from tallymark_documents import values
@@ -99,8 +99,8 @@ async def _accounts_of(client: AsyncClient, code: str, period: Period) -> set[in
 
 
 async def _has_uncounted_events(client: AsyncClient, code: str) -> bool:
-    parts: LoadsResult = await client._call(
-        LoadList(code), LoadsResult, None
+    parts: LoadsResult = await internal.call(
+        client, LoadList(code), LoadsResult, None
     )  # `loads.list` omits the voided events
     return bool(parts.loads or await client.corrections.list(code))
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 async def retention_status(client: AsyncClient) -> tuple[str, list[str]]:
     """Return what is kept, and what holds retention back. Raises TallymarkError."""
-    from tallymark import InvalidRequestError
+    from tallymark import InvalidRequestError, internal
     from tallymark.answers.feature_usage import is_unknown_call
     from tallymark_protocol.messages import RetentionGet, RetentionInfo
     from tallymark_protocol.periods.bill_periods import month_name
@@ -23,7 +23,7 @@ async def retention_status(client: AsyncClient) -> tuple[str, list[str]]:
         return rest if is_same else f"days from {month_name(horizons.daily_month)} and {rest}"
 
     try:
-        info: RetentionInfo = await client._call(RetentionGet(), RetentionInfo, None)
+        info: RetentionInfo = await internal.call(client, RetentionGet(), RetentionInfo, None)
     except InvalidRequestError as error:
         if is_unknown_call(error):
             return "off", []

@@ -51,6 +51,8 @@ async def load_cloud_events(
     existing: dict[str, MetricSchema],
 ) -> Done | None:
     """Load a file of CloudEvents for which there are metrics; return None for any other file."""
+    from tallymark import internal
+
     table = None if source.is_live else await asyncio.to_thread(_table_of, source, form, choices.where)
     if table is None:
         return None
@@ -63,8 +65,8 @@ async def load_cloud_events(
         return None
     # The server refuses types that would count in part, because the key doesn't cover all metrics that count
     # them.
-    await client._call(
-        MetricList(types=[kind for kind in look.types if kind in counting]), MetricsResult, None
+    await internal.call(
+        client, MetricList(types=[kind for kind in look.types if kind in counting]), MetricsResult, None
     )
     if choices.load_name is not None:
         check_loads(existing[code] for code in look.counted)

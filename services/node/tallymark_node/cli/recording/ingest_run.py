@@ -206,6 +206,7 @@ class IngestRun:
         """Read the whole file, as the load will."""
         import asyncio
 
+        from tallymark import internal
         from tallymark_files.cells.columns import UnclearError
         from tallymark_files.ingestion.preview import look_at
         from tallymark_files.rows.converter import EventReader
@@ -215,7 +216,9 @@ class IngestRun:
                 table, plan.mapping, self._request.manner, plan.schemas, forms, has_ids=False
             )
             try:
-                return await asyncio.to_thread(look_at, table, plan, reader, now_ns=self._client._server_ns())
+                return await asyncio.to_thread(
+                    look_at, table, plan, reader, now_ns=internal.server_ns(self._client)
+                )
             except UnclearError as error:
                 self._ask(error)
                 forms.manner = self._request.manner

@@ -122,11 +122,13 @@ class StagedLoads(LoadCodes):
 
     async def _apply(self, versions: dict[str, str]) -> dict[str, str]:
         """Apply the loads of all metrics in one operation. Return `_gone` by metric."""
+        from tallymark import internal
+
         gone = {}
         for metric, version in versions.items():
             await confirm_repeats(self._client, metric, self._name, version)
             gone[metric] = await _gone(self._client, metric, self._name, version)
-        await self._client.operations._run(LoadsRequest(self._name, versions), None)
+        await internal.run_operation(self._client.operations, LoadsRequest(self._name, versions), None)
         return gone
 
     async def _versions_elsewhere(self) -> dict[str, str]:

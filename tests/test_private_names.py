@@ -1,0 +1,38 @@
+"""No package uses private names of another package. Ruff's SLF001 checks attributes, and this the rest."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+IMPORT = re.compile(r"from (tallymark\w*)([\w.]*) import (\([^)]*\)|.*)")
+PRIVATE = re.compile(r"(?<!as )\b_[a-zA-Z]\w*")
+# An argument that only the SDK's `internal` module may pass.
+KEYWORD = re.compile(r"[( ](_[a-z]\w*)=")
+
+
+def private_names_in(source, package):
+    """Return the private names that a module imports from other packages, and its private keywords."""
+    imported = [path + " " + names for other, path, names in IMPORT.findall(source) if other != package]
+    return PRIVATE.findall(" ".join(imported)) + ([] if package == "tallymark" else KEYWORD.findall(source))
+
+
+def test_private_names_are_recognised():
+    source = "from tallymark._a import b as _c\nfrom tallymark.d import (\n_e,\n)\nf(g, _h=1)\n"
+    assert private_names_in(source, "tallymark_api") == ["_a", "_e", "_h"]
+    assert private_names_in(source, "tallymark") == []
+
+
+def test_no_package_imports_or_passes_private_names_of_another_package():
+    packages = [
+        *ROOT.glob("libs/*/tallymark*"),
+        *ROOT.glob("services/*/tallymark*"),
+        *ROOT.glob("benchmarks/tallymark*"),
+    ]
+    assert packages
+    found = {
+        str(path.relative_to(ROOT)): names
+        for package in packages
+        for path in package.rglob("*.py")
+        if (names := private_names_in(path.read_text(encoding="utf-8"), package.name))
+    }
+    assert found == {}
