@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import Billing, Join
 from tallymark.cluster.erasures import Erasure as Found
@@ -22,17 +20,11 @@ class BillingDocument(msgspec.Struct, frozen=True, kw_only=True):
     day: int | None = None
     time_zone: str | None = None
     period: Interval | None = None
-    next_day: Annotated[
-        int | None,
-        Meta(description="The latest setting. A change takes effect when the current billing month ends."),
-    ] = None
+    # The latest setting. A change takes effect when the current billing month ends.
+    next_day: int | None = None
     next_time_zone: str | None = None
-    time_of_day: Annotated[
-        str | None,
-        Meta(
-            description="At which the billing month starts, such as 14:00:00. A subscription's anchor sets it."
-        ),
-    ] = None
+    # At which the billing month starts, such as 14:00:00. A subscription's anchor sets it.
+    time_of_day: str | None = None
     next_time_of_day: str | None = None
 
 
@@ -46,10 +38,10 @@ def billing_document(found: Billing | None) -> BillingDocument:
 class Erasure(msgspec.Struct, frozen=True):
     """The erasure of an account."""
 
-    account_id: Annotated[str, Meta(description="The number under which the account's totals are kept.")]
+    account_id: str  # The number under which the account's totals are kept.
     requested_at: str
-    finished_at: Annotated[str | None, Meta(description="When a request found that no data remains.")]
-    left: Annotated[list[str], Meta(description="Where data remains; empty in a list of erasures.")]
+    finished_at: str | None  # When a request found that no data remains.
+    left: list[str]  # Where data remains; empty in a list of erasures.
 
 
 def erasure_document(found: Found) -> Erasure:
@@ -65,14 +57,10 @@ class JoinOut(msgspec.Struct, frozen=True, kw_only=True):
     account_id: str
     into: str
     into_id: str
-    is_joined: Annotated[bool, Meta(description="False if the accounts were separated again.")]
+    is_joined: bool  # False if the accounts were separated again.
     changed_at: str
-    credits: Annotated[
-        dict[str, str] | None,
-        Meta(
-            description="The credits moved, per feature. Null: the request was interrupted and must be retried."
-        ),
-    ]
+    # The credits moved, per feature. Null: the request was interrupted and must be retried.
+    credits: dict[str, str] | None
 
 
 def join_out(found: Join, decimals: Mapping[str, int | None]) -> JoinOut:

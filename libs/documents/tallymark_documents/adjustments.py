@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import Adjustment, TotalChange
 from tallymark_documents import values
@@ -23,10 +22,8 @@ class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
     before: str | None
     after: str | None
     difference: str
-    events: Annotated[int, Meta(description="The change in the number of events.")]
-    is_sealed: Annotated[
-        bool, Meta(description="True: the line is closed or sealed, so the change is an adjustment.")
-    ]
+    events: int  # The change in the number of events.
+    is_sealed: bool  # True: the line is closed or sealed, so the change is an adjustment.
 
 
 class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
@@ -36,17 +33,11 @@ class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
     correction: str
     is_revert: bool
     created_at: str | None
-    settled_by: Annotated[
-        str | None,
-        Meta(description="`bill`, `sender`, `credit_note` or `invoice`; null while the adjustment is open."),
-    ]
+    settled_by: str | None  # `bill`, `sender`, `credit_note` or `invoice`; null while the adjustment is open.
     reference: str | None
-    plans: Annotated[
-        list[PlanLine],
-        Meta(
-            description="The differences of the bill's plan lines: of a feature, or for the metric `tallymark.plans` of quantities."
-        ),
-    ]
+    # The differences of the bill's plan lines: of a feature, or for the metric `tallymark.plans` of
+    # quantities.
+    plans: list[PlanLine]
 
 
 def change_fields(change: TotalChange, decimals: int | None) -> dict[str, Any]:

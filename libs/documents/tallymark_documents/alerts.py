@@ -51,7 +51,7 @@ class WebhookOut(msgspec.Struct, frozen=True, kw_only=True):
     created_at: str
     pending: int  # failed deliveries that will be tried again
     dead: int  # alerts that could not be delivered
-    paused: str  # why new alerts aren't tried; "" while they are
+    paused: str  # Why new alerts aren't delivered; empty while they are.
     last_error: str
     secret: str | msgspec.UnsetType = msgspec.UNSET
 
@@ -61,7 +61,7 @@ class DeadLetterOut(msgspec.Struct, frozen=True):
 
     alert: AlertOut
     attempts: int
-    error: str  # of the last attempt
+    error: str  # The error of the last attempt.
 
 
 def webhook_out(webhook: Webhook) -> WebhookOut:

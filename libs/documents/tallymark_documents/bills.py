@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
 import msgspec
-from msgspec import Meta
 
 import tallymark
 from tallymark_documents import values
@@ -40,8 +39,8 @@ class UsageLine(msgspec.Struct, frozen=True, kw_only=True):
     period: Interval
     total: str | None
     count: int
-    groups: Annotated[list[GroupTotal] | None, Meta(description="Null if not requested or unknown.")]
-    accounts: Annotated[list[UsageShare], Meta(description="Empty if no join affects the line.")]
+    groups: list[GroupTotal] | None  # Null if not requested or unknown.
+    accounts: list[UsageShare]  # Empty if no join affects the line.
 
 
 class FeatureShare(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,9 +57,7 @@ class FeatureLine(FeatureShare, frozen=True, kw_only=True):
     """The use of a feature."""
 
     feature: str
-    over_hard_limit: Annotated[
-        str, Meta(description="The part of `over` that came under a hard limit or in a trial.")
-    ]
+    over_hard_limit: str  # The part of `over` that came under a hard limit or in a trial.
     accounts: list[FeatureShare]
     unit: UnitName
 
@@ -72,12 +69,10 @@ class AdjustmentLine(AdjustmentOut, frozen=True, kw_only=True):
     """
 
     feature: str | None
-    included: Annotated[str, Meta(description="The change in the usage that the feature's grants covered.")]
+    included: str  # The change in the usage that the feature's grants covered.
     over_hard_limit: str
-    groups: Annotated[
-        list[GroupTotal] | None,
-        Meta(description="The difference for each combination of dimension values; null if unknown."),
-    ]
+    # The difference for each combination of dimension values; null if unknown.
+    groups: list[GroupTotal] | None
     unit: UnitName
 
 
@@ -85,13 +80,11 @@ class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An account's quantities for one of its billing periods."""
 
     account: str
-    month: Annotated[str, Meta(description="The month in which the period ends, such as 2026-11.")]
+    month: str  # The month in which the period ends, such as 2026-11.
     period: Interval
     state: Literal["running", "ended", "closed"]
     closed_at: str | None
-    is_changing: Annotated[
-        bool, Meta(description="An operation or a recount is in progress: read the bill again.")
-    ]
+    is_changing: bool  # An operation or a recount is in progress: read the bill again.
     plans: list[PlanLine]
     usage: list[UsageLine]
     features: list[FeatureLine]

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from tallymark_protocol.messages import Capacity, ResourceUse
 
@@ -13,15 +10,11 @@ from tallymark_protocol.messages import Capacity, ResourceUse
 class ResourceOut(msgspec.Struct, frozen=True, kw_only=True):
     """How full a store's memory or disk is."""
 
-    used_bytes: Annotated[
-        int, Meta(description="Of memory: the state that can't spill. Of a disk: the store's files.")
-    ]
-    limit_bytes: Annotated[
-        int, Meta(description="Of a disk: the used and the free space. 0 if it isn't known.")
-    ]
-    kinds: Annotated[dict[str, int], Meta(description="The bytes of each kind of state, or of file.")]
-    daily_growth_bytes: Annotated[int | None, Meta(description="Null during the store's first three days.")]
-    days_left: Annotated[int | None, Meta(description="Until it is full; null if nothing is known to grow.")]
+    used_bytes: int  # Of memory: the state that can't spill. Of a disk: the store's files.
+    limit_bytes: int  # Of a disk: the used and the free space. 0 if it isn't known.
+    kinds: dict[str, int]  # The bytes of each kind of state, or of file.
+    daily_growth_bytes: int | None  # Null during the store's first three days.
+    days_left: int | None  # Until it is full; null if nothing is known to grow.
 
 
 class CapacityOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,8 +22,8 @@ class CapacityOut(msgspec.Struct, frozen=True, kw_only=True):
 
     memory: ResourceOut
     disk: ResourceOut
-    is_refusing: Annotated[bool, Meta(description="Whether the store refuses new accounts and values.")]
-    warnings: Annotated[dict[str, str], Meta(description="What needs an operator, by cause.")]
+    is_refusing: bool  # Whether the store refuses new accounts and values.
+    warnings: dict[str, str]  # What needs an operator, by cause.
 
 
 def capacity_document(capacity: Capacity) -> CapacityOut:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, UnsetType
 
 from tallymark import Cap, CapState, CapUsage
 from tallymark_documents import values
@@ -17,52 +17,30 @@ from tallymark_protocol.messages import CapSource
 class CapDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
     """A cap: the most that may be taken in a window. It gives nothing, and changes no bill."""
 
-    code: Annotated[
-        str, Meta(description="Names the cap. A plan's or an account's cap replaces one with the same code.")
-    ]
-    name: (
-        Annotated[
-            str,
-            Meta(description="For display. Without one, a cap shows the name of the cap that it replaces."),
-        ]
-        | UnsetType
-    ) = UNSET
+    code: str  # Names the cap. A plan's or an account's cap replaces one with the same code.
+    # For display. Without one, a cap shows the name of the cap that it replaces.
+    name: str | UnsetType = UNSET
     amount: Annotated[Any, AMOUNT]
-    every: Annotated[
-        str, Meta(description="Such as `minute`, `15 minutes`, `hour`, `day`, `week` or `month`.")
-    ]
-    from_first_use: Annotated[
-        bool, Meta(description="The first use opens a window, rather than the clock.")
-    ] = False
-    per: Annotated[str | None, Meta(description="A dimension whose values each have their own count.")] = None
-    amounts: Annotated[
-        dict[str, Annotated[Any, AMOUNT]],
-        Meta(description="Other amounts for named values of that dimension."),
-    ] = {}
-    where: Annotated[
-        dict[str, str], Meta(description="Count only the events with this value of one dimension.")
-    ] = {}
-    if_missing: Annotated[
-        Literal["refuse", "share"],
-        Meta(description="Whether takes without the dimension are refused, or share one count."),
-    ] = "refuse"
-    counts: Annotated[
-        Literal["usage", "overage"], Meta(description="`overage` caps only the month's overage.")
-    ] = "usage"
+    every: str  # Such as `minute`, `15 minutes`, `hour`, `day`, `week` or `month`.
+    from_first_use: bool = False  # The first use opens a window, rather than the clock.
+    per: str | None = None  # A dimension whose values each have their own count.
+    amounts: dict[str, Annotated[Any, AMOUNT]] = {}  # Other amounts for named values of that dimension.
+    where: dict[str, str] = {}  # Count only the events with this value of one dimension.
+    # Whether takes without the dimension are refused, or share one count.
+    if_missing: Literal["refuse", "share"] = "refuse"
+    counts: Literal["usage", "overage"] = "usage"  # `overage` caps only the month's overage.
     alert_at_percent: list[int] = []
 
 
 class CapUsageDocument(msgspec.Struct, frozen=True, kw_only=True):
     """What is used of a cap in its running window."""
 
-    value: Annotated[
-        str | None, Meta(description="Null: the whole account, or the events without the dimension.")
-    ]
+    value: str | None  # Null: the whole account, or the events without the dimension.
     amount: str | None
     used: str
     held: str
     left: str | None
-    resets_at: Annotated[str | None, Meta(description="Null: no window is open.")]
+    resets_at: str | None  # Null: no window is open.
 
 
 class CapStateDocument(CapUsageDocument, frozen=True, kw_only=True):
@@ -72,10 +50,7 @@ class CapStateDocument(CapUsageDocument, frozen=True, kw_only=True):
     cap: CapDocument
     source: CapSource
     expires_at: str | None
-    values: Annotated[
-        list[CapUsageDocument],
-        Meta(description="For a cap with `per`: the values with the most usage first."),
-    ]
+    values: list[CapUsageDocument]  # For a cap with `per`: the values with the most usage first.
     value_count: int
 
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from tallymark_documents.capacity import CapacityOut, capacity_document
 from tallymark_protocol.messages import ClusterInfo
@@ -18,39 +15,27 @@ class StoreOut(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     zone: str
     is_up: bool
-    is_draining: Annotated[bool, Meta(description="Whether the store's replicas are moving to other stores.")]
-    is_full: Annotated[bool, Meta(description="Whether the store's disk is too full for more events.")]
-    copies: Annotated[int, Meta(description="The number of replicas on the store.")]
-    leads: Annotated[int, Meta(description="The number of partitions that the store leads.")]
+    is_draining: bool  # Whether the store's replicas are moving to other stores.
+    is_full: bool  # Whether the store's disk is too full for more events.
+    copies: int  # The number of replicas on the store.
+    leads: int  # The number of partitions that the store leads.
     log_bytes: int
-    free_bytes: Annotated[
-        int | None, Meta(description="Free disk space; null if the store didn't report it.")
-    ]
-    queued_bytes: Annotated[
-        int, Meta(description="The size of the events that wait to be written or counted.")
-    ]
-    syncs: Annotated[
-        int, Meta(description="How often the store has synced its log to disk since it started.")
-    ]
-    sync_ns: Annotated[int, Meta(description="The total duration of those syncs.")]
-    capacity: Annotated[CapacityOut | None, Meta(description="Null if the store didn't report it.")]
-    error: Annotated[str, Meta(description="Why the store didn't respond.")]
+    free_bytes: int | None  # Free disk space; null if the store didn't report it.
+    queued_bytes: int  # The size of the events that wait to be written or counted.
+    syncs: int  # How often the store has synced its log to disk since it started.
+    sync_ns: int  # The total duration of those syncs.
+    capacity: CapacityOut | None  # Null if the store didn't report it.
+    error: str  # Why the store didn't respond.
 
 
 class PartitionOut(msgspec.Struct, frozen=True, kw_only=True):
     """A partition, which holds a subset of the accounts."""
 
     partition: int
-    leader: Annotated[
-        str, Meta(description="The store that leads the partition; empty if there is no leader.")
-    ]
-    members: Annotated[list[str], Meta(description="The stores that have a replica.")]
-    events: Annotated[
-        int, Meta(description="The number of stored events, including the cluster's few control records.")
-    ]
-    behind: Annotated[
-        dict[str, int], Meta(description="For each lagging store, how many events its replica is behind.")
-    ]
+    leader: str  # The store that leads the partition; empty if there is no leader.
+    members: list[str]  # The stores that have a replica.
+    events: int  # The number of stored events, including the cluster's few control records.
+    behind: dict[str, int]  # For each lagging store, how many events its replica is behind.
     error: str
 
 
@@ -59,12 +44,7 @@ class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
 
     stores: list[StoreOut]
     partitions: list[PartitionOut]
-    events: Annotated[
-        int,
-        Meta(
-            description="The number of events in all partitions. Compare two responses to get the ingest rate."
-        ),
-    ]
+    events: int  # The number of events in all partitions. Compare two responses to get the ingest rate.
 
 
 def cluster_out(info: ClusterInfo) -> ClusterOut:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import (
     Correction,
@@ -29,31 +28,17 @@ from tallymark_protocol.periods.instants import rfc3339, to_ns
 class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
     """What a correction would change, or has changed."""
 
-    period: Annotated[Interval, Meta(description="The time range of the selected events.")]
+    period: Interval  # The time range of the selected events.
     events: int
-    out_already: Annotated[
-        int, Meta(description="How many of the selected events another correction already removed.")
-    ]
-    changes: Annotated[list[ChangeOut], Meta(description="At most 1,000 per partition.")]
+    out_already: int  # How many of the selected events another correction already removed.
+    changes: list[ChangeOut]  # At most 1,000 per partition.
     change_count: int
     examples: list[EventOut]
-    firsts: Annotated[
-        list[EventOut],
-        Meta(description="With `repeats`: for each example, the earlier event that it duplicates."),
-    ]
-    until: Annotated[
-        dict[int, int], Meta(description="For each partition, the offset below which events are covered.")
-    ]
-    is_new: Annotated[bool, Meta(description="False if an earlier request already did all the work.")]
-    joined: (
-        Annotated[
-            list[str],
-            Meta(
-                description="Accounts that are joined into the selected account. Their events aren't covered."
-            ),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    firsts: list[EventOut]  # With `repeats`: for each example, the earlier event that it duplicates.
+    until: dict[int, int]  # For each partition, the offset below which events are covered.
+    is_new: bool  # False if an earlier request already did all the work.
+    # Accounts that are joined into the selected account. Their events aren't covered.
+    joined: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class CorrectionOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,11 +102,9 @@ class VoidedOut(msgspec.Struct, frozen=True, kw_only=True):
 
     event: EventOut
     reason: str
-    is_new: Annotated[bool, Meta(description="False if an earlier request already voided the event.")]
-    kept_by: Annotated[
-        list[str] | msgspec.UnsetType,
-        Meta(description="Other metrics that still count their copy of the event."),
-    ] = msgspec.UNSET
+    is_new: bool  # False if an earlier request already voided the event.
+    # Other metrics that still count their copy of the event.
+    kept_by: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class LineOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,25 +126,13 @@ class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
     total: str | None
     count: int
     lines: list[LineOut]
-    duplicates: Annotated[int, Meta(description="Duplicate events, which count once.")]
-    rejected: Annotated[dict[str, int], Meta(description="Events that were refused, by reason.")]
-    refused_since: Annotated[
-        str | None, Meta(description="Refused events up to this time aren't known; null: all are known.")
-    ]
-    refusals: (
-        Annotated[
-            RefusalDocuments,
-            Meta(description="The account's refusals for the feature that the metric draws on."),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
-    closed: (
-        Annotated[
-            str | None,
-            Meta(description="The total on the closed bill. Later changes are adjustments."),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    duplicates: int  # Duplicate events, which count once.
+    rejected: dict[str, int]  # Events that were refused, by reason.
+    refused_since: str | None  # Refused events up to this time aren't known; null: all are known.
+    # The account's refusals for the feature that the metric draws on.
+    refusals: RefusalDocuments | msgspec.UnsetType = msgspec.UNSET
+    # The total on the closed bill. Later changes are adjustments.
+    closed: str | msgspec.UnsetType | None = msgspec.UNSET
 
 
 def voided_out(found: Voided, schema: MetricSchema) -> VoidedOut:

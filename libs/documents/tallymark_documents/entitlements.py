@@ -27,19 +27,12 @@ _SLOW_PACE: Final = 100  # stored values a day
 class EstimateDocument(msgspec.Struct, frozen=True, kw_only=True):
     """What happens if an account goes on at its recent pace."""
 
-    per_day: Annotated[str, Meta(description="The average usage on the last complete days.")]
-    runs_out_at: Annotated[
-        str | None, Meta(description="Null: the grants last, are unlimited, or have run out already.")
-    ]
-    month_total: Annotated[
-        str, Meta(description="The usage, with overage, at which the account's billing month will end.")
-    ]
+    per_day: str  # The average usage on the last complete days.
+    runs_out_at: str | None  # Null: the grants last, are unlimited, or have run out already.
+    month_total: str  # The usage, with overage, at which the account's billing month will end.
     month_ends_at: str
-    days: Annotated[int, Meta(description="How many days the pace rests on.")]
-    has_run_out: Annotated[
-        bool,
-        Meta(description="Whether nothing is left, or takes are refused with less than a day's usage left."),
-    ]
+    days: int  # How many days the pace rests on.
+    has_run_out: bool  # Whether nothing is left, or takes are refused with less than a day's usage left.
 
 
 class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,27 +43,19 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     allowed: bool
     left: str | None
     used: str
-    held: Annotated[str, Meta(description="The amount held by reservations, which `left` excludes.")]
-    overage: Annotated[str, Meta(description="Usage that no grant covered.")]
-    resets_at: Annotated[
-        str | None, Meta(description="When an allowance next resets or starts; null: never.")
-    ]
+    held: str  # The amount held by reservations, which `left` excludes.
+    overage: str  # Usage that no grant covered.
+    resets_at: str | None  # When an allowance next resets or starts; null: never.
     as_of: str
     limit: Limit
     max_overage: str | None
-    rolled_over: Annotated[
-        str, Meta(description="The amount that earlier months have carried into this month.")
-    ]
+    rolled_over: str  # The amount that earlier months have carried into this month.
     unit: UnitName
-    name: Annotated[str, Meta(description="The feature's name for display; empty if it has none.")]
-    is_switch: Annotated[bool, Meta(description="Whether no metric draws on the feature.")]
-    amount: Annotated[
-        str | None, Meta(description="What the active grants give in their windows; null: unlimited.")
-    ]
-    total_used: Annotated[str, Meta(description="`used` plus `overage`: what a bill calls used.")]
-    estimate: Annotated[
-        EstimateDocument | None, Meta(description="Null while there is too little recent usage to go by.")
-    ]
+    name: str  # The feature's name for display; empty if it has none.
+    is_switch: bool  # Whether no metric draws on the feature.
+    amount: str | None  # What the active grants give in their windows; null: unlimited.
+    total_used: str  # `used` plus `overage`: what a bill calls used.
+    estimate: EstimateDocument | None  # Null while there is too little recent usage to go by.
 
 
 def entitlement_document(
@@ -117,7 +102,7 @@ class MonthDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     period: Interval
     used: str
-    included: Annotated[str, Meta(description="The usage that grants covered.")]
+    included: str  # The usage that grants covered.
     over: str
 
 
@@ -129,13 +114,9 @@ class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
     left: str
     over: str
     is_reservation: bool
-    cap: Annotated[str | None, Meta(description="The code of the cap that refused it.")]
-    cap_left: Annotated[
-        str | None, Meta(description="What was left of that cap, if it refused for lack of room.")
-    ]
-    cap_value: Annotated[
-        str | None, Meta(description="The member, or other value, for which that cap counts.")
-    ]
+    cap: str | None  # The code of the cap that refused it.
+    cap_left: str | None  # What was left of that cap, if it refused for lack of room.
+    cap_value: str | None  # The member, or other value, for which that cap counts.
 
 
 class RefusalDayDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,8 +125,8 @@ class RefusalDayDocument(msgspec.Struct, frozen=True, kw_only=True):
     first_at: str
     last_at: str
     count: int
-    cap: Annotated[str | None, Meta(description="The cap that refused them. Null: the balance was too low.")]
-    cap_value: Annotated[str | None, Meta(description="The member, or other value, of the last one.")]
+    cap: str | None  # The cap that refused them. Null: the balance was too low.
+    cap_value: str | None  # The member, or other value, of the last one.
 
 
 class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,9 +134,9 @@ class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
 
     feature: str
     count: int
-    since: Annotated[str, Meta(description="Refusals before this time aren't known.")]
+    since: str  # Refusals before this time aren't known.
     last: list[RefusalDocument]
-    days: Annotated[list[RefusalDayDocument], Meta(description="The latest counts, the newest first.")]
+    days: list[RefusalDayDocument]  # The latest counts, the newest first.
 
 
 def month_document(month: FeatureUsage, decimals: int | None) -> MonthDocument:
@@ -220,17 +201,12 @@ class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: bool
     left: _LEFT
-    resets_at: Annotated[
-        str | None, Meta(description="When an allowance next resets or starts; null: never.")
-    ]
-    reason: Annotated[
-        str | None,
-        Meta(description="`limit_reached`, or `no_feature` if the metric doesn't draw on a feature."),
-    ]
-    over: Annotated[str, Meta(description="The account's overage in the current window, after this request.")]
+    resets_at: str | None  # When an allowance next resets or starts; null: never.
+    reason: str | None  # `limit_reached`, or `no_feature` if the metric doesn't draw on a feature.
+    over: str  # The account's overage in the current window, after this request.
     cap: _CAP
     cap_left: _CAP_LEFT
-    message: Annotated[str, Meta(description="Why the request was refused, as a sentence.")]
+    message: str  # Why the request was refused, as a sentence.
     retry_after: _RETRY_AFTER
 
 

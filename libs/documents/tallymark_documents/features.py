@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any, TypeVar
 
 import msgspec
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, UnsetType
 
 from tallymark import Draw, Feature, Unit
 from tallymark_documents import values
@@ -22,26 +22,16 @@ class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     metric: str
     rate: int = 1
-    by: Annotated[str, Meta(description="The dimension on which the rate depends.")] | UnsetType = UNSET
-    rates: (
-        Annotated[dict[str, int], Meta(description="The rate for each value of that dimension; 0: free.")]
-        | UnsetType
-    ) = UNSET
-    otherwise: (
-        Annotated[
-            int, Meta(description="The rate for events with any other value, or without the dimension.")
-        ]
-        | UnsetType
-    ) = UNSET
+    by: str | UnsetType = UNSET  # The dimension on which the rate depends.
+    rates: dict[str, int] | UnsetType = UNSET  # The rate for each value of that dimension; 0: free.
+    otherwise: int | UnsetType = UNSET  # The rate for events with any other value, or without the dimension.
 
 
 class UnitDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What a feature's amounts are shown in."""
 
-    name: Annotated[str, Meta(description="A currency's code, such as USD, or a word, such as credits.")]
-    decimals: Annotated[
-        int, Meta(description="Of the rates: with 9, a rate of 2500 is 0.0000025. They can't change.")
-    ] = 0
+    name: str  # A currency's code, such as USD, or a word, such as credits.
+    decimals: int = 0  # Of the rates: with 9, a rate of 2500 is 0.0000025. They can't change.
 
 
 D = TypeVar("D", Draw, DrawDocument)
@@ -51,31 +41,18 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     """A feature: something that accounts may use."""
 
     code: str
-    name: Annotated[str, Meta(description="For display.")] | UnsetType = UNSET
+    name: str | UnsetType = UNSET  # For display.
     draws: list[DrawDocument] = []
     default: AllowanceDocument | None = None
     time_zone: str = "UTC"
     description: str = ""
-    alert_at_percent: (
-        Annotated[
-            list[int], Meta(description="Alert thresholds, as percentages of an account's recurring grants.")
-        ]
-        | UnsetType
-    ) = UNSET
-    alert_below: (
-        Annotated[
-            list[Annotated[Any, AMOUNT]],
-            Meta(description="Alert thresholds, as amounts that an account has left."),
-        ]
-        | UnsetType
-    ) = UNSET
-    alert_on_pace: (
-        Annotated[
-            bool, Meta(description="Raise one alert per window when an account is on course to run out.")
-        ]
-        | UnsetType
-    ) = UNSET
-    caps: Annotated[list[CapDocument], Meta(description="Caps for every account.")] | UnsetType = UNSET
+    # Alert thresholds, as percentages of an account's recurring grants.
+    alert_at_percent: list[int] | UnsetType = UNSET
+    # Alert thresholds, as amounts that an account has left.
+    alert_below: list[Annotated[Any, AMOUNT]] | UnsetType = UNSET
+    # Raise one alert per window when an account is on course to run out.
+    alert_on_pace: bool | UnsetType = UNSET
+    caps: list[CapDocument] | UnsetType = UNSET  # Caps for every account.
     unit: UnitDocument | UnsetType = UNSET
 
 

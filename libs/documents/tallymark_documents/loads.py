@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import Load
 from tallymark_protocol.periods.instants import rfc3339, to_ns
@@ -16,12 +15,8 @@ class VersionOut(msgspec.Struct, frozen=True, kw_only=True):
 
     code: str
     created_at: str
-    is_complete: Annotated[
-        bool,
-        Meta(
-            description="False if the file is still being stored or was interrupted. An incomplete version can't be applied."
-        ),
-    ]
+    # False if the file is still being stored or was interrupted. An incomplete version can't be applied.
+    is_complete: bool
 
 
 class LoadOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,15 +29,11 @@ class LoadOut(msgspec.Struct, frozen=True, kw_only=True):
     metric: str
     state: Literal["staged", "applied", "reverted"]
     code: str
-    is_replaced: Annotated[
-        bool, Meta(description="Whether a staged version waits to replace the applied one.")
-    ]
+    is_replaced: bool  # Whether a staged version waits to replace the applied one.
     created_at: str
     changed_at: str | None
-    applied_code: Annotated[
-        str, Meta(description="The code of the version that was applied last; empty if none was applied.")
-    ] = ""
-    versions: Annotated[list[VersionOut], Meta(description="The staged versions, the oldest first.")] = []
+    applied_code: str = ""  # The code of the version that was applied last; empty if none was applied.
+    versions: list[VersionOut] = []  # The staged versions, the oldest first.
 
 
 def load_out(load: Load) -> LoadOut:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import Operation
 from tallymark_documents import values
@@ -15,21 +14,19 @@ class OperationOut(msgspec.Struct, frozen=True, kw_only=True):
     """An operation, or a change of a definition, a grant or a key."""
 
     name: str
-    kind: Annotated[str, Meta(description="Such as `correct`, `grant` or `key_create`.")]
+    kind: str  # Such as `correct`, `grant` or `key_create`.
     state: Literal["running", "done", "failed"]
     requested_at: str | None
     finished_at: str | None
-    key: Annotated[
-        str | None, Meta(description="The name of the caller's key; null if the caller sent none.")
-    ]
-    accounts: Annotated[list[str], Meta(description="Empty if no particular account is affected.")]
+    key: str | None  # The name of the caller's key; null if the caller sent none.
+    accounts: list[str]  # Empty if no particular account is affected.
     metrics: list[str]
-    subject: Annotated[str, Meta(description="Such as the name of a correction, a load or a key.")]
+    subject: str  # Such as the name of a correction, a load or a key.
     reason: str
-    error: Annotated[str | None, Meta(description="Why the operation failed.")]
-    done: Annotated[int, Meta(description="The completed units of work, out of `total`.")]
+    error: str | None  # Why the operation failed.
+    done: int  # The completed units of work, out of `total`.
     total: int
-    waits_for: Annotated[str | None, Meta(description="Why a running operation makes no progress.")]
+    waits_for: str | None  # Why a running operation makes no progress.
 
 
 def operation_out(found: Operation) -> OperationOut:

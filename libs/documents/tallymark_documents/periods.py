@@ -35,9 +35,7 @@ class RangeParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     start: Annotated[
         str | None, Meta(description=f"The start of the range (inclusive), instead of `period`. {BOUND}")
     ] = msgspec.field(name="from", default=None)
-    end: Annotated[str | None, Meta(description="The end of the range (exclusive).")] = msgspec.field(
-        name="to", default=None
-    )
+    end: str | None = msgspec.field(name="to", default=None)  # The end of the range (exclusive).
 
     @property
     def has_period(self) -> bool:
@@ -48,13 +46,9 @@ class RangeParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
 class PeriodParams(RangeParams, frozen=True, kw_only=True):
     """A period whose months may begin on a billing day."""
 
-    billing_day: Annotated[
-        str | None,
-        Meta(
-            description="Months begin on this day, 1 to 31, or on the account's `own` billing day, as in exports. "
-            "2026-11 is then the month that ends in November."
-        ),
-    ] = None
+    # Months begin on this day, 1 to 31, or on the account's `own` billing day, as in exports. 2026-11 is then
+    # the month that ends in November.
+    billing_day: str | None = None
 
 
 def period_of(params: RangeParams, latest: dt.date | None = None) -> PeriodLike:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 import tallymark
 from tallymark_documents import values
@@ -19,11 +16,9 @@ class PlanFeature(msgspec.Struct, frozen=True, kw_only=True):
 
     feature: str
     used: str
-    included: Annotated[str, Meta(description="What the plan's own allowance covered.")]
+    included: str  # What the plan's own allowance covered.
     over: str
-    over_hard_limit: Annotated[
-        str, Meta(description="The part of `over` that came under a hard limit or in a trial.")
-    ]
+    over_hard_limit: str  # The part of `over` that came under a hard limit or in a trial.
 
 
 class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,12 +31,10 @@ class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     period: Interval
     quantity: int
-    term: Annotated[Term, Meta(description="What one payment covers.")]
+    term: Term  # What one payment covers.
     is_trial: bool
-    is_default: Annotated[
-        bool, Meta(description="The account had no subscription, so the default plan held.")
-    ]
-    account: Annotated[str, Meta(description="The account that had the plan: the bill's, or a joined one.")]
+    is_default: bool  # The account had no subscription, so the default plan held.
+    account: str  # The account that had the plan: the bill's, or a joined one.
     features: list[PlanFeature]
 
 

@@ -39,25 +39,15 @@ class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 class RolloverDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Carries what a month leaves into the following months."""
 
-    max: Annotated[
-        Any,
-        Meta(
-            description="The cap on all that is carried, in units. Null: no cap.",
-            extra_json_schema=AMOUNT.extra_json_schema,
-        ),
-    ] = None
-    months: Annotated[
-        int | None, Meta(description="For how many months a carried amount lasts. Null: for ever.")
-    ] = None
+    # The cap on all that is carried, in units. Null: no cap.
+    max: Annotated[Any, Meta(extra_json_schema=AMOUNT.extra_json_schema)] = None
+    months: int | None = None  # For how many months a carried amount lasts. Null: for ever.
 
 
 class PlanAllowanceDocument(AllowanceDocument, frozen=True):
     """How much of a feature a plan includes."""
 
-    per_seat: (
-        Annotated[bool, Meta(description="Whether the subscription's quantity multiplies the amount.")]
-        | UnsetType
-    ) = UNSET
+    per_seat: bool | UnsetType = UNSET  # Whether the subscription's quantity multiplies the amount.
     rollover: RolloverDocument | UnsetType | None = UNSET
     caps: list[CapDocument] | UnsetType = UNSET
 
@@ -68,34 +58,23 @@ class PlanDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     code: str
     name: str = ""
     description: str = ""
-    kind: Annotated[
-        PlanKind,
-        Meta(
-            description="A base plan replaces default allowances, an add-on adds to them, and a Stripe checkout grants a pack once."
-        ),
-    ] = "base"
-    group: Annotated[str, Meta(description="Plans of one kind and group replace each other.")] = ""
-    default: Annotated[
-        bool, Meta(description="Whether the plan holds for accounts without a subscription.")
-    ] = False
+    # A base plan replaces default allowances, an add-on adds to them, and a Stripe checkout grants a pack
+    # once.
+    kind: PlanKind = "base"
+    group: str = ""  # Plans of one kind and group replace each other.
+    default: bool = False  # Whether the plan holds for accounts without a subscription.
     features: dict[str, PlanAllowanceDocument] = {}
-    term: Annotated[
-        Term, Meta(description="What one payment covers. Cancellations and downgrades wait for its end.")
-    ] = "month"
-    stripe_prices: Annotated[
-        list[str], Meta(description="The ids or lookup keys of the plan's Stripe prices.")
-    ] = []
-    valid_days: Annotated[int | None, Meta(description="After how many days a pack's credits expire.")] = None
-    version: Annotated[
-        int, Meta(description="Set by the server. In a change, the version that it is based on; 0: any.")
-    ] = 0
+    term: Term = "month"  # What one payment covers. Cancellations and downgrades wait for its end.
+    stripe_prices: list[str] = []  # The ids or lookup keys of the plan's Stripe prices.
+    valid_days: int | None = None  # After how many days a pack's credits expire.
+    version: int = 0  # Set by the server. In a change, the version that it is based on; 0: any.
 
 
 class ScheduledChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The next change of a subscription."""
 
     at: str
-    plan: Annotated[str | None, Meta(description="Null: the subscription ends, or is paused.")]
+    plan: str | None  # Null: the subscription ends, or is paused.
     version: int | None
     quantity: int | None
 
@@ -112,18 +91,12 @@ class SubscriptionDocument(msgspec.Struct, frozen=True, kw_only=True):
     overrides: dict[str, PlanAllowanceDocument]
     started_at: str
     trial_ends_at: str | None
-    ends_at: Annotated[
-        str | None, Meta(description="When the account leaves the plan; null: that isn't scheduled.")
-    ]
+    ends_at: str | None  # When the account leaves the plan; null: that isn't scheduled.
     next: ScheduledChangeDocument | None
-    source: Annotated[str, Meta(description="Who manages the subscription, such as `stripe`.")]
-    anchor: Annotated[
-        str | None, Meta(description="From when the terms count; null: they follow the billing months.")
-    ]
+    source: str  # Who manages the subscription, such as `stripe`.
+    anchor: str | None  # From when the terms count; null: they follow the billing months.
     term: Term
-    term_ends_at: Annotated[
-        str | None, Meta(description="The end of the running term or trial; null: none is running.")
-    ]
+    term_ends_at: str | None  # The end of the running term or trial; null: none is running.
 
 
 class AllowanceChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,12 +114,8 @@ class MigrationDocument(msgspec.Struct, frozen=True, kw_only=True):
     plan: str
     version: int
     accounts: int
-    at_once: Annotated[
-        dict[int, int], Meta(description="By former version, the accounts that change immediately.")
-    ]
-    scheduled: Annotated[
-        dict[int, int], Meta(description="By former version, the accounts that change later.")
-    ]
+    at_once: dict[int, int]  # By former version, the accounts that change immediately.
+    scheduled: dict[int, int]  # By former version, the accounts that change later.
     changes: list[AllowanceChangeDocument]
 
 

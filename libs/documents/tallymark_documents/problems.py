@@ -44,11 +44,12 @@ TITLES: Final = {
 class RefusedEvent(msgspec.Struct, frozen=True):
     """A rejected event. With `curable`, it can be stored once the cause is gone."""
 
-    index: int  # in the request, from 0
+    index: int  # The event's position in the request, from 0.
     code: str
     detail: str
-    metric: str | None = None  # the metric that it doesn't count for; None: any
-    account: str | msgspec.UnsetType = msgspec.UNSET  # as far as the event could be read
+    metric: str | None = None  # The metric that rejected the event; null: every metric.
+    # Present, as `id`, if the server could read it from the event.
+    account: str | msgspec.UnsetType = msgspec.UNSET
     id: str | msgspec.UnsetType = msgspec.UNSET
     curable: bool | msgspec.UnsetType = msgspec.UNSET  # true or absent
 
@@ -77,11 +78,12 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     status: int
     code: str
     detail: str
-    events: list[RefusedEvent] | msgspec.UnsetType = msgspec.UNSET  # the refused ones
-    stored: int | msgspec.UnsetType = msgspec.UNSET  # how many events of the request are in the log
-    parameter: str | msgspec.UnsetType = msgspec.UNSET  # which query parameter decides an open question
-    choices: list[Choice] | msgspec.UnsetType = msgspec.UNSET  # what it may be
-    # Of loads that have the stored events, by metric.
+    events: list[RefusedEvent] | msgspec.UnsetType = msgspec.UNSET  # The refused events.
+    stored: int | msgspec.UnsetType = msgspec.UNSET  # How many events of the request are stored.
+    # The query parameter that an ambiguous request must specify.
+    parameter: str | msgspec.UnsetType = msgspec.UNSET
+    choices: list[Choice] | msgspec.UnsetType = msgspec.UNSET  # The possible values of that parameter.
+    # By metric, the version of the load that has the stored events.
     versions: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
 
 

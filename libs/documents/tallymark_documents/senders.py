@@ -40,7 +40,7 @@ class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
     created_at: str
     in_units: bool
     report_time: str  # which second of an hour its reports carry: "end" or "start"
-    paused: str  # why nothing is sent; "" while it is
+    paused: str  # Why nothing is sent; empty while the sender runs.
     last_error: str
     checked_at: str | None
     behind: BacklogOut
@@ -50,7 +50,7 @@ class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
     shared_customer: BacklogOut
     withheld: BacklogOut  # overage under a hard limit or in a trial
     uninvoiced: BacklogOut  # reported, and on no invoice of Stripe
-    uninvoiced_metric: str  # has that usage by account, time and reason
+    uninvoiced_metric: str  # The metric that has that usage by account, time and reason.
     unclear: list[UnclearOut]
     unclear_count: int
     notes: list[str]  # warnings that don't stop the reports

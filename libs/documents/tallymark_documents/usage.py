@@ -25,50 +25,28 @@ class NewEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False
     """A usage event to store."""
 
     account: Account
-    metric: Annotated[str, Meta(description="The code of a metric.")]
+    metric: str  # The code of a metric.
     value: _UNIT_VALUE | msgspec.UnsetType = msgspec.UNSET
-    time: (
-        Annotated[str, Meta(description="When it happened: RFC 3339. Default: now.")] | msgspec.UnsetType
-    ) = msgspec.UNSET
-    id: Annotated[str, Meta(description="An event with this id is stored once.")] | msgspec.UnsetType = (
-        msgspec.UNSET
-    )
+    time: str | msgspec.UnsetType = msgspec.UNSET  # When it happened: RFC 3339. Default: now.
+    id: str | msgspec.UnsetType = msgspec.UNSET  # An event with this id is stored once.
+    # The event's properties: a string or a number for each key.
     properties: Annotated[
         dict[str, Any],
-        Meta(
-            description="The event's properties: a string or a number for each key.",
-            extra_json_schema={"additionalProperties": {"type": ["string", "number", "boolean"]}},
-        ),
+        Meta(extra_json_schema={"additionalProperties": {"type": ["string", "number", "boolean"]}}),
     ] = {}
-    operation: Annotated[
-        Literal["add", "remove"], Meta(description="For metrics that count distinct values.")
-    ] = "add"
+    operation: Literal["add", "remove"] = "add"  # For metrics that count distinct values.
 
 
 class Stored(msgspec.Struct, frozen=True):
     """Every event of the request is in the log."""
 
-    stored: int  # by this request
+    stored: int  # The events that this request has stored.
     duplicates: int  # events that were there already, under the same ids
-    note: (
-        Annotated[str, Meta(description="A warning about a possible mistake in the request.")]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
-    dedup_window_seconds: (
-        Annotated[
-            int, Meta(description="For how long ids are remembered. Only for a request without events.")
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
-    cluster: (
-        Annotated[
-            str,
-            Meta(
-                description="The cluster's id, for the header `Tallymark-Cluster`. Only for a request without events."
-            ),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    note: str | msgspec.UnsetType = msgspec.UNSET  # A warning about a possible mistake in the request.
+    # For how long ids are remembered. Only for a request without events.
+    dedup_window_seconds: int | msgspec.UnsetType = msgspec.UNSET
+    # The cluster's id, for the header `Tallymark-Cluster`. Only for a request without events.
+    cluster: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Dimension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -84,9 +62,7 @@ class Threshold(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     code: str
     value: _UNIT_VALUE
     recurring: bool = False
-    retired: (
-        Annotated[bool, Meta(description="A retired threshold raises no more alerts.")] | msgspec.UnsetType
-    ) = msgspec.UNSET
+    retired: bool | msgspec.UnsetType = msgspec.UNSET  # A retired threshold raises no more alerts.
 
 
 PeriodName = Literal["30-days", "calendar", "day", "year", "lifetime"]
@@ -103,28 +79,17 @@ class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     value: str | None = None
     dimensions: dict[str, str] = {}
     metric: str = ""
-    account: (
-        Annotated[
-            str, Meta(description="For OpenTelemetry: the account's attribute, such as `$.customer.id`.")
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
-    where: (
-        Annotated[
-            dict[str, list[str]],
-            Meta(
-                description="For OpenTelemetry: the accepted values for each path. Only data points that match count."
-            ),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    # For OpenTelemetry: the account's attribute, such as `$.customer.id`.
+    account: str | msgspec.UnsetType = msgspec.UNSET
+    # For OpenTelemetry: the accepted values for each path. Only data points that match count.
+    where: dict[str, list[str]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The definition of what to count."""
 
     code: str
-    name: Annotated[str, Meta(description="For display.")] | msgspec.UnsetType = msgspec.UNSET
+    name: str | msgspec.UnsetType = msgspec.UNSET  # For display.
     aggregation: AggregationName = "count"
     decimals: int | None = None
     dimensions: list[Dimension] = []
@@ -137,16 +102,10 @@ class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     retain_raw_days: int | None = None
     description: str = ""
     source: Source | None = None
-    time_unit: (
-        Annotated[
-            TimeUnit, Meta(description="For a `time_sum`: with `hour`, gigabytes become gigabyte-hours.")
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
-    ends_with_period: (
-        Annotated[bool, Meta(description="If true, levels end with their billing period.")]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    # For a `time_sum`: with `hour`, gigabytes become gigabyte-hours.
+    time_unit: TimeUnit | msgspec.UnsetType = msgspec.UNSET
+    # If true, levels end with their billing period.
+    ends_with_period: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Metrics(msgspec.Struct, frozen=True):
@@ -179,23 +138,13 @@ _AVERAGE: TypeAlias = (
 class UsageRow(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The usage of an account, of a group of dimension values, or of an hour, a day or a month."""
 
-    total: Annotated[
-        str | None,
-        Meta(description="In units, as text. Null for `max`, `min`, `latest` and `average` without events."),
-    ]
-    count: int  # of events
+    total: str | None  # In units, as text. Null for `max`, `min`, `latest` and `average` without events.
+    count: int  # The number of events.
     amount: _AMOUNT = msgspec.UNSET
     average: _AVERAGE = msgspec.UNSET
     account: str | msgspec.UnsetType = msgspec.UNSET
-    group: (
-        Annotated[
-            dict[str, Any],
-            Meta(
-                description='The value by dimension; null: the property is missing; {"other": true}: undeclared values.'
-            ),
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    # The value by dimension; null: the property is missing; {"other": true}: undeclared values.
+    group: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     period: Interval | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -206,23 +155,15 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     account: str | msgspec.UnsetType = msgspec.UNSET
     period: Interval | msgspec.UnsetType = msgspec.UNSET
     total: str | msgspec.UnsetType | None = msgspec.UNSET
-    decimals: (
-        Annotated[
-            int, Meta(description="With `whole`: the total's decimal places. With 2, 1400 means 14.00.")
-        ]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    # With `whole`: the total's decimal places. With 2, 1400 means 14.00.
+    decimals: int | msgspec.UnsetType = msgspec.UNSET
     count: int | msgspec.UnsetType = msgspec.UNSET
     amount: _AMOUNT = msgspec.UNSET
     average: _AVERAGE = msgspec.UNSET
-    accounts: Annotated[int, Meta(description="How many accounts have usage.")] | msgspec.UnsetType = (
-        msgspec.UNSET
-    )
+    accounts: int | msgspec.UnsetType = msgspec.UNSET  # How many accounts have usage.
     last_event_at: str | msgspec.UnsetType | None = msgspec.UNSET
-    alert_flags: (
-        Annotated[int, Meta(description="Bit i: threshold i was reached in this billing period.")]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    # Bit i: threshold i was reached in this billing period.
+    alert_flags: int | msgspec.UnsetType = msgspec.UNSET
     rows: list[UsageRow] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -230,7 +171,7 @@ class NamedAccount(msgspec.Struct, frozen=True):
     """An account with a name."""
 
     account: str
-    account_id: str  # the number under which its usage lies
+    account_id: str  # The number under which the account's usage is stored.
 
 
 class Accounts(msgspec.Struct, frozen=True):
@@ -252,19 +193,11 @@ class EventOut(msgspec.Struct, frozen=True, kw_only=True):
     properties: dict[str, str]
     operation: str
     place: str  # partition and offset, as in 3:17
-    load: Annotated[str | msgspec.UnsetType, Meta(description="The load that contains the event.")] = (
-        msgspec.UNSET
-    )
-    voided: Annotated[
-        bool | msgspec.UnsetType, Meta(description="True if the event was removed from all totals.")
-    ] = msgspec.UNSET
-    correction: Annotated[
-        str | msgspec.UnsetType, Meta(description="The correction that voided the event.")
-    ] = msgspec.UNSET
-    copy_of: Annotated[
-        str | msgspec.UnsetType,
-        Meta(description="The source metric, if the event is a derived metric's copy. Don't send it again."),
-    ] = msgspec.UNSET
+    load: str | msgspec.UnsetType = msgspec.UNSET  # The load that contains the event.
+    voided: bool | msgspec.UnsetType = msgspec.UNSET  # True if the event was removed from all totals.
+    correction: str | msgspec.UnsetType = msgspec.UNSET  # The correction that voided the event.
+    # The source metric, if the event is a derived metric's copy. Don't send it again.
+    copy_of: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Events(msgspec.Struct, frozen=True):
@@ -285,22 +218,15 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
     value: str  # the total after the event that crossed the threshold
     period: Interval
     triggered_at: str
-    feature: (
-        Annotated[str, Meta(description="Only in a feature's alert, with `used`, `included` and `left`.")]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    # Only in a feature's alert, with `used`, `included` and `left`.
+    feature: str | msgspec.UnsetType = msgspec.UNSET
     used: str | msgspec.UnsetType = msgspec.UNSET
     included: str | msgspec.UnsetType | None = msgspec.UNSET
     left: str | msgspec.UnsetType | None = msgspec.UNSET
-    cap: (
-        Annotated[str, Meta(description="Only in a cap's alert, whose amounts are the cap's.")]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    cap: str | msgspec.UnsetType = msgspec.UNSET  # Only in a cap's alert, whose amounts are the cap's.
     cap_value: str | msgspec.UnsetType | None = msgspec.UNSET
-    runs_out_at: (
-        Annotated[str, Meta(description="Only with the threshold `pace`: when the grants will be used up.")]
-        | msgspec.UnsetType
-    ) = msgspec.UNSET
+    # Only with the threshold `pace`: when the grants will be used up.
+    runs_out_at: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Alerts(msgspec.Struct, frozen=True):

@@ -37,11 +37,11 @@ class WhatIfOutcomeDocument(msgspec.Struct, frozen=True, kw_only=True):
     months: list[WhatIfMonthDocument]
     over: str
     beyond_limit: BeyondLimit
-    from_grants: Annotated[str, Meta(description="The usage that grants cover, such as prepaid credits.")]
-    left: Annotated[str | None, Meta(description="What is left now; null: unlimited.")]
-    over_from: Annotated[dt.date | None, Meta(description="The first day with overage.")]
-    refused_from: Annotated[dt.date | None, Meta(description="The first day with usage beyond the limit.")]
-    are_days_exact: Annotated[bool, Meta(description="False: the two days are estimates.")]
+    from_grants: str  # The usage that grants cover, such as prepaid credits.
+    left: str | None  # What is left now; null: unlimited.
+    over_from: dt.date | None  # The first day with overage.
+    refused_from: dt.date | None  # The first day with usage beyond the limit.
+    are_days_exact: bool  # False: the two days are estimates.
 
 
 class WhatIfCapDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,28 +67,22 @@ class WhatIfTotalsDocument(msgspec.Struct, frozen=True, kw_only=True):
     """All accounts' last months of a feature under one plan."""
 
     accounts_over: int
-    accounts_refused: Annotated[
-        int, Meta(description="Accounts with usage beyond a limit, or beyond a new cap.")
-    ]
+    accounts_refused: int  # Accounts with usage beyond a limit, or beyond a new cap.
     over: str
     beyond_limit: BeyondLimit
-    accounts_over_by_month: Annotated[list[int], Meta(description="Each account's current month comes last.")]
+    accounts_over_by_month: list[int]  # Each account's current month comes last.
 
 
 class WhatIfFeatureDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A feature whose allowance changes."""
 
     feature: str
-    accounts: Annotated[
-        int, Meta(description="The number of accounts that were replayed, regardless of `limit`.")
-    ]
+    accounts: int  # The number of accounts that were replayed, regardless of `limit`.
     worse: int
     better: int
     actual: WhatIfTotalsDocument
     what_if: WhatIfTotalsDocument
-    rows: Annotated[
-        list[WhatIfAccountDocument], Meta(description="The accounts that are hurt most come first.")
-    ]
+    rows: list[WhatIfAccountDocument]  # The accounts that are hurt most come first.
 
 
 class WhatIfUnknownDocument(msgspec.Struct, frozen=True, kw_only=True):

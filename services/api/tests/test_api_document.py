@@ -5,11 +5,14 @@ import subprocess
 import sys
 import urllib.request
 from pathlib import Path
+from typing import Annotated
 
+import msgspec
 import pytest
 
 from tallymark_api.pages.openapi import describe
 from tallymark_api.route_table import ROUTES
+from tallymark_documents.fields.schemas import schema_components
 
 
 @pytest.mark.long
@@ -46,3 +49,41 @@ def test_generators_find_a_name_for_each_operation_and_document():
     names = [operation["operationId"] for path in document["paths"].values() for operation in path.values()]
     assert len(set(names)) == len(names)
     assert [name for name in document["components"]["schemas"] if "." in name] == []
+
+
+class Described(msgspec.Struct):
+    """A document.
+
+    wrapped: this line isn't a field.
+    """
+
+    behind: int  # a comment behind its field; None: none
+    # A comment above
+    # its field.
+    above: Annotated[str, msgspec.Meta(description="That of the type.")] = msgspec.field(name="from")
+    wrapped: tuple[
+        int,
+        int,
+    ]  # Behind the last line.
+    plain: int  # type: ignore[misc]
+
+
+class Inheriting(Described):
+    """A document that declares a field again."""
+
+    behind: int
+
+
+def test_the_comment_of_a_field_is_its_description():
+    _, components = schema_components([list[Described | None], Inheriting], "{name}")
+    own, inherited = (
+        {name: one.get("description") for name, one in components[kind]["properties"].items()}
+        for kind in ("Described", "Inheriting")
+    )
+    assert own == {
+        "behind": "A comment behind its field; null: none.",
+        "from": "A comment above its field.",
+        "wrapped": "Behind the last line.",
+        "plain": None,
+    }
+    assert inherited == own | {"behind": None}

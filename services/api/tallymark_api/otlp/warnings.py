@@ -6,10 +6,9 @@ Exporters log little, so the screens show these warnings. Pure.
 from __future__ import annotations
 
 from decimal import Decimal
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
-from msgspec import Meta
 
 from tallymark_protocol.periods.instants import rfc3339
 
@@ -22,13 +21,11 @@ _VALUE_MAX: Final = 10**30
 class TelemetryNote(msgspec.Struct, frozen=True, kw_only=True):
     """Points of one type that weren't counted, or may be miscounted, for the same reason."""
 
-    type: Annotated[str, Meta(description="The type, as it would appear in a metric's `source`.")]
-    metric: Annotated[str | None, Meta(description="null: no metric counts the type.")]
+    type: str  # The type, as it would appear in a metric's `source`.
+    metric: str | None  # null: no metric counts the type.
     detail: str
     points: int
-    usage: Annotated[
-        str | None, Meta(description="The sum of the points' values, if only the account is missing.")
-    ]
+    usage: str | None  # The sum of the points' values, if only the account is missing.
     last_at: str
 
 

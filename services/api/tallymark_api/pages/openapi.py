@@ -8,23 +8,13 @@ import msgspec
 
 from tallymark_api import limits
 from tallymark_api.requests.route import Repeats, Route
+from tallymark_documents.fields.schemas import schema_components
 from tallymark_documents.problems import TITLES, Problem
 
 _REF: Final = "#/components/schemas/{name}"
 _JSON: Final = "application/json"
-_PROBLEMS: Final = (
-    400,
-    401,
-    403,
-    404,
-    408,
-    409,
-    413,
-    422,
-    429,
-    500,
-    503,
-)  # any route may answer most of them
+# Any route may answer with most of these statuses.
+_PROBLEMS: Final = (400, 401, 403, 404, 408, 409, 413, 422, 429, 500, 503)
 
 
 def describe(routes: list[Route], version: str) -> dict[str, Any]:
@@ -32,7 +22,7 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
     kinds: list[Any] = [Problem]
     for route in routes:
         kinds += [kind for kind in (route.body, *route.answers.values()) if kind not in (None, bytes)]
-    schemas, components = msgspec.json.schema_components(kinds, ref_template=_REF)
+    schemas, components = schema_components(kinds, _REF)
     for component in components.values():
         for field in component.get("properties", {}).values():
             _describe_default(field)
@@ -131,12 +121,10 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
         for part in route.path.split("/")
         if part.startswith("{")
     ]
-    fields = msgspec.inspect.type_info(route.params)
-    assert isinstance(fields, msgspec.inspect.StructType), "query parameters are a struct"
-    schema = msgspec.json.schema_components([route.params])[1][route.params.__name__]["properties"]
-    for field in fields.fields:
-        described = dict(schema[field.encode_name])
-        entry = {"name": field.encode_name, "in": "query", "required": field.required, "schema": described}
+    schema = schema_components([route.params], _REF)[1][route.params.__name__]
+    for name, field in schema["properties"].items():
+        described = dict(field)
+        entry = {"name": name, "in": "query", "required": name in schema["required"], "schema": described}
         if "description" in described:
             entry["description"] = described.pop("description")
         found.append(entry)

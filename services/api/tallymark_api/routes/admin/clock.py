@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from tallymark import internal
 from tallymark.cluster.clock import advance_call
@@ -19,18 +16,18 @@ from tallymark_protocol.periods.instants import rfc3339, to_ns
 class Advance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A duration, or a time. Without either, the clock stays, and only the work that is due is done."""
 
-    months: Annotated[int, Meta(description="Calendar months in UTC. The other parts are added to them.")] = 0
+    months: int = 0  # Calendar months in UTC. The other parts are added to them.
     days: float = 0
     hours: float = 0
     minutes: float = 0
     seconds: float = 0
-    to: Annotated[str | None, Meta(description="RFC 3339, or a date for its start in UTC.")] = None
+    to: str | None = None  # RFC 3339, or a date for its start in UTC.
 
 
 class ClockOut(msgspec.Struct, frozen=True):
     """The test clock."""
 
-    now: Annotated[str, Meta(description="Its time: RFC 3339.")]
+    now: str  # Its time: RFC 3339.
 
 
 async def advance(context: ApiContext, call: Call) -> Answer:

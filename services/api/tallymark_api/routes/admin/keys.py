@@ -34,31 +34,27 @@ class NewKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str
     allow: list[RightName]
-    accounts: Annotated[list[str], Meta(description="Restrict the key to these accounts; empty: all.")] = []
-    metrics: Annotated[list[str], Meta(description="Restrict the key to these metrics; empty: all.")] = []
-    expires_in: Annotated[int, Meta(description="Seconds.", ge=1, le=10**9)] | None = None  # null: never
+    accounts: list[str] = []  # Restrict the key to these accounts; empty: all.
+    metrics: list[str] = []  # Restrict the key to these metrics; empty: all.
+    expires_in: Annotated[int, Meta(ge=1, le=10**9)] | None = None  # Seconds. Null: never.
 
 
 class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A customer token to issue."""
 
     account: str
-    expires_in: Annotated[int, Meta(description="Seconds.", ge=1, le=TOKEN_SECONDS_MAX)] = 3_600
-    sets_caps: Annotated[
-        bool, Meta(description="Whether the customer may set caps. Needs the right `credit`.")
-    ] = False
+    expires_in: Annotated[int, Meta(ge=1, le=TOKEN_SECONDS_MAX)] = 3600  # Seconds.
+    sets_caps: bool = False  # Whether the customer may set caps. Needs the right `credit`.
 
 
 class RightsOut(msgspec.Struct, frozen=True, kw_only=True):
     """What the caller's key or customer token allows."""
 
     allow: list[RightName]
-    accounts: Annotated[list[str] | None, Meta(description="The only accounts that it covers. Null: all.")]
-    metrics: Annotated[list[str] | None, Meta(description="The only metrics that it covers. Null: all.")]
-    is_customer: Annotated[bool, Meta(description="Whether it is a customer token.")]
-    sets_caps: Annotated[
-        bool, Meta(description="Whether it may set caps; a customer token sets only the customer's own.")
-    ]
+    accounts: list[str] | None  # The only accounts that it covers. Null: all.
+    metrics: list[str] | None  # The only metrics that it covers. Null: all.
+    is_customer: bool  # Whether it is a customer token.
+    sets_caps: bool  # Whether it may set caps; a customer token sets only the customer's own.
 
 
 async def list_keys(context: ApiContext, _: Call) -> Answer:

@@ -22,21 +22,18 @@ from tallymark_protocol.rules.access import Right
 class OperationParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The query parameters of `/v1/operations`."""
 
-    account: Annotated[str | None, Meta(description="Only changes that name this account.")] = None
-    key: Annotated[str | None, Meta(description="Only changes by the key with this name.")] = None
-    running: Annotated[Literal["true", "false"], Meta(description="Only unfinished operations.")] = "false"
+    account: str | None = None  # Only changes that name this account.
+    key: str | None = None  # Only changes by the key with this name.
+    running: Literal["true", "false"] = "false"  # Only unfinished operations.
     limit: Annotated[int, Meta(ge=1, le=AUDIT_PAGE_MAX)] = 100
-    cursor: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
+    cursor: str = ""  # The `next` value of the previous page.
 
 
 class OperationsOut(msgspec.Struct, frozen=True):
     """A page of the audit log, the newest entry first."""
 
     operations: list[OperationOut]
-    next: Annotated[
-        str | None,
-        Meta(description="The cursor of the next page. A page may be empty even if more pages follow."),
-    ]
+    next: str | None  # The cursor of the next page. A page may be empty even if more pages follow.
 
 
 async def list_operations(context: ApiContext, call: Call) -> Answer:

@@ -27,10 +27,8 @@ class LatestParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     account: str | None = None
     metric: str | None = None
-    id: Annotated[str | None, Meta(description="Only events with this id.")] = None
-    refused: Annotated[Literal["true", "false"], Meta(description="Only events that were not stored.")] = (
-        "false"
-    )
+    id: str | None = None  # Only events with this id.
+    refused: Literal["true", "false"] = "false"  # Only events that were not stored.
     limit: Annotated[int, Meta(ge=1, le=LATEST_EVENTS_MAX)] = 50
 
 
@@ -38,9 +36,7 @@ class Arrival(msgspec.Struct, frozen=True):
     """An event that has reached the log."""
 
     event: EventOut
-    outcome: Annotated[
-        str, Meta(description="`accepted`, `duplicate`, or the code of a refusal, such as `period_sealed`.")
-    ]
+    outcome: str  # `accepted`, `duplicate`, or the code of a refusal, such as `period_sealed`.
     detail: str
 
 
@@ -48,20 +44,12 @@ class Latest(msgspec.Struct, frozen=True):
     """The latest events, the newest first."""
 
     events: list[Arrival]
-    requests: Annotated[
-        list[RefusedRequest],
-        Meta(
-            description="Requests and events that this instance refused in the last 15 minutes, before they reached the log. Empty if "
-            "`account` or `metric` is given."
-        ),
-    ]
-    telemetry: Annotated[
-        list[TelemetryNote],
-        Meta(
-            description="OpenTelemetry points of the last day that this instance didn't count, or may have miscounted. Empty if "
-            "`account` or `metric` is given."
-        ),
-    ]
+    # Requests and events that this instance refused in the last 15 minutes, before they reached the log.
+    # Empty if `account` or `metric` is given.
+    requests: list[RefusedRequest]
+    # OpenTelemetry points of the last day that this instance didn't count, or may have miscounted. Empty if
+    # `account` or `metric` is given.
+    telemetry: list[TelemetryNote]
 
 
 async def latest(context: ApiContext, call: Call) -> Answer:

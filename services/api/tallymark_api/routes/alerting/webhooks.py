@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from tallymark.cluster.webhooks import secret_of
 from tallymark_api import limits
@@ -19,13 +16,11 @@ class NewWebhook(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A webhook to create."""
 
     url: str
-    accounts: Annotated[list[str], Meta(description="Only alerts for these accounts; empty: all.")] = []
-    metrics: Annotated[list[str], Meta(description="Only alerts for these metrics; empty: all.")] = []
+    accounts: list[str] = []  # Only alerts for these accounts; empty: all.
+    metrics: list[str] = []  # Only alerts for these metrics; empty: all.
     description: str = ""
-    secret: Annotated[
-        str | None, Meta(description="`whsec_` followed by base64; null: the server generates a secret.")
-    ] = None
-    from_start: Annotated[bool, Meta(description="Also post all earlier alerts.")] = False
+    secret: str | None = None  # `whsec_` followed by base64; null: the server generates a secret.
+    from_start: bool = False  # Also post all earlier alerts.
 
 
 class WebhooksOut(msgspec.Struct, frozen=True):

@@ -29,13 +29,9 @@ _BY_CUSTOMER = Meta(
 class CapParams(AccountParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/caps`."""
 
-    feature: Annotated[str | None, Meta(description="Default: all features that the key covers.")] = None
-    value: Annotated[
-        str | None, Meta(description="For caps with `per`: only this value, such as one member.")
-    ] = None
-    limit: Annotated[
-        int, Meta(ge=0, le=CAP_VALUES_LISTED_MAX, description="The most values to list for each cap.")
-    ] = 100
+    feature: str | None = None  # Default: all features that the key covers.
+    value: str | None = None  # For caps with `per`: only this value, such as one member.
+    limit: Annotated[int, Meta(ge=0, le=CAP_VALUES_LISTED_MAX)] = 100  # The most values to list for each cap.
 
 
 class NewCap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -44,9 +40,7 @@ class NewCap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     account: Account
     feature: str
     cap: CapDocument
-    expires_at: Annotated[
-        str | None, Meta(description="When the former cap holds again. Default: never.")
-    ] = None
+    expires_at: str | None = None  # When the former cap holds again. Default: never.
     by_customer: Annotated[bool, _BY_CUSTOMER] = False
 
 
@@ -57,9 +51,7 @@ class RemovedCap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     feature: str
     code: str
     by_customer: Annotated[bool, _BY_CUSTOMER] = False
-    temporary: Annotated[
-        bool, Meta(description="End only a cap with `expires_at`. The cap that it replaced holds again.")
-    ] = False
+    temporary: bool = False  # End only a cap with `expires_at`. The cap that it replaced holds again.
 
 
 class CapStateDocuments(msgspec.Struct, frozen=True):

@@ -7,10 +7,9 @@ only for the plans, features and metrics that the response names anyway.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import AggType, Bill, CapState, Entitlement, MetricSchema, Period, internal
 from tallymark.answers.bills import bills_of
@@ -50,27 +49,19 @@ class ViewParams(AccountParams, frozen=True, kw_only=True):
     With `features` or `metrics`, only the named ones are shown.
     """
 
-    features: Annotated[
-        str | None, Meta(description="Comma-separated codes. Default: those that the account has or uses.")
-    ] = None
-    metrics: Annotated[
-        str | None,
-        Meta(description="Comma-separated codes. Default: those with usage in the month or the one before."),
-    ] = None
-    at: Annotated[str | None, Meta(description="An instant within `month` (RFC 3339). Default: now.")] = None
+    features: str | None = None  # Comma-separated codes. Default: those that the account has or uses.
+    # Comma-separated codes. Default: those with usage in the month or the one before.
+    metrics: str | None = None
+    at: str | None = None  # An instant within `month` (RFC 3339). Default: now.
 
 
 class FeatureView(msgspec.Struct, frozen=True, kw_only=True):
     """What an account has of a feature now."""
 
-    kind: Annotated[
-        Literal["usage", "seats", "number", "switch"],
-        Meta(description="Metrics draw only on `usage`. `seats`: a plan gives 1 for each seat."),
-    ]
+    # Metrics draw only on `usage`. `seats`: a plan gives 1 for each seat.
+    kind: Literal["usage", "seats", "number", "switch"]
     entitlement: EntitlementDocument
-    count: Annotated[
-        str | None, Meta(description="Without draws: the present level of the metric with the same code.")
-    ]
+    count: str | None  # Without draws: the present level of the metric with the same code.
     caps: list[CapStateDocument]
     time_zone: str
 
@@ -80,8 +71,8 @@ class MetricView(msgspec.Struct, frozen=True, kw_only=True):
 
     metric: str
     total: str | None
-    total_before: Annotated[str | None, Meta(description="In the month before; null: unknown.")]
-    days: Annotated[list[UsageRow], Meta(description="Empty if retention has deleted the daily totals.")]
+    total_before: str | None  # In the month before; null: unknown.
+    days: list[UsageRow]  # Empty if retention has deleted the daily totals.
     time_zone: str
 
 
@@ -91,10 +82,10 @@ class MonthView(msgspec.Struct, frozen=True, kw_only=True):
     period: Interval
     time_zone: str
     is_calendar: bool
-    earlier: Annotated[str, Meta(description="The value of `at` for the month before.")]
-    later: Annotated[str | None, Meta(description="The same for the next month; null: it hasn't begun.")]
+    earlier: str  # The value of `at` for the month before.
+    later: str | None  # The same for the next month; null: it hasn't begun.
     metrics: list[MetricView]
-    bill: Annotated[BillDocument | None, Meta(description="Null unless it is closed or has adjustments.")]
+    bill: BillDocument | None  # Null unless it is closed or has adjustments.
 
 
 class DisplayNames(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,16 +102,12 @@ class CustomerView(msgspec.Struct, frozen=True, kw_only=True):
     account: str
     as_of: str
     has_test_clock: bool
-    sets_caps: Annotated[bool, Meta(description="Whether the caller is a customer token that may set caps.")]
-    subscriptions: Annotated[
-        list[SubscriptionDocument], Meta(description="Empty for a key that is restricted to metrics.")
-    ]
+    sets_caps: bool  # Whether the caller is a customer token that may set caps.
+    subscriptions: list[SubscriptionDocument]  # Empty for a key that is restricted to metrics.
     features: list[FeatureView]
     month: MonthView
     names: DisplayNames
-    unanswered: Annotated[
-        dict[str, str], Meta(description="For each feature, metric or bill that can't be shown, the reason.")
-    ]
+    unanswered: dict[str, str]  # For each feature, metric or bill that can't be shown, the reason.
 
 
 def _codes(listed: str | None, other: str | None) -> list[str] | None:

@@ -36,38 +36,26 @@ class CustomerParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         str, Meta(description=f"One of {', '.join(ORDERS)}. With a `-` before it, the largest comes first.")
     ] = "-share"
     search: Search = ""
-    plan: Annotated[str, Meta(description="Only accounts on this base plan.")] = ""
-    min_share: Annotated[
-        str, Meta(pattern=r"^\d{1,9}(\.\d+)?$", description="The least share used, such as 0.8.")
-    ] = "0"
+    plan: str = ""  # Only accounts on this base plan.
+    # The least share used, such as 0.8.
+    min_share: Annotated[str, Meta(pattern="^\\d{1,9}(\\.\\d+)?$")] = "0"
     has_overage: Flag = None
     was_refused: Annotated[Flag, Meta(description=f"In the last {REFUSAL_DAYS} days.")] = None
-    runs_out_before: Annotated[
-        str | None, Meta(description="Only accounts that have run out, or will before this instant.")
-    ] = None
-    allowed: Annotated[Flag, Meta(description="As in an entitlement.")] = None
-    used_since: Annotated[
-        str | None,
-        Meta(description="Only accounts with usage in a billing month that ends after this instant."),
-    ] = None
-    outgrown: Annotated[
-        Flag,
-        Meta(
-            description="Whether the account runs out within 30 days, or was refused or had overage in the last 30."
-        ),
-    ] = None
+    runs_out_before: str | None = None  # Only accounts that have run out, or will before this instant.
+    allowed: Flag = None  # As in an entitlement.
+    used_since: str | None = None  # Only accounts with usage in a billing month that ends after this instant.
+    # Whether the account runs out within 30 days, or was refused or had overage in the last 30.
+    outgrown: Flag = None
     limit: Annotated[int, Meta(ge=0, le=CUSTOMERS_PAGE_MAX)] = 100
-    cursor: Annotated[str, Meta(description="From the previous page.")] = ""
+    cursor: str = ""  # From the previous page.
 
 
 class CustomerDocument(EntitlementDocument, frozen=True, kw_only=True):
     """An account's entitlement, with its plan and its refusals."""
 
-    plan: Annotated[str | None, Meta(description="The code of the base plan, or of the default plan.")]
+    plan: str | None  # The code of the base plan, or of the default plan.
     plan_name: str
-    share: Annotated[
-        float | None, Meta(description="`total_used` divided by `amount`; null if that is unlimited or 0.")
-    ]
+    share: float | None  # `total_used` divided by `amount`; null if that is unlimited or 0.
     refusals: Annotated[int, Meta(description=f"In the last {REFUSAL_DAYS} days.")]
     last_refused_at: str | None
 
@@ -76,8 +64,8 @@ class CustomerDocuments(msgspec.Struct, frozen=True):
     """A page of a feature's customers."""
 
     rows: list[CustomerDocument]
-    total: Annotated[int, Meta(description="The number of accounts that meet the filters, on all pages.")]
-    cursor: Annotated[str | None, Meta(description="Fetches the next page; null on the last page.")]
+    total: int  # The number of accounts that meet the filters, on all pages.
+    cursor: str | None  # Fetches the next page; null on the last page.
 
 
 class LeastParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -92,8 +80,8 @@ class LeastLeft(msgspec.Struct, frozen=True):
     """Accounts with their entitlements, ordered by the amount left, the smallest first."""
 
     rows: list[EntitlementDocument]
-    accounts: Annotated[int, Meta(description="The total number of accounts, regardless of `limit`.")]
-    refused: Annotated[int, Meta(description="The number of accounts that would be refused now.")]
+    accounts: int  # The total number of accounts, regardless of `limit`.
+    refused: int  # The number of accounts that would be refused now.
 
 
 async def list_customers(context: ApiContext, call: Call) -> Answer:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always, covered_metrics
@@ -26,7 +23,7 @@ class EntitlementDocuments(msgspec.Struct, frozen=True):
 class OwnEntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The query parameters of `/v1/entitlements`."""
 
-    account: Annotated[str | None, Meta(description="Optional with a customer token.")] = None
+    account: str | None = None  # Optional with a customer token.
     feature: str
 
 

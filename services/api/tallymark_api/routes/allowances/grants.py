@@ -7,7 +7,7 @@ from functools import partial
 from typing import Annotated, Any
 
 import msgspec
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, UnsetType
 
 from tallymark import NotFoundError
 from tallymark_api import limits
@@ -30,10 +30,10 @@ class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     account: Account
     feature: str
     amount: Annotated[Any, AMOUNT]
-    id: Annotated[str, Meta(description="Only one grant is ever created with this id.")]
+    id: str  # Only one grant is ever created with this id.
     every: Every | None = None
-    starts_at: Annotated[str, Meta(description="RFC 3339. Default: now.")] | None = None
-    expires_at: Annotated[str, Meta(description="RFC 3339. Default: never.")] | None = None
+    starts_at: str | None = None  # RFC 3339. Default: now.
+    expires_at: str | None = None  # RFC 3339. Default: never.
     limit: Annotated[Limit, LIMIT] = "hard"
     max_overage: Annotated[Any, MAX_OVERAGE] = None
 
@@ -45,7 +45,7 @@ class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     feature: str
     id: str
     amount: Annotated[Any, AMOUNT] | UnsetType = UNSET
-    expires_at: Annotated[str | None, Meta(description="RFC 3339. Null: never.")] | UnsetType = UNSET
+    expires_at: str | UnsetType | None = UNSET  # RFC 3339. Null: never.
     limit: Annotated[Limit, LIMIT] | None = None
     max_overage: Annotated[Any, MAX_OVERAGE] = None
 
@@ -53,7 +53,7 @@ class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 class GrantMade(msgspec.Struct, frozen=True):
     """A grant that is active, or starts later."""
 
-    granted: bool  # by this request; false: an earlier one had made this very grant
+    granted: bool  # False if an earlier request had made the same grant.
 
 
 class GrantDocuments(msgspec.Struct, frozen=True):

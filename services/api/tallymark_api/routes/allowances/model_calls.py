@@ -30,16 +30,16 @@ class ModelCall(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
             description=f"The most that the call can use, by kind: {', '.join(KINDS)}. The first is all its input."
         ),
     ]
-    tier: Annotated[str, Meta(description="The tier of service, such as `priority`.")] = ""
-    properties: Annotated[dict[str, str], Meta(description="Those of the usage.")] = {}
+    tier: str = ""  # The tier of service, such as `priority`.
+    properties: dict[str, str] = {}  # Those of the usage.
 
 
 class Variant(msgspec.Struct, frozen=True):
     """The calls of a model that have the same rates."""
 
-    name: Annotated[str, Meta(description="Their property `priced_as`.")]
+    name: str  # Their property `priced_as`.
     tier: str
-    above: Annotated[int, Meta(description="They have more input tokens than this.")]
+    above: int  # They have more input tokens than this.
 
 
 class Quote(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,8 +47,8 @@ class Quote(msgspec.Struct, frozen=True, kw_only=True):
 
     amount: str
     unit: UnitName
-    metrics: Annotated[dict[str, str], Meta(description="By kind, the metric that counts it.")]
-    variants: Annotated[list[Variant], Meta(description="A call is of the last variant that fits it.")]
+    metrics: dict[str, str]  # By kind, the metric that counts it.
+    variants: list[Variant]  # A call is of the last variant that fits it.
 
 
 async def quote(context: ApiContext, call: Call) -> Answer:

@@ -38,27 +38,21 @@ class SubscriberCounts(msgspec.Struct, frozen=True):
 class MigrationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Which subscribers get which version, and when."""
 
-    version: Annotated[int | None, Meta(description="Default: the current version.")] = None
-    from_version: Annotated[int | None, Meta(description="Default: every earlier version.")] = None
-    when: Annotated[
-        Literal["now", "month_end", "term_end"] | None,
-        Meta(description="Default: a smaller allowance waits for the end of each account's term."),
-    ] = None
-    preview: Annotated[bool, Meta(description="Only return what would change.")] = False
+    version: int | None = None  # Default: the current version.
+    from_version: int | None = None  # Default: every earlier version.
+    # Default: a smaller allowance waits for the end of each account's term.
+    when: Literal["now", "month_end", "term_end"] | None = None
+    preview: bool = False  # Only return what would change.
 
 
 class WhatIfRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Which plan is tried, on which accounts, and for how long."""
 
-    plan: Annotated[PlanDocument, Meta(description="A changed plan, a new plan, or a stored version.")]
-    instead_of: Annotated[
-        str | None, Meta(description="The plan whose accounts are replayed. Default: the code of `plan`.")
-    ] = None
-    versions: Annotated[list[int] | None, Meta(description="Only the subscribers of these versions.")] = None
-    months: Annotated[int, Meta(description="Whole billing months before the current one, up to 12.")] = 3
-    limit: Annotated[
-        int, Meta(ge=0, le=limits.SHORT_PAGE, description="Accounts listed for each feature.")
-    ] = 100
+    plan: PlanDocument  # A changed plan, a new plan, or a stored version.
+    instead_of: str | None = None  # The plan whose accounts are replayed. Default: the code of `plan`.
+    versions: list[int] | None = None  # Only the subscribers of these versions.
+    months: int = 3  # Whole billing months before the current one, up to 12.
+    limit: Annotated[int, Meta(ge=0, le=limits.SHORT_PAGE)] = 100  # Accounts listed for each feature.
 
 
 async def _plan_in(context: ApiContext, call: Call) -> Plan:

@@ -24,35 +24,24 @@ class NewShare(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
 
     account: Account
     metric: str
-    id: Annotated[str, Meta(description="The id of the reservation. A retry reserves nothing more.")]
-    wanted: Annotated[
-        Any,
-        Meta(
-            description="In units of the metric; for a COUNT metric, in events.",
-            extra_json_schema={"type": ["number", "string"]},
-        ),
-    ]
+    id: str  # The id of the reservation. A retry reserves nothing more.
+    # In units of the metric; for a COUNT metric, in events.
+    wanted: Annotated[Any, Meta(extra_json_schema={"type": ["number", "string"]})]
 
 
 class ShareAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """What the client may take without asking."""
 
-    granted: Annotated[
-        str, Meta(description="As `wanted`. 0: nothing is reserved, and `/v1/take` decides each take.")
-    ]
-    feature: Annotated[str | None, Meta(description="Null: the metric doesn't draw on a feature.")]
-    left: Annotated[
-        str | None, Meta(description="The amount of the feature left besides the share. Null: unlimited.")
-    ]
-    over: Annotated[str, Meta(description="The account's overage in the current window.")]
-    resets_at: Annotated[str | None, Meta(description="When an allowance next resets; null: never.")]
-    usable_seconds: Annotated[
-        float, Meta(description="For how long the answer holds, from when the request was sent.")
-    ]
-    now: Annotated[str, Meta(description="The server's time, by which the client times the share's events.")]
-    count_only: Annotated[bool, Meta(description="Whether each event takes 1, whatever its value.")]
-    rate: Annotated[int, Meta(description="The amount of the feature reserved for each unit of `granted`.")]
-    rate_decimals: Annotated[int, Meta(description="The decimals of `rate`: those of the feature's unit.")]
+    granted: str  # As `wanted`. 0: nothing is reserved, and `/v1/take` decides each take.
+    feature: str | None  # Null: the metric doesn't draw on a feature.
+    left: str | None  # The amount of the feature left besides the share. Null: unlimited.
+    over: str  # The account's overage in the current window.
+    resets_at: str | None  # When an allowance next resets; null: never.
+    usable_seconds: float  # For how long the answer holds, from when the request was sent.
+    now: str  # The server's time, by which the client times the share's events.
+    count_only: bool  # Whether each event takes 1, whatever its value.
+    rate: int  # The amount of the feature reserved for each unit of `granted`.
+    rate_decimals: int  # The decimals of `rate`: those of the feature's unit.
 
 
 class ShareInUse(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -60,8 +49,8 @@ class ShareInUse(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     account: Account
     metric: str
-    feature: Annotated[str, Meta(description="As in the share.")]
-    rate: Annotated[int, Meta(ge=1, le=VALUE_MAX, description="As in the share.")]
+    feature: str  # As in the share.
+    rate: Annotated[int, Meta(ge=1, le=VALUE_MAX)]  # As in the share.
 
 
 class SharesToCheck(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -73,7 +62,7 @@ class SharesToCheck(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 class EndedShares(msgspec.Struct, frozen=True):
     """The shares that must answer no more takes."""
 
-    ended: Annotated[list[int], Meta(description="Their positions in the request, from 0.")]
+    ended: list[int]  # Their positions in the request, from 0.
 
 
 async def check_shares(context: ApiContext, call: Call) -> Answer:

@@ -33,90 +33,54 @@ class SubscribeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
 
     account: Account
     plan: str
-    quantity: Annotated[
-        int | None, Meta(description="Seats, or add-ons. Default: the account's quantity, or 1.")
-    ] = None
-    overrides: Annotated[
-        dict[str, PlanAllowanceDocument] | None,
-        Meta(
-            description="By feature, allowances that replace the plan's. Default: they stay if the plan does."
-        ),
-    ] = None
+    quantity: int | None = None  # Seats, or add-ons. Default: the account's quantity, or 1.
+    # By feature, allowances that replace the plan's. Default: they stay if the plan does.
+    overrides: dict[str, PlanAllowanceDocument] | None = None
     when: Annotated[
         str | None, Meta(description=f"{_WHEN} Default: only a downgrade waits for the term's end.")
     ] = None
-    first_month: Annotated[
-        FirstMonth,
-        Meta(description="The whole new allowance, a prorated one, or a new term with a full allowance."),
-    ] = "whole"
+    # The whole new allowance, a prorated one, or a new term with a full allowance.
+    first_month: FirstMonth = "whole"
     trial_days: int | None = None
     trial_ends_at: str | None = None
-    after_trial: Annotated[
-        AfterTrial, Meta(description="Whether the account returns to its former plan, or stays.")
-    ] = "end"
+    after_trial: AfterTrial = "end"  # Whether the account returns to its former plan, or stays.
     ends_at: str | None = None
-    version: Annotated[
-        int | None, Meta(description="Default: a subscriber's version, or the current one.")
-    ] = None
-    billing_day: Annotated[
-        int | None,
-        Meta(description="For a first subscription, or a new month. Default: the day on which it starts."),
-    ] = None
-    time_zone: Annotated[
-        str | None,
-        Meta(
-            description="For an account without a billing day. Default: UTC. With an anchor, `UTC` makes the terms count in UTC."
-        ),
-    ] = None
-    source: Annotated[
-        str | None, Meta(description="A label for the system that manages the subscription.")
-    ] = None
-    anchor: Annotated[
-        str | None,
-        Meta(
-            description="An instant at which a term begins. Default: unchanged, or the terms follow the billing months."
-        ),
-    ] = None
-    term: Annotated[
-        Term | None,
-        Meta(description="What one payment covers. Default: it stays if the plan does, or is the plan's."),
-    ] = None
+    version: int | None = None  # Default: a subscriber's version, or the current one.
+    # For a first subscription, or a new month. Default: the day on which it starts.
+    billing_day: int | None = None
+    # For an account without a billing day. Default: UTC. With an anchor, `UTC` makes the terms count in UTC.
+    time_zone: str | None = None
+    source: str | None = None  # A label for the system that manages the subscription.
+    # An instant at which a term begins. Default: unchanged, or the terms follow the billing months.
+    anchor: str | None = None
+    term: Term | None = None  # What one payment covers. Default: it stays if the plan does, or is the plan's.
 
 
 class ChangeSubscriptionRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Other seats or overrides for a subscription."""
 
     account: Account
-    plan: Annotated[str, Meta(description="The plan that the account is on.")]
-    quantity: Annotated[int | None, Meta(description="Seats, or add-ons. Default: unchanged.")] = None
-    overrides: Annotated[
-        dict[str, PlanAllowanceDocument] | None,
-        Meta(
-            description="By feature, allowances that replace the plan's. `{}` removes them. Default: unchanged."
-        ),
-    ] = None
+    plan: str  # The plan that the account is on.
+    quantity: int | None = None  # Seats, or add-ons. Default: unchanged.
+    # By feature, allowances that replace the plan's. `{}` removes them. Default: unchanged.
+    overrides: dict[str, PlanAllowanceDocument] | None = None
     when: Annotated[
         str | None, Meta(description=f"{_WHEN} Default: only a downgrade waits for the term's end.")
     ] = None
-    first_month: Annotated[
-        Literal["whole", "prorated"], Meta(description="The whole new allowance, or a prorated one.")
-    ] = "whole"
+    first_month: Literal["whole", "prorated"] = "whole"  # The whole new allowance, or a prorated one.
 
 
 class _ChosenSubscriptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """One of an account's subscriptions, or all."""
 
     account: Account
-    plan: Annotated[str | None, Meta(description="Default: all of the account's plans.")] = None
+    plan: str | None = None  # Default: all of the account's plans.
 
 
 class WithdrawRequest(_ChosenSubscriptions, frozen=True, kw_only=True):
     """The subscriptions whose scheduled changes are withdrawn."""
 
-    kind: Annotated[
-        ChangeKind | None,
-        Meta(description="`end` is the `ends_at` of a contract. Default: all kinds but `end`."),
-    ] = None
+    kind: ChangeKind | None = None  # `end` is the `ends_at` of a contract. Default: all kinds but `end`.
 
 
 class PauseRequest(_ChosenSubscriptions, frozen=True, kw_only=True):
@@ -136,22 +100,20 @@ class CancelRequest(_ChosenSubscriptions, frozen=True, kw_only=True):
 class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The account that is read."""
 
-    account: Annotated[str | None, Meta(description="Optional with a customer token.")] = None
+    account: str | None = None  # Optional with a customer token.
 
 
 class SubscriptionParams(AccountParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/subscriptions`."""
 
-    include_paused: Annotated[
-        Literal["true", "false"], Meta(description="Also list paused subscriptions, after the others.")
-    ] = "false"
+    include_paused: Literal["true", "false"] = "false"  # Also list paused subscriptions, after the others.
 
 
 class SubscriberParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The query parameters of `/v1/subscribers`."""
 
-    plan: Annotated[str | None, Meta(description="Default: all plans.")] = None
-    cursor: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
+    plan: str | None = None  # Default: all plans.
+    cursor: str = ""  # The `next` value of the previous page.
 
 
 class SubscriptionDocuments(msgspec.Struct, frozen=True):
@@ -163,16 +125,13 @@ class SubscriptionDocuments(msgspec.Struct, frozen=True):
 class ChangedSubscription(msgspec.Struct, frozen=True):
     """A subscription after a change."""
 
-    subscription: Annotated[
-        SubscriptionDocument | None,
-        Meta(description="Null: a dated change has arrived before its subscription."),
-    ]
+    subscription: SubscriptionDocument | None  # Null: a dated change has arrived before its subscription.
 
 
 class SubscriberPage(SubscriptionDocuments, frozen=True):
     """A page of subscriptions. It may be empty even if more pages follow."""
 
-    next: Annotated[str | None, Meta(description="The cursor of the next page; null: there is none.")]
+    next: str | None  # The cursor of the next page; null: there is none.
 
 
 async def _documents(context: ApiContext, found: Sequence[Subscription]) -> list[SubscriptionDocument]:

@@ -31,10 +31,8 @@ class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     account: Account
     metric: str
     value: Annotated[Any, _VALUE] = 1
-    time: Annotated[str | None, Meta(description="When it happened: RFC 3339. Default: now.")] = None
-    id: Annotated[
-        str | None, Meta(description="Makes retries safe: a request with the same id takes nothing more.")
-    ] = None
+    time: str | None = None  # When it happened: RFC 3339. Default: now.
+    id: str | None = None  # Makes retries safe: a request with the same id takes nothing more.
     properties: dict[str, str] = {}
 
 
@@ -46,9 +44,7 @@ class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     amount: Annotated[Any, _VALUE]
     id: str
     seconds: Annotated[float, Meta(gt=0, le=RESERVED_SECONDS_MAX)] = 600.0
-    properties: Annotated[
-        dict[str, str], Meta(description="Those of the usage, by which caps count the amount.")
-    ] = {}
+    properties: dict[str, str] = {}  # Those of the usage, by which caps count the amount.
 
 
 class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -58,13 +54,9 @@ class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     feature: str
     id: str
     used: dict[str, Annotated[Any, _VALUE]] = {}
-    properties: Annotated[
-        dict[str, str], Meta(description="The properties of the events that record the usage.")
-    ] = {}
-    estimated: Annotated[
-        list[str], Meta(description="The metrics whose events get the property `tallymark.estimated`.")
-    ] = []
-    time: Annotated[str | None, Meta(description="When the usage happened: RFC 3339. Default: now.")] = None
+    properties: dict[str, str] = {}  # The properties of the events that record the usage.
+    estimated: list[str] = []  # The metrics whose events get the property `tallymark.estimated`.
+    time: str | None = None  # When the usage happened: RFC 3339. Default: now.
 
 
 class Refund(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -72,18 +64,14 @@ class Refund(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 
     account: Account
     metric: str
-    secret: Annotated[
-        str,
-        Meta(
-            description="The take's id is `tallymark.take.` and the first 32 hexadecimal digits of this text's SHA-256."
-        ),
-    ]
+    # The take's id is `tallymark.take.` and the first 32 hexadecimal digits of this text's SHA-256.
+    secret: str
 
 
 class RefundAnswer(msgspec.Struct, frozen=True):
     """The take doesn't count."""
 
-    found: Annotated[bool, Meta(description="Whether the take was stored before its first refund.")]
+    found: bool  # Whether the take was stored before its first refund.
 
 
 async def take(context: ApiContext, call: Call) -> Answer:

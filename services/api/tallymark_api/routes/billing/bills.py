@@ -31,39 +31,27 @@ class BillParams(RangeParams, frozen=True, kw_only=True):
     A bill that an anchor ends during the 1st counts for the month before.
     """
 
-    account: Annotated[
-        str | None,
-        Meta(
-            description="Default: all accounts that have a line or an adjustment; for a customer token, its account."
-        ),
-    ] = None
-    group_by: Annotated[
-        str,
-        Meta(
-            description="Comma-separated dimension keys. Each metric is grouped by the listed dimensions that it has."
-        ),
-    ] = ""
-    cursor: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
-    limit: Annotated[
-        int, Meta(ge=1, le=_PAGE_MAX, description="The maximum number of accounts per page.")
-    ] = _PAGE_MAX
+    # Default: all accounts that have a line or an adjustment; for a customer token, its account.
+    account: str | None = None
+    # Comma-separated dimension keys. Each metric is grouped by the listed dimensions that it has.
+    group_by: str = ""
+    cursor: str = ""  # The `next` value of the previous page.
+    limit: Annotated[int, Meta(ge=1, le=_PAGE_MAX)] = _PAGE_MAX  # The maximum number of accounts per page.
 
 
 class BillDocuments(msgspec.Struct, frozen=True):
     """A page of bills. It may be empty even if more pages follow."""
 
     bills: list[BillDocument]
-    unanswered: Annotated[
-        dict[str, str], Meta(description="For each account whose bill can't be computed, the reason.")
-    ]
-    next: Annotated[str | None, Meta(description="The cursor of the next page; null: there is none.")]
+    unanswered: dict[str, str]  # For each account whose bill can't be computed, the reason.
+    next: str | None  # The cursor of the next page; null: there is none.
 
 
 class MonthToClose(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The bills to close."""
 
-    month: Annotated[str, Meta(description="Such as 2026-11, or `last-month`.")]
-    account: Annotated[Account | None, Meta(description="Default: all accounts.")] = None
+    month: str  # Such as 2026-11, or `last-month`.
+    account: Account | None = None  # Default: all accounts.
 
 
 class ClosedDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,11 +59,8 @@ class ClosedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     closed: int
     closed_before: int
-    running: Annotated[int, Meta(description="Bills that haven't ended, and stay open.")]
-    unanswered: Annotated[
-        dict[str, str],
-        Meta(description="For each account whose bill can't be computed and stays open, the reason."),
-    ]
+    running: int  # Bills that haven't ended, and stay open.
+    unanswered: dict[str, str]  # For each account whose bill can't be computed and stays open, the reason.
 
 
 async def list_bills(context: ApiContext, call: Call) -> Answer:

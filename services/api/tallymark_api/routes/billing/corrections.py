@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalChange, internal
 from tallymark.history.named_corrections import terms_of
@@ -37,20 +36,14 @@ class EventChoice(PeriodParams, frozen=True, kw_only=True):
     They are voided, unless `value`, `factor` or `properties` say how to amend them.
     """
 
-    account: Annotated[str | None, Meta(description="null: all accounts.")]
-    where: Annotated[
-        dict[str, str | list[str]],
-        Meta(description="For each property, the value or list of values to match."),
-    ] = msgspec.field(default_factory=dict)
+    account: str | None  # null: all accounts.
+    # For each property, the value or list of values to match.
+    where: dict[str, str | list[str]] = msgspec.field(default_factory=dict)
     id_prefix: str = ""
-    load: Annotated[
-        str | None, Meta(description='Only events of this load; "" selects events outside any load.')
-    ] = None
-    repeats: Annotated[
-        bool, Meta(description="Only events that equal an earlier event in everything but the id.")
-    ] = False
+    load: str | None = None  # Only events of this load; "" selects events outside any load.
+    repeats: bool = False  # Only events that equal an earlier event in everything but the id.
     value: Any = None
-    factor: Annotated[str | None, Meta(description='Such as "1000" or "1/1000".')] = None
+    factor: str | None = None  # Such as "1000" or "1/1000".
     properties: dict[str, str | None] | None = None
 
 
@@ -60,16 +53,11 @@ class NewCorrection(EventChoice, frozen=True, forbid_unknown_fields=True, kw_onl
     name: str
     reason: str = ""
     author: str = ""
-    until: Annotated[
-        dict[int, int] | None, Meta(description="The `until` of the preview; null: all events stored so far.")
-    ] = None
-    previewed: Annotated[
-        Interval | None,
-        Meta(
-            description="The `period` of the preview. The request is refused if a relative period such as `last` has changed since the preview."
-        ),
-    ] = None
-    with_load: Annotated[str, Meta(description="A staged load that is applied in place of the events.")] = ""
+    until: dict[int, int] | None = None  # The `until` of the preview; null: all events stored so far.
+    # The `period` of the preview. The request is refused if a relative period such as `last` has changed
+    # since the preview.
+    previewed: Interval | None = None
+    with_load: str = ""  # A staged load that is applied in place of the events.
 
 
 class CorrectionsOut(msgspec.Struct, frozen=True):
@@ -93,13 +81,13 @@ class OfAccount(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 class AdjustmentParams(OfAccount, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The query parameters of a list of adjustments."""
 
-    settled: Annotated[Literal["true", "false"], Meta(description="Include settled adjustments.")] = "false"
+    settled: Literal["true", "false"] = "false"  # Include settled adjustments.
 
 
 class Settling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The adjustments to settle, and the credit note or invoice that contains them."""
 
-    ids: Annotated[list[str] | None, Meta(description="null: all open adjustments.")]
+    ids: list[str] | None  # null: all open adjustments.
     account: str | None = None
     credit_note: str | None = None
     invoice: str | None = None

@@ -6,10 +6,9 @@ import contextlib
 import io
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import InvalidRequestError
 from tallymark_api import limits
@@ -27,29 +26,16 @@ _CSV = "text/csv; charset=utf-8"
 class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The query parameters of `/v1/export`."""
 
-    period: Annotated[
-        str,
-        Meta(
-            description="As for `/v1/usage`, such as 2026-11. It selects each account's billing months that end in the period."
-        ),
-    ]
-    metric: Annotated[str | None, Meta(description="Default: all metrics.")] = None
-    feature: Annotated[
-        str | None,
-        Meta(
-            description="Export this feature instead of metrics: the amounts used and included, and the overage."
-        ),
-    ] = None
-    plans: Annotated[
-        Literal["true", "false"],
-        Meta(
-            description="Export a row for each plan line, with its seats and dates; with `feature`, with its usage of the feature."
-        ),
-    ] = "false"
-    hard_limit: Annotated[
-        Literal["true", "false"],
-        Meta(description="With `feature`: add a column for overage incurred under a hard limit."),
-    ] = "false"
+    # As for `/v1/usage`, such as 2026-11. It selects each account's billing months that end in the period.
+    period: str
+    metric: str | None = None  # Default: all metrics.
+    # Export this feature instead of metrics: the amounts used and included, and the overage.
+    feature: str | None = None
+    # Export a row for each plan line, with its seats and dates; with `feature`, with its usage of the
+    # feature.
+    plans: Literal["true", "false"] = "false"
+    # With `feature`: add a column for overage incurred under a hard limit.
+    hard_limit: Literal["true", "false"] = "false"
 
 
 async def export(context: ApiContext, call: Call) -> Answer:

@@ -20,37 +20,21 @@ class NewSender(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     metric: str
     url: Annotated[str, Meta(description=f"For Stripe: {STRIPE_URL}")]
-    kind: Annotated[SenderKind, Meta(description="The format that the URL accepts.")]
-    secret: Annotated[str, Meta(description="Stripe's secret key, or a bearer token.")] = ""
-    event_name: Annotated[
-        str, Meta(description="The event name of the Stripe meter; empty: the metric's code.")
-    ] = ""
-    name: Annotated[
-        str, Meta(description="Use a different name to create another sender of the same kind.")
-    ] = ""
-    accounts: Annotated[
-        list[str], Meta(description="Report only the usage of these accounts; empty: all.")
-    ] = []
-    start: Annotated[str | None, Meta(description="Report usage from this time on; null: from now on.")] = (
-        None
-    )
-    in_units: Annotated[
-        bool, Meta(description="Report decimal values to Stripe, rather than scaled integers.")
-    ] = False
-    report_time: Annotated[
-        ReportTime | None,
-        Meta(
-            description="Whether a report is timestamped with the first or the last second of its hour; null: the last."
-        ),
-    ] = None
+    kind: SenderKind  # The format that the URL accepts.
+    secret: str = ""  # Stripe's secret key, or a bearer token.
+    event_name: str = ""  # The event name of the Stripe meter; empty: the metric's code.
+    name: str = ""  # Use a different name to create another sender of the same kind.
+    accounts: list[str] = []  # Report only the usage of these accounts; empty: all.
+    start: str | None = None  # Report usage from this time on; null: from now on.
+    in_units: bool = False  # Report decimal values to Stripe, rather than scaled integers.
+    # Whether a report is timestamped with the first or the last second of its hour; null: the last.
+    report_time: ReportTime | None = None
 
 
 class Resumption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options for resuming a sender."""
 
-    start: Annotated[
-        str | None, Meta(description="Skip usage before this time; null: keep the current start.")
-    ] = None
+    start: str | None = None  # Skip usage before this time; null: keep the current start.
 
 
 class ReportSettlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -21,19 +21,19 @@ class MismatchOut(msgspec.Struct, frozen=True):
     """A difference from Stripe that a person has to resolve."""
 
     cause: Cause
-    detail: Annotated[str, Meta(description="What differs, and what to do.")]
-    stripe_id: Annotated[str | None, Meta(description="The customer, checkout or payment at Stripe.")]
+    detail: str  # What differs, and what to do.
+    stripe_id: str | None  # The customer, checkout or payment at Stripe.
     account_id: str | None
 
 
 class StripeOut(msgspec.Struct, frozen=True):
     """How far subscriptions and credit packs are equal to Stripe's."""
 
-    configured: Annotated[bool, Meta(description="Whether the setting `stripe_key` is set.")] = False
-    compared_at: Annotated[str | None, Meta(description="When the last complete comparison began.")] = None
-    comparing: Annotated[bool, Meta(description="Whether a requested comparison is unfinished.")] = False
-    waiting: Annotated[int, Meta(description="Stripe's objects that wait to be fetched after an event.")] = 0
-    error: Annotated[str | None, Meta(description="Why events or the comparison are being retried.")] = None
+    configured: bool = False  # Whether the setting `stripe_key` is set.
+    compared_at: str | None = None  # When the last complete comparison began.
+    comparing: bool = False  # Whether a requested comparison is unfinished.
+    waiting: int = 0  # Stripe's objects that wait to be fetched after an event.
+    error: str | None = None  # Why events or the comparison are being retried.
     mismatch_count: int = 0
     mismatches: Annotated[
         list[MismatchOut], Meta(description=f"The first {limits.STRIPE_MISMATCHES_MAX}.")

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import InvalidRequestError, MetricSchema
 from tallymark_api import limits
@@ -25,9 +24,7 @@ class EventToVoid(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     account: str
     metric: str
     id: str | None = None
-    place: Annotated[
-        str | None, Meta(description="Partition and offset, as returned by `GET /v1/events`.")
-    ] = None
+    place: str | None = None  # Partition and offset, as returned by `GET /v1/events`.
     reason: str = ""
 
 

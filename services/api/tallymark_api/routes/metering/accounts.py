@@ -25,7 +25,7 @@ class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     prefix: str = ""
     search: Search = ""
-    cursor: Annotated[str, Meta(description="The cursor from the previous page.")] = ""
+    cursor: str = ""  # The cursor from the previous page.
     limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
 
 
@@ -71,22 +71,16 @@ class NewBilling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     """The day on which an account's billing months start, and its time zone."""
 
     account: Account
-    day: Annotated[int, Meta(description="1 to 31. A shorter month uses its last day.")]
+    day: int  # 1 to 31. A shorter month uses its last day.
     time_zone: str
-    since: (
-        Annotated[str, Meta(description="The date from which the first billing day applies. Default: now.")]
-        | None
-    ) = None
+    since: str | None = None  # The date from which the first billing day applies. Default: now.
 
 
 class BillingParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of `/v1/billing`."""
 
-    account: Annotated[str | None, Meta(description="Optional with a customer token.")] = None
-    at: Annotated[
-        str | None,
-        Meta(description="An instant within the billing month to return (RFC 3339). Default: now."),
-    ] = None
+    account: str | None = None  # Optional with a customer token.
+    at: str | None = None  # An instant within the billing month to return (RFC 3339). Default: now.
 
 
 async def set_billing(context: ApiContext, call: Call) -> Answer:

@@ -40,10 +40,10 @@ class ChangeParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     metric: str
     start: Annotated[str, Meta(description=BOUND)] = msgspec.field(name="from")
-    end: Annotated[str, Meta(description="The end of the range, exclusive.")] = msgspec.field(name="to")
-    before_from: Annotated[str, Meta(description="The start of the range to compare with.")]
+    end: str = msgspec.field(name="to")  # The end of the range, exclusive.
+    before_from: str  # The start of the range to compare with.
     before_to: str
-    order: Annotated[Order, Meta(description="`change`: the largest rises and falls together.")] = "change"
+    order: Order = "change"  # `change`: the largest rises and falls together.
     search: Search = ""
     limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX)] = 100
 
@@ -60,9 +60,9 @@ class Changes(msgspec.Struct, frozen=True):
     """The accounts with usage in either range."""
 
     rows: list[AccountChange]
-    accounts: Annotated[int, Meta(description="The total number of accounts, regardless of `limit`.")]
-    began: Annotated[int, Meta(description="The number of accounts without usage in the earlier range.")]
-    stopped: Annotated[int, Meta(description="The number of accounts with usage only in the earlier range.")]
+    accounts: int  # The total number of accounts, regardless of `limit`.
+    began: int  # The number of accounts without usage in the earlier range.
+    stopped: int  # The number of accounts with usage only in the earlier range.
 
 
 async def changes(context: ApiContext, call: Call) -> Answer:

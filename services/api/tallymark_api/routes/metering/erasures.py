@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Repeats, Route
@@ -16,7 +13,7 @@ from tallymark_documents.accounts import Erasure, erasure_document
 class NewErasure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An account to erase."""
 
-    account: Annotated[str | int, Meta(description="The account's name or number.")]
+    account: str | int  # The account's name or number.
 
 
 class Erasures(msgspec.Struct, frozen=True):

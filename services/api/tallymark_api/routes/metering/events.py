@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Annotated, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
-from msgspec import Meta
 
 from tallymark import Event, IngestError, Reason, Receipt, internal
 from tallymark_api import limits
@@ -57,12 +56,8 @@ class StoreParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How to read a request's events."""
 
     whole: values.Whole = "false"
-    partial: Annotated[
-        Literal["true", "false"],
-        Meta(
-            description="`true`: refuse only the events that the key doesn't cover (422), not the whole request (403)."
-        ),
-    ] = "false"
+    # `true`: refuse only the events that the key doesn't cover (422), not the whole request (403).
+    partial: Literal["true", "false"] = "false"
 
 
 class SentEvents(NamedTuple):

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from tallymark import Join
 from tallymark_api import limits
@@ -21,17 +18,15 @@ class NewJoin(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     """Two accounts to join."""
 
     account: Account
-    into: Annotated[Account, Meta(description="The account that receives the usage.")]
-    move_credits: Annotated[bool, Meta(description="Also move the account's remaining credits.")] = True
+    into: Account  # The account that receives the usage.
+    move_credits: bool = True  # Also move the account's remaining credits.
 
 
 class Separation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """An account whose join is undone."""
 
     account: Account
-    move_credits: Annotated[
-        bool, Meta(description="Move back the remainder of the credits that the join moved.")
-    ] = True
+    move_credits: bool = True  # Move back the remainder of the credits that the join moved.
 
 
 class JoinsOut(msgspec.Struct, frozen=True):

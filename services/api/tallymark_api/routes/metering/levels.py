@@ -19,20 +19,16 @@ class Level(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """The amount that an account has, starting at an instant."""
 
     account: Account
-    metric: Annotated[str, Meta(description="The code of a `time_sum` or `time_average` metric.")]
-    value: Annotated[Any, Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})]
-    time: Annotated[str | None, Meta(description="When the level takes effect: RFC 3339. Default: now.")] = (
-        None
-    )
-    properties: Annotated[
-        dict[str, Any], Meta(description="Each combination of dimension values has its own level.")
-    ] = {}
+    metric: str  # The code of a `time_sum` or `time_average` metric.
+    value: Annotated[Any, Meta(extra_json_schema={"type": ["number", "string"]})]  # In units.
+    time: str | None = None  # When the level takes effect: RFC 3339. Default: now.
+    properties: dict[str, Any] = {}  # Each combination of dimension values has its own level.
 
 
 class LevelSet(msgspec.Struct, frozen=True):
     """The result of setting a level."""
 
-    change: Annotated[str, Meta(description="The change of the amount at that instant, in units.")]
+    change: str  # The change of the amount at that instant, in units.
 
 
 async def set_level(context: ApiContext, call: Call) -> Answer:

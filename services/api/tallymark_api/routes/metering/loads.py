@@ -21,37 +21,28 @@ class NewLoad(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A load to begin."""
 
     name: str
-    replace: Annotated[
-        bool,
-        Meta(
-            description="Begin a new version of the load. The applied version counts until the new version is applied."
-        ),
-    ] = False
+    # Begin a new version of the load. The applied version counts until the new version is applied.
+    replace: bool = False
 
 
 class VersionToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The version of a load to apply."""
 
-    version: Annotated[
-        str,
-        Meta(description="The version's code, as returned by the API. Empty: the newest complete version."),
-    ] = ""
+    version: str = ""  # The version's code, as returned by the API. Empty: the newest complete version.
 
 
 class LoadsToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The loads that one file created."""
 
     name: str
-    versions: Annotated[
-        dict[str, Annotated[str, Meta(min_length=1)]],
-        Meta(min_length=1, description="The version code for each metric, as returned by `POST /v1/files`."),
-    ]
+    # The version code for each metric, as returned by `POST /v1/files`.
+    versions: Annotated[dict[str, Annotated[str, Meta(min_length=1)]], Meta(min_length=1)]
 
 
 class RepeatsParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of `…/repeats`."""
 
-    version: Annotated[str, Meta(description="The code of a version. Default: the newest one.")] = ""
+    version: str = ""  # The code of a version. Default: the newest one.
 
 
 class LoadsOut(msgspec.Struct, frozen=True):
@@ -72,7 +63,7 @@ class RepeatsOut(msgspec.Struct, frozen=True):
     """The events of a load that the metric also received outside the load."""
 
     events: int
-    first: list[RepeatedEvent]  # some of them
+    first: list[RepeatedEvent]  # The first of the repeated events.
     in_loads: int = 0  # further events that equal those of other loads which count
 
 

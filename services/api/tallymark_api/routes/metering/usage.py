@@ -30,25 +30,14 @@ class UsageParams(PeriodParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/usage`."""
 
     metric: str
-    account: Annotated[
-        str | None, Meta(description="If omitted: the total of all accounts, and the largest accounts.")
-    ] = None
-    group_by: Annotated[
-        str | None, Meta(description="Comma-separated dimensions. Returns a row for each value.")
-    ] = None
-    by: Annotated[
-        Literal["minute", "hour", "day", "month"] | None,
-        Meta(description="A row for each minute, hour, day or month."),
-    ] = None
-    time_zone: Annotated[
-        str | None, Meta(description="The time zone of the row boundaries for `by`. Default: the metric's.")
-    ] = None
-    limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX, description="The maximum number of accounts.")] = 100
+    account: str | None = None  # If omitted: the total of all accounts, and the largest accounts.
+    group_by: str | None = None  # Comma-separated dimensions. Returns a row for each value.
+    by: Literal["minute", "hour", "day", "month"] | None = None  # A row for each minute, hour, day or month.
+    time_zone: str | None = None  # The time zone of the row boundaries for `by`. Default: the metric's.
+    limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX)] = 100  # The maximum number of accounts.
     whole: values.Whole = "false"
-    alone: Annotated[
-        Literal["true", "false"],
-        Meta(description="Count the events that were sent to the account itself, ignoring joins."),
-    ] = "false"
+    # Count the events that were sent to the account itself, ignoring joins.
+    alone: Literal["true", "false"] = "false"
 
 
 async def usage(context: ApiContext, call: Call) -> Answer:

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import inspect
 
 from tallymark_documents.features import DrawDocument, UnitDocument
+from tallymark_documents.fields.schemas import schema_components
 from tallymark_documents.plans import AllowanceDocument, PlanAllowanceDocument, PlanDocument, RolloverDocument
 from tallymark_documents.usage import Dimension
 from tallymark_node.cli.definitions.entries import EntryError, FileDocument, KeyPath
@@ -158,7 +159,7 @@ def _spelled_struct(value: Any, kind: inspect.StructType, path: KeyPath) -> Any:
 
 def json_schema() -> dict[str, Any]:
     """Return the file's JSON Schema, for editors."""
-    (root,), types = msgspec.json.schema_components([FileDocument], ref_template="#/definitions/{name}")
+    (root,), types = schema_components([FileDocument], "#/definitions/{name}")
     for section in types[FileDocument.__name__]["properties"].values():
         entry = types[section["additionalProperties"]["$ref"].rpartition("/")[2]]
         entry["properties"] = {key: one for key, one in entry["properties"].items() if key not in _IMPLIED}

@@ -1,0 +1,1 @@
+"""How the fields of documents are declared, described, and filled from the SDK's results."""
