@@ -1,42 +1,38 @@
 """The fold: applies one partition's committed, accepted events to its totals.
 
-Applying records:
+The totals and their changes:
 
-    fold                           `Fold`: a partition's totals, and how each record changes them
-    state                          the arrays of cells, sets and thresholds: their capacity and sizes
-    alert_records                  the alert records, in memory and in files
-    bills, closed_bills            the state for bills; which bills are closed
-    bill_pages, adjustments        the encoding of closed bills; open and settled adjustments
-    bill_marks, late_events        changes that may affect closed bills
-    level_marks                    changes that may have shifted a level
+    fold              `Fold`: a partition's totals, and how each record changes them
+    rules             the versioned rules by which a log's events are judged and folded
+    state             the arrays of cells, sets and thresholds that the core updates
+    level_cells       the sum of all changes of an amount over time
+    month_records     closed bills and the ledger's past, by month and account
+    erased_accounts   the set of erased accounts
+    erased_values     removing the text of erased accounts from the dimensions
+    retention         deleting the months before a horizon
+    cell_floors       deleting the cells of those months
+    cold_groups       spilling cold cells to files
+    spilled_copies    reading spilled cells
+    snapshots         copying the state for a checkpoint
+    digests           hashing the state, to compare replicas
 
-Functions that read or move the totals of a `Fold`:
+Subpackages:
 
-    account_totals, rankings       one account's totals; the accounts with the largest totals
-    day_cells, cell_stats          the day cells of all accounts; decoding a cell's statistics
-    level_cells, active_accounts   the sums of all changes of amounts; the accounts with usage in a range
-    snapshots, digests             copies for checkpoints; digests for comparing replicas
-    erased, erased_values          the erased accounts; removing their text from the dimensions
-    retention                      deleting the months before a horizon
-    cold_units, spilled_copies     spilling cold totals to files; reading spilled totals
-    cell_months, cell_floors       the months and ages by which totals spill; deleting the totals of ended
-                                   time
+    reads             totals for queries
+    billing           closed bills, adjustments and corrections
+    alerts            alert records
+    files             the formats of cell files, alert files and month files
+    metrics           metrics, periods, billing days and dimensions, as arrays for the core
+    tables            row layouts, growing arrays and hash indexes
 
-Data structures:
+Terms used throughout the package:
 
-    growing_arrays, hash_index     arrays that grow in place, and the hash index of their rows
-    rules                          the rules by which a log's events are judged and folded
-    schemas, clock_changes         each metric as arrays for the core: aggregation, periods, thresholds
-    dimensions                     property sets as numbered combinations of dimension values
-    cells                          period cells and day cells: the running statistics
-    uniques                        the sets of COUNT_UNIQUE metrics
-    event_order                    the time order of two events
-    thresholds, alert_positions    threshold crossings, and the positions of the resulting alert records
-    state_arrays                   the arrays that the core updates in its single pass over events
-    freed_rows                     the free lists of these arrays
-    units, unit_files              totals in files
-    alert_files                    alert records in files
-    month_records, month_files     closed bills and the ledger's past, by month and account
+    uid               a metric's identity; a code that is deleted and created again gets a new uid
+    slot              a metric's index in the partition's arrays
+    combination       an event's values of all dimensions of its metric, interned as one number
+    set               the distinct values of a COUNT_UNIQUE metric, for one account and period
+    cell group        an account's cells, set and thresholds for one metric and one period or day
+    free dimension    a dimension that declares no values, and so accepts any text
 
 Totals are a pure function of the log: the fold uses no clock, network or disk.
 """

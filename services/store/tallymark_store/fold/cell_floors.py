@@ -1,11 +1,13 @@
-"""Deletes the cells of ended time, for retention.
+"""Deletes the cells of past days and periods, for retention.
 
-Each metric has **floors**: the lowest starts of its days, periods and own months that are kept. They are a
-pure function of the log. Raising them removes the units below from memory, and hides those in files, so every
-replica loses the same units at the same offset, whatever it has spilled. `checkpoints.spill_merger` removes
-the hidden units from files later; until then they count as spilled cells.
+Each metric has three **floors**: the earliest start of the days, of the periods and of the billing months
+that are kept. Floors are a pure function of the log. Raising them removes the cell groups below them from
+memory and hides those in files, so every replica loses the same groups at the same offset, whatever it has
+spilled. `checkpoints.spill_merger` later removes the hidden groups from the files; until then they count as
+spilled cells.
 
-A unit that an event makes below the floors never goes to a file, and stays until the floors rise again.
+If a late event creates a group below the floors, the group is never spilled, and stays until the floors rise
+again.
 """
 
 from __future__ import annotations
@@ -31,18 +33,18 @@ _HIGHEST: Final = 2**63 - 1
 
 
 def drop_cells(state: FoldState, schemas: SchemaTable, cutoffs: Mapping[int, tuple[int, int]]) -> None:
-    """Delete the days and periods that have ended by some instants, with their sets and thresholds.
+    """Delete the days and periods that ended by the cutoffs, with their sets and thresholds.
 
-    Call it while the fold applies a record. An own month goes if it began more than 35 days before the
-    instant.
+    Call it while the fold applies a record. An account's billing month is deleted if it began more than 35
+    days before the cutoff.
 
     Args:
         state: the totals.
         schemas: the metrics.
-        cutoffs: by slot, the instant for days and the instant for periods; 0 keeps them all.
+        cutoffs: by slot, the cutoff time for days and the cutoff time for periods; 0 deletes nothing.
 
     Raises:
-        DamagedError: a file is damaged that has a copy of a unit in memory. Nothing is deleted then.
+        DamagedError: a file with a copy of an in-memory group is damaged. Nothing is deleted then.
     """
     floors = np.zeros((schemas.count, Floors.WORDS), dtype=np.int64)
     for slot, (days_ns, periods_ns) in cutoffs.items():
@@ -56,7 +58,7 @@ def drop_cells(state: FoldState, schemas: SchemaTable, cutoffs: Mapping[int, tup
 
 
 def may_have_dropped(key: int, floors: Ints) -> bool:
-    """Return whether the files of a month key may have units below the floors."""
+    """Return whether the files of a month key may contain cell groups below the floors."""
     is_period, start, _ = cell_months.bounds_of(key)
     if start < OWN_MONTHS_END:
         return start & _HIGHEST < int(floors[:, Floors.OWN_MONTHS].max())
@@ -64,7 +66,7 @@ def may_have_dropped(key: int, floors: Ints) -> bool:
 
 
 class Dropped(NamedTuple):
-    """What some files have below the floors, and what they have besides."""
+    """The numbers of cells and set entries below the floors, and of the records that are kept."""
 
     cells: int
     members: int
@@ -72,7 +74,7 @@ class Dropped(NamedTuple):
 
 
 def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Dropped:
-    """Count what the files of a month have below the floors. Raises DamagedError."""
+    """Count the contents of one month's files that lie below the floors. Raises DamagedError."""
     cells = members = kept = 0
     for records in merged_records(partition, files):
         dropped = records[_are_dropped(records, floors)]
@@ -82,7 +84,7 @@ def count_dropped(partition: int, files: Sequence[SpilledFile], floors: Ints) ->
 
 
 def kept_records(partition: int, files: Sequence[SpilledFile], floors: Ints) -> Iterator[Ints]:
-    """Yield the merged records of some files, without those below the floors. Raises DamagedError."""
+    """Yield the merged records of the files, except those below the floors. Raises DamagedError."""
     for records in merged_records(partition, files):
         if len(kept := records[~_are_dropped(records, floors)]):
             yield kept

@@ -1,9 +1,9 @@
 """Spills cold cells and sets from memory to files.
 
 `checkpoints.spiller` runs these steps: `coldest` or `cell_months.Ages` picks the cutoff, `collect` and
-`collect_sets` copy the units below the cutoff into a piece, a thread writes the piece to a file for each
-month, `FoldState.add_file` registers the files, and `evict` removes the units that didn't change in the
-meantime. The core reloads a unit when an event needs it: see `FoldState.bring_back`.
+`collect_sets` copy the cell groups below the cutoff into a `Piece`, a thread writes one file for each month,
+`FoldState.add_file` registers the files, and `evict` removes the groups that didn't change in the meantime.
+The core reloads a group when an event needs it: see `FoldState.bring_back`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,17 @@ from tallymark_store.fold.tables.cells import FREE
 
 Ints = npt.NDArray[np.int64]
 
-_ENTRIES_AT_ONCE = 1 << 18  # entries of sets, read at once
+_ENTRIES_AT_ONCE = 1 << 18  # set entries scanned per step
 _NO_SIZES: npt.NDArray[np.int32] = np.zeros(0, dtype=np.int32)
-_SAMPLE = 4_096  # cells in the sample that tells how old the coldest cells are
+_SAMPLE = 4_096  # the number of cells sampled to estimate a cutoff
 _HIGHEST = 2**63 - 1
 
 
 def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
-    """Return a cut for `Piece` with which about this fraction of the cells leaves memory."""
+    """Return a cutoff that spills about this fraction of the cells.
+
+    Cells of ended days and periods go before cells of running ones, and the least recently changed go first.
+    """
     live = int(fold.state.counters[Counters.CELLS] - fold.state.counters[Counters.FREE_CELLS])
     cut = _nothing(log_time_ns)
     sample = np.arange(0, fold.state.cell_rows, max(1, fold.state.cell_rows // _SAMPLE), dtype=np.int64)
@@ -58,7 +61,7 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
 
 
 def all_that_is_over(log_time_ns: int) -> Ints:
-    """Return the cut with which all periods and days leave memory that have ended."""
+    """Return the cutoff that spills every day and period that has ended."""
     cut = _nothing(log_time_ns)
     cut[Cut.OVER] = _HIGHEST
     return cut
@@ -71,7 +74,7 @@ def _nothing(log_time_ns: int) -> Ints:
 
 
 def set_sizes(fold: Fold) -> Iterator[npt.NDArray[np.int32]]:
-    """Count the entries of each set by the row of its cell, in steps. Every step yields the same array."""
+    """Count each set's entries, indexed by its cell's row. Each step yields the same array."""
     sizes = np.zeros(fold.state.cell_rows, dtype=np.int32)
     yield sizes
     for first in range(0, fold.state.member_rows, _ENTRIES_AT_ONCE):
@@ -81,10 +84,11 @@ def set_sizes(fold: Fold) -> Iterator[npt.NDArray[np.int32]]:
 
 
 def collect(fold: Fold, piece: Piece, first: int, end: int, sizes: npt.NDArray[np.int32] = _NO_SIZES) -> int:
-    """Copy the cold units that begin in the rows [first, end) to a piece; `cell_rows` is the largest `end`.
+    """Copy the cold cell groups that begin in rows [first, end) into a spill batch.
 
-    Return the row to go on with, which is before `end` if the piece is full. The sets in `sizes`, which
-    `set_sizes` has counted, go too: call `collect_sets` for them afterwards.
+    Return the row at which to continue, which is below `end` if the batch is full. `end` is limited to
+    `cell_rows`. Groups with sets are included if `set_sizes` has counted them in `sizes`: call `collect_sets`
+    afterwards to copy their entries.
     """
     sizes = sizes[: len(piece.set_units)]
     counts = np.array([piece.record_count, piece.unit_count], dtype=np.int64)
@@ -98,7 +102,7 @@ def collect(fold: Fold, piece: Piece, first: int, end: int, sizes: npt.NDArray[n
 
 
 def collect_sets(fold: Fold, piece: Piece) -> Iterator[None]:
-    """Copy the entries of a piece's sets, in steps."""
+    """Copy the entries of a spill batch's sets, yielding after each step."""
     if not piece.set_units.any():
         return
     for first in range(0, fold.state.member_rows, _ENTRIES_AT_ONCE):
@@ -110,7 +114,7 @@ def collect_sets(fold: Fold, piece: Piece) -> Iterator[None]:
 
 
 def evict(fold: Fold, piece: Piece, first: int, end: int) -> int:
-    """Remove from memory those units [first, end) of a written piece that are unchanged. Return how many."""
+    """Evict groups [first, end) of a written spill batch, unless they changed. Return how many."""
     assert not fold.state.held, HELD
     evicted = core.evict_units(
         fold.state.arrays.native, fold.schemas.arrays.native, piece.units, first, min(end, piece.unit_count), piece.records,

@@ -19,7 +19,10 @@ Ints = npt.NDArray[np.int64]
 
 
 def digest_of(fold: Fold) -> int:
-    """Return a 64-bit digest of the logical state: equal on replicas that applied the same log up to one offset."""
+    """Return a 64-bit digest of the fold's logical state.
+
+    The digest is equal on all replicas that applied the same log up to the same offset.
+    """
     without_alerts = fold.state.counters.copy()
     without_alerts[Counters.ALERTS] = 0
     total = _part_digest(fold, fold.state.arrays.replace(counters=without_alerts)) + fold.alerts.first
@@ -52,6 +55,9 @@ def _part_digest(fold: Fold, state: StateArrays) -> int:
 
 
 def rules_digest_of(fold: Fold) -> int:
-    """Return a 64-bit digest of the log's rules and histories, which `digest_of` leaves out: each start may add one."""
+    """Return a 64-bit digest of the log's rules and histories.
+
+    `digest_of` leaves these out, because any start of a store may begin a new history.
+    """
     state = encode_rules(fold.rules) + repr(fold.alerts.positions.starts).encode()
     return int.from_bytes(hashlib.blake2b(state, digest_size=8).digest(), "little")

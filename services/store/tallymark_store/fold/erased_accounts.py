@@ -17,26 +17,26 @@ import numpy.typing as npt
 Words = npt.NDArray[np.uint64]
 Ints = npt.NDArray[np.int64]
 
-ERASED_TEXT: Final = "tallymark.erased"  # stands in place of a value that was erased
+ERASED_TEXT: Final = "tallymark.erased"  # the placeholder for an erased value
 _HASHED: Final = f"{ERASED_TEXT}#"
 
 
 def erased_string(value: str) -> str:
-    """Return the hash that stands in place of a counted string. The hash of such a hash is that hash."""
+    """Return the hash that replaces an erased string in a set. An already hashed string is unchanged."""
     if value.startswith(_HASHED):
         return value
     return _HASHED + hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
 
 
 class Erased:
-    """Accounts, each with the offset of the record that erased it.
+    """The erased accounts, each with the offset of the record that erased it.
 
     The set is immutable, so any thread may read it.
 
     Attributes:
-        accounts: ascending.
-        offsets: by account.
-        end: the offset behind the last of the records; 0 where no account is erased.
+        accounts: sorted.
+        offsets: parallel to `accounts`.
+        end: one past the highest offset, or 0 if no account is erased.
     """
 
     __slots__ = ("accounts", "end", "offsets")
@@ -62,7 +62,7 @@ class Erased:
         return offsets < self.offsets_of(accounts)
 
     def plus(self, accounts: Iterable[int], offset: int) -> Erased:
-        """Return the set behind a record that erases accounts.
+        """Return a new set that also has `accounts`, erased by the record at `offset`.
 
         An account keeps the offset of its first erasure.
         """
@@ -71,12 +71,12 @@ class Erased:
         return Erased(np.insert(self.accounts, places, new), np.insert(self.offsets, places, offset))
 
     def table(self) -> Ints:
-        """Return the set for a checkpoint: a row of account and offset for each account."""
+        """Encode the set for a checkpoint, as rows of account and offset."""
         return np.column_stack((self.accounts.view(np.int64), self.offsets))
 
     @classmethod
     def of_table(cls, table: Any) -> Erased:
-        """Return the set that `table` has made. Raises ValueError for other arrays."""
+        """Decode the result of `table`. Raises ValueError if the array is malformed."""
         rows = np.asarray(table, np.int64).reshape(-1, 2)
         accounts, offsets = rows[:, 0].copy().view(np.uint64), rows[:, 1].copy()
         if (accounts[:-1] >= accounts[1:]).any() or (offsets < 0).any():

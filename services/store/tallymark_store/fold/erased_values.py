@@ -1,4 +1,4 @@
-"""Erases accounts in a fold by replacing the values of free dimensions that only erased accounts used.
+"""Erases accounts in a fold: replaces the values of free dimensions that only erased accounts used.
 
 A free dimension declares no values, so the fold keeps every string that events supply. Cells refer to these
 strings by number, so the cells don't change, in memory or in files. A string that another account used under
@@ -8,7 +8,7 @@ A metric and its parts number their values independently. A string is therefore 
 metrics at once, with the same replacement everywhere, so that a voided event is still subtracted from its
 group.
 
-Finding the kept strings reads the day cells of all months, so a running store has a thread do it while the
+Finding the kept strings reads the day cells of all months, so a running store scans in a thread while the
 fold pauses.
 """
 
@@ -34,14 +34,14 @@ from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.state import HELD
 from tallymark_store.wal.errors import DamagedError, WouldWaitError
 
-REPLACED: Final = -1  # as the first offset of a value: its text is a replacement
-_CELLS_MAX: Final = 1 << 20  # that are looked at in one step
+REPLACED: Final = -1  # in the column `DimensionValue.SINCE`: the value's text is a placeholder
+_CELLS_MAX: Final = 1 << 20  # cells scanned per step
 
 
 class WouldScanError(WouldWaitError):
-    """The fold would have to read cells of all months.
+    """The erasure needs a scan of all months' cells, which is too slow for the event loop.
 
-    The caller holds the totals while a thread runs `wait`.
+    The caller must keep the totals unchanged (`FoldState.held`) while a thread runs `wait`.
     """
 
 
@@ -76,7 +76,8 @@ def erase(
     fold.dimensions = result
     fold.erased = fold.month_records.erased = erased
     if fold.changes_from_ns < TIME_END_NS:
-        # No change could take an amount away any more. The account's last change may be timed ahead.
+        # No event can reduce an erased account's amounts, so they end here. The end allows for a last change
+        # with an event time in the future.
         fold.amounts_end = dict.fromkeys(accounts, append_ns + limits.TIME_FUTURE_NS_MAX + 1) | {
             **fold.amounts_end
         }
@@ -88,10 +89,10 @@ def erase(
 def without_erased_values(
     dimensions: Dimensions, partition: int, kept_combos: Callable[[], Ints]
 ) -> Dimensions:
-    """Return dimensions in which the free values have other texts, but for the values of some combinations.
+    """Return dimensions with placeholders for the free values that no kept combination uses.
 
-    `kept_combos` returns the combinations that accounts have used which aren't erased. It is called only
-    where there are free values.
+    `kept_combos` returns the combinations used by accounts that aren't erased. It is called only if there are
+    free values.
     """
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
@@ -101,7 +102,7 @@ def without_erased_values(
     is_used = np.zeros(VALUES + len(values), np.bool_)
     is_used[arrays.combos[kept_combos(), C_CODES:]] = True
     is_used = is_used[VALUES:]
-    owners: defaultdict[bytes, list[int]] = defaultdict(list)  # the free dimensions, by their keys
+    owners: defaultdict[bytes, list[int]] = defaultdict(list)  # the rows of the free dimensions, by key
     keys = [arrays.pool[start:end].tobytes() for start, end, _ in arrays.dimensions.tolist()]
     for owner in np.flatnonzero(arrays.dimensions[:, Dimension.ANY]).tolist():
         owners[keys[owner]].append(owner)
@@ -116,14 +117,14 @@ def without_erased_values(
         equal = [] if number in replacements else numbers_of(arrays.pool[start:end].tobytes(), owner)
         if equal and not is_used[equal].any():
             text = f"{ERASED_TEXT}.{partition}.{number}".encode()
-            while numbers_of(text, owner):  # an event has brought this very text
+            while numbers_of(text, owner):  # an event happens to use the placeholder as its value
                 text += b"+"
             replacements |= dict.fromkeys(equal, text)
     return _with_texts(dimensions, replacements) if replacements else dimensions
 
 
 def _are_free(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
-    """Return which values belong to free dimensions, and aren't replaced yet."""
+    """Return a mask of the values of free dimensions that aren't replaced yet."""
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
     is_free: npt.NDArray[np.bool_] = arrays.dimensions[values[:, DimensionValue.OWNER], Dimension.ANY] != 0
@@ -132,7 +133,10 @@ def _are_free(dimensions: Dimensions) -> npt.NDArray[np.bool_]:
 
 
 def _kept_combos(fold: Fold, erased: Erased) -> Ints:
-    """Return the combinations of accounts that aren't erased: at least those of metrics with free dimensions."""
+    """Return the combinations used by accounts that aren't erased.
+
+    The result is complete only for metrics with free dimensions.
+    """
     slots = sorted_distinct(np.flatnonzero(fold.dimensions.arrays.dimensions[:, Dimension.ANY]) // WIDTH)
     days_in_files = (spilled_copies(fold, 2 * slot) for slot in slots.tolist())
     has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
@@ -144,7 +148,7 @@ def _kept_combos(fold: Fold, erased: Erased) -> Ints:
 
 
 def combos_of_others(rows: Ints, erased: Erased) -> Ints:
-    """Return the combinations in those cells or records whose accounts aren't erased."""
+    """Return the combinations in the cells or file records of accounts that aren't erased."""
     combos = cell_groups.combos_of(rows)
     days = np.flatnonzero(cell_groups.has_combo(combos))
     found: Ints = combos[days[erased.offsets_of(rows[days, Cell.ACCOUNT].view(np.uint64)) < 0]]
@@ -152,7 +156,7 @@ def combos_of_others(rows: Ints, erased: Erased) -> Ints:
 
 
 def _with_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:
-    """Return dimensions in which some values have other texts.
+    """Return a copy of the dimensions in which the values numbered in `texts` have these texts.
 
     Reads that are under way keep the old object.
     """

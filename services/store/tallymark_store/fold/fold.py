@@ -61,13 +61,14 @@ from tallymark_store.wal.pages import PageCheck
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
-_METRIC_TABLE = [C_METRICS, C_METRIC_ENDS, C_PROPERTY_ENDS]  # the number of its entries, and its two ends
+# A payload's metric table: its entry count, start and end.
+_METRIC_TABLE = [C_METRICS, C_METRIC_ENDS, C_PROPERTY_ENDS]
 _MEMO_MIN = 64
 _MEMO_MAX = 1 << 18
 
 
 class FoldContent(NamedTuple):
-    """The totals from which a fold starts: those of an empty log, or of a snapshot."""
+    """The initial state of a `Fold`: empty, or restored from a snapshot."""
 
     applied: int
     rules: LogRules
@@ -98,21 +99,23 @@ class Fold:
         dimensions: the dimension values, and their combinations.
         state: cells, sets and thresholds.
         alerts: the alert records.
-        billings: of the accounts; the partition has them follow the judge's.
-        bills: the closed ones, and the marks of what has reached into them.
-        month_records: what is kept of ended months besides cells. A snapshot lacks them: a checkpoint lists
-            their files.
-        corrections: and the events that they have taken out.
+        billings: the accounts' billing days. The partition copies them from the ledger as records are
+            applied.
+        bills: the closed bills, and the review flags of changes that affect them.
+        month_records: the data of ended months other than cells. They aren't part of `snapshot_of`: a
+            checkpoint lists their files.
+        corrections: the corrections, and the events that they exclude.
         erased: the erased accounts; `erased_values.erase` adds to them.
-        erasure_result: what a thread has found for the erasure at `applied`: the new dimensions, or damage.
-        amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and
-            never changed.
+        erasure_result: the result of a thread's scan for the erasure at `applied`: new dimensions or an
+            error.
+        amounts_end: by erased account, the instant at which its amounts over time end. The mapping is
+            replaced, never modified in place.
     """
 
     def __init__(self, partition: int, *, hash_seed: int = 0, content: FoldContent | None = None) -> None:
-        """Begin with the totals of an empty log, or with others.
+        """Start with the totals of an empty log, or with `content`.
 
-        `hash_seed` only changes the places in hash tables.
+        `hash_seed` affects only the layout of hash tables.
         """
         if content is None:
             content = _empty(partition, hash_seed)
@@ -136,7 +139,7 @@ class Fold:
         self._with_levels = self.bills.levels.slots(self.schemas)
         self.rules = content.rules
         keep_levels(self, self.rules)
-        # The combinations of a payload's property sets: the core's `tm_memo`.
+        # A cache from a payload's property sets to their combinations: the core's `tm_memo`.
         self._memo: Ints = np.full((_MEMO_MIN, 2), -1, dtype=np.int64)
 
     @property
@@ -162,7 +165,7 @@ class Fold:
 
     @property
     def changes_from_ns(self) -> int:
-        """The time of the earliest change of any amount over time; TIME_END_NS: there is none."""
+        """The earliest event time of any change to an amount over time, or TIME_END_NS if there is none."""
         return int(self.state.counters[Counters.CHANGES_FROM])
 
     def put_schema(self, record: MetricRecord, offset: int) -> None:
@@ -196,7 +199,8 @@ class Fold:
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
         version, self.rules = self.rules.version, self.rules.after(change, offset, append_ns)
-        if version < V12_PLANS_AND_BILLS <= self.rules.version:  # earlier adjustments knew no joins
+        # Older adjustments ignored joins: review them.
+        if version < V12_PLANS_AND_BILLS <= self.rules.version:
             for _, one in self.corrections.adjustments.values():
                 if one.settlement is None:
                     mark = Mark(max(one.change.start_ns, 0), TIME_END_NS, is_sealed=True)
@@ -242,7 +246,7 @@ class Fold:
         self.applied = offset + 1
 
     def _changed_until(self, step: Step) -> int:
-        """Return an instant after which no line starts that a step of a correction changes."""
+        """Return a time such that the step changes no bill line that starts later."""
         slots = [self.schemas.slot_of_uid(uid) for uid in (step.uid, *step.uids)]
         is_carried = any(slot < 0 or carries_over(self.schemas.record(slot).schema) for slot in slots)
         if step.times is None or is_carried or self._rules.version < V13_MONTH_RECORDS:
@@ -250,10 +254,10 @@ class Fold:
         return step.times[1]
 
     def _replace(self, cells: Ints, members: Ints) -> None:
-        """Put recounted cells and entries of sets in place of the fold's own."""
+        """Overwrite cells and set entries with their recounted values."""
         done = 0
         while done < len(cells):
-            self.state.make_room(len(cells) - done, 0)  # for units that come back from files
+            self.state.make_room(len(cells) - done, 0)  # for cell groups reloaded from files
             done = core.replace_cells(
                 cells,
                 done,
@@ -269,7 +273,7 @@ class Fold:
             core.replace_members(members, len(members), self.state.arrays.native)
 
     def put_reached(self, reached: ReachedTotals, offset: int, append_ns: int) -> None:
-        """Apply the THRESHOLDS record at `offset`. Raises RemoteProtocolError where it makes no sense."""
+        """Apply the THRESHOLDS record at `offset`. Raises RemoteProtocolError if the record is invalid."""
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
         slot, totals = self.schemas.slot_of_uid(reached.uid), unpacked(reached.totals, Reached.WORDS)
@@ -291,7 +295,7 @@ class Fold:
         self.applied = offset + 1
 
     def advance(self, offset: int) -> None:
-        """Note that every record below `offset` has been applied or concerns no totals."""
+        """Advance `applied` to `offset`, past records that don't affect the totals."""
         assert not self.state.held, HELD
         assert offset >= self.applied, "the applied offset never falls"
         self.applied = offset
@@ -305,13 +309,16 @@ class Fold:
         append_ns: int,
         check: PageCheck | None = None,
     ) -> None:
-        """Apply an event batch: its payload in `data` (see `payload.place_payload`), and its verdicts (None: accepted).
+        """Apply an event batch.
+
+        `data` contains the payload (see `payload.place_payload`). `verdicts` is None if all events were
+        accepted.
 
         Raises:
             RemoteProtocolError: an accepted event names a metric that the log doesn't have. Then no event is
                 applied.
-            WouldWaitError: of `check`, which gets the units that would come back from files. No event is
-                applied either.
+            WouldWaitError: raised by `check`, which is called with the cell groups that must be reloaded from
+                files. No event is applied then either.
         """
         assert not self.state.held, HELD
         assert base_offset >= self.applied, "records are applied in log order, once"
@@ -357,7 +364,7 @@ class Fold:
         self.unit_lister.check(check, self.state.spilled, want, *arguments, *natives)
 
     def _concerns_bills(self, slots: Ints) -> bool:
-        """Return whether the events since the last call may reach into closed bills, or be of a load."""
+        """Return whether events since the last call may affect closed bills or belong to a load."""
         until_ns = self.bills.marks.until_ns
         if until_ns and self.state.counters.item(Counters.EARLIEST) < until_ns:
             self.state.counters[Counters.EARLIEST] = TIME_END_NS
@@ -369,13 +376,12 @@ class Fold:
         )
 
     def apply_run(self, data: Bytes, columns: Ints, places: Ints, check: PageCheck | None = None) -> None:
-        """Apply event batches that follow each other in the log and lie in one buffer, each as `apply` does.
+        """Apply consecutive event batches that lie in one buffer, each as `apply` would.
 
         Args:
             data: the buffer, not writable.
             columns: a row for each batch, filled by `runs.place_run`.
-            places: a row for each batch; see `layouts.Batch`. This method fills in the places of metric
-                slots.
+            batches: a row of `layouts.Batch` for each batch. This method fills in the ranges of metric slots.
             check: as in `apply`.
 
         Raises:
@@ -388,8 +394,8 @@ class Fold:
         known = self.schemas
         slots_from: list[tuple[int, int]] = []
         before = None
-        # Most batches have the metrics of the one before, and need no second look-up. Every line here costs
-        # time per batch.
+        # Most batches have the same metric table as the previous batch, and need no new lookup. This loop
+        # runs once per batch: keep it short.
         for number, (count, start, end) in enumerate(columns[:, _METRIC_TABLE].tolist()):
             table = (count, data[start:end].tobytes())
             if table != before:
@@ -416,7 +422,7 @@ class Fold:
             self._check_units(check, core.list_run_reads, data, places, len(places), columns, metric_slots)
         self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
         count = len(places)
-        position = np.zeros(2, dtype=np.int64)  # the batch, and the event in it, to go on with
+        position = np.zeros(2, dtype=np.int64)  # the indexes of the next batch and of its next event
         while True:
             core.fold_run(
                 data, places, count, columns, position, metric_slots, widest > 0, known.arrays.native,
@@ -443,13 +449,13 @@ class Fold:
         self.applied = int(places[-1, Batch.BASE_OFFSET] + columns[-1, C_EVENTS])
 
     def _make_room(self, n: int, per_event: int, widest: int, sets: int, property_bytes: int) -> None:
-        """Make room in the dense arrays for all that n events can add, so that they never run full inside the core.
+        """Reserve capacity for everything that `n` events can add, because the core can't grow arrays.
 
-        `per_event` is the largest number of thresholds of a metric in the payloads, `widest` that of
-        dimensions, `sets` the largest number of property sets in a payload, and `property_bytes` the bytes
-        that all sets can add.
+        `per_event` is the most thresholds and `widest` the most dimensions of any metric in the payloads.
+        `sets` is the most property sets in any payload, and `property_bytes` the most bytes that all property
+        sets can add.
         """
-        # Own months and levels have cells, too.
+        # An event may also create a cell for the account's billing month, and a level cell.
         self.state.make_room(n * (1 + bool(self.billings.count) + self.schemas.carries_over), per_event)
         if widest:
             self.dimensions.ensure(

@@ -1,8 +1,10 @@
-"""Level cells: the sums of all changes of each account's amount, so that a level needs no cell of an earlier period (ADR 31).
+"""Level cells: the sum of all changes to each account's amount (ADR 31).
 
-A metric over time that carries over has them from rules 13 on. They are laid out as a period cell and, for a
-metric with dimensions, as the chain of a day, with the start `LEVEL_START`. The core keeps them equal to the
-sums of the metric's other cells, and never spills them.
+With a level cell, reading a level needs no cell of an earlier period.
+
+From rules version 13 on, every metric whose amount carries over between periods has level cells. They are
+laid out like a period cell and, for a metric with dimensions, like a day's chain of cells, with the start
+`LEVEL_START`. The core keeps them equal to the sums of the metric's other cells, and never spills them.
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ def has_levels(fold: FoldCells, slot: int) -> bool:
 
 
 def levels_until_ns(fold: FoldCells) -> int:
-    """Return an instant before which all changes in level cells are timed."""
+    """Return an exclusive upper bound for the event times of all changes in level cells."""
     return int(fold.state.counters[Counters.LEVELS_UNTIL])
 
 
 def keep_levels(fold: FoldCells, rules: LogRules) -> None:
-    """Have the core keep level cells if the log's rules say so, and make those of earlier changes.
+    """Enable level cells if the log's rules version has them, and build them from the existing cells.
 
     Raises DamagedError.
     """
@@ -43,7 +45,7 @@ def keep_levels(fold: FoldCells, rules: LogRules) -> None:
     if not slots or levels_until_ns(fold) or state.counters[Counters.CHANGES_FROM] == TIME_END_NS:
         return
     _add(fold, None, state.cell_rows)
-    # Most cells are days, and only those with dimensions have level cells.
+    # Most cells are day cells, which are needed only for metrics with dimensions.
     days = [2 * slot for slot in slots if fold.schemas.record(slot).schema.filters]
     for kind in sorted([*days, *(2 * slot + 1 for slot in slots)]):
         for copy in spilled_copies(fold, kind):
@@ -51,9 +53,9 @@ def keep_levels(fold: FoldCells, rules: LogRules) -> None:
 
 
 def _add(fold: FoldCells, cells: Ints | None, count: int) -> None:
-    """Add the first of some cells to their level cells.
+    """Add the first `count` cells to their level cells.
 
-    None stands for the cells in memory, whose array may move.
+    If `cells` is None, the cells in memory are used. Their array may be reallocated between steps.
     """
     state, done = fold.state, 0
     while done < count:
@@ -65,7 +67,10 @@ def _add(fold: FoldCells, cells: Ints | None, count: int) -> None:
 
 
 def all_levels(fold: FoldCells, slot: int, *, by_combination: bool, keeps_zero: bool) -> Ints | None:
-    """Return copies of all accounts' level cells; None if some account's cells by combination are incomplete."""
+    """Return copies of all accounts' level cells.
+
+    Return None if any account's cells by combination are incomplete.
+    """
     state = fold.state.arrays
     found = np.empty(fold.state.cell_rows, np.int64)
     count = core.scan_levels(state.native, slot, by_combination, keeps_zero, found, len(found))

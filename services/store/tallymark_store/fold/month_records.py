@@ -1,10 +1,13 @@
-"""A partition's month records: what it keeps of ended months besides cells, such as closed bills and the ledger's past (ADR 49).
+"""Month records: a partition's data of ended months other than cells (ADR 49).
+
+Examples are closed bills, settled adjustments and the ledger's past months.
 
 A record is a byte string that belongs to a kind, a month and an account. The fold only appends records, and
 never reads them, so it never waits for a disk. New records stay in memory until the next checkpoint writes
 them to month files (`month_files`).
 
-Each replica writes its own files. Reads and the digest don't depend on where a record lies.
+Each replica writes its own files. Reads and the digest don't depend on whether a record is in memory or in a
+file.
 """
 
 from __future__ import annotations
@@ -34,18 +37,19 @@ class RecordKind(enum.IntEnum):
 
     BILL = 0
     BILL_TEXTS = 1
-    ADJUSTMENT = 2  # a settled one
+    ADJUSTMENT = 2  # a settled adjustment
     ADJUSTMENT_TEXTS = 3
     FROZEN_PLANS = 4
     LEDGER_MONTH = 8
 
 
-# These records hold customers' texts. They lie in separate files, so that an erasure rewrites no quantity.
+# These records hold customers' texts. They go to separate files, so that an erasure never rewrites a file
+# with quantities.
 TEXT_KINDS: Final = frozenset({RecordKind.BILL_TEXTS, RecordKind.ADJUSTMENT_TEXTS})
 
 
 class FileGroup(NamedTuple):
-    """The files that may be merged with each other."""
+    """The key of a set of month files that may be merged with each other."""
 
     month: int
     has_texts: bool
@@ -57,7 +61,7 @@ def group_of(file: MonthFile) -> FileGroup:
 
 
 class _NewRecords:
-    """Records of one kind and month that no file has yet."""
+    """The records of one kind and month that aren't in a file yet."""
 
     def __init__(self) -> None:
         self.by_account: Block = {}
@@ -65,7 +69,7 @@ class _NewRecords:
         self._sorted: list[int] = []
 
     def entries(self, after: int = -1) -> Iterator[Entry]:
-        """Yield the accounts above one, with their records."""
+        """Yield the accounts greater than `after` in ascending order, with their records."""
         if len(self._sorted) != len(self.by_account):
             self._sorted = sorted(self.by_account)
         accounts = self._sorted
@@ -73,19 +77,19 @@ class _NewRecords:
             yield accounts[position], self.by_account[accounts[position]]
 
 
-_Generation = dict[tuple[int, int], _NewRecords]  # by kind and month
+_Generation = dict[tuple[int, int], _NewRecords]  # the records added between two flushes, by kind and month
 
 
 class Flush(NamedTuple):
-    """The month records as of one offset, for a thread that writes the new ones to files."""
+    """A fixed view of the month records, for the thread that writes the new records to files."""
 
     files: Mapping[FileGroup, Sequence[MonthFile]]  # the oldest first
     generations: Sequence[_Generation]  # of new records, the oldest first
     erased: Erased
-    erased_before: Erased  # the files have no texts of these accounts
+    erased_before: Erased  # the accounts whose texts are already gone from the files
 
     def changed_groups(self) -> dict[FileGroup, int]:
-        """Return the groups with new records, and about how many bytes these have."""
+        """Return the approximate bytes of new records, by file group."""
         found: dict[FileGroup, int] = {}
         for generation in self.generations:
             for (kind, month), new in generation.items():
@@ -105,7 +109,10 @@ class Flush(NamedTuple):
         )
 
     def entries(self, group: FileGroup, files: Sequence[MonthFile]) -> Iterator[tuple[int, int, list[bytes]]]:
-        """Yield the kinds, accounts and records of a file that replaces a group's newest files and its new records."""
+        """Yield the kind, account and records of each entry of a group's new file.
+
+        The new file combines `files`, which are the group's newest, with the group's new records.
+        """
         erased = frozenset(self.erased.accounts.tolist() if group.has_texts else ())
         kinds = {kind for file in files for kind in file.kinds} | {
             kind
@@ -124,12 +131,12 @@ class MonthRecords:
     """The month records of one fold. Reads raise MonthFileDamagedError.
 
     Args:
-        files: of a checkpoint, the oldest of each group first.
-        erased: as of that checkpoint.
+        files: a checkpoint's month files, the oldest of each group first.
+        erased: the erased accounts as of that checkpoint.
 
     Attributes:
         erased: the accounts whose texts are gone.
-        pending_bytes: the memory of the records that no file has yet.
+        pending_bytes: the memory used by records that aren't in a file yet.
     """
 
     def __init__(self, files: Iterable[MonthFile] = (), erased: Erased = NOBODY) -> None:
@@ -138,10 +145,10 @@ class MonthRecords:
         self._files: dict[FileGroup, list[MonthFile]] = {}
         for file in files:
             self._files.setdefault(group_of(file), []).append(file)
-        self._generations: list[_Generation] = [{}]  # only the last one takes records
-        self._dropped_before = 0  # the latest argument of `drop_before` since a flush began
+        self._generations: list[_Generation] = [{}]  # new records go to the last generation
+        self._dropped_before = 0  # the highest month passed to `drop_before` since the flush began
         self._cache: OrderedDict[tuple[MonthFile, int], Block] = OrderedDict()
-        self._months: dict[int, list[int]] = {}  # by kind, as far as `months` was asked
+        self._months: dict[int, list[int]] = {}  # the cache of `months`, by kind
 
     # ------------------------------------------------------------ changes by the log
 
@@ -152,7 +159,7 @@ class MonthRecords:
     def add_many(
         self, kind: RecordKind, month: int, accounts: Sequence[int], records: Sequence[bytes]
     ) -> None:
-        """Append a record for each of some accounts."""
+        """Append one record for each account."""
         if not records:
             return
         new = self._generations[-1].get((kind, month))
@@ -201,7 +208,7 @@ class MonthRecords:
         return [record for block in blocks for record in block.get(account, ())]
 
     def scan(self, kind: RecordKind, month: int, after: int = -1) -> Iterator[Entry]:
-        """Yield the accounts above one in ascending order, each with its records.
+        """Yield the accounts greater than `after` in ascending order, each with its records.
 
         On the event loop, call `load` first.
         """
@@ -221,10 +228,10 @@ class MonthRecords:
         *,
         count: int | None = None,
     ) -> None:
-        """Have a thread bring the records of some accounts into the page cache, so that the next reads don't wait for the disk.
+        """Load a range of accounts' records into the page cache in a thread, so that reads don't block.
 
-        Both accounts are included. With `count`, only that many accounts of each kind and month are needed.
-        Without a file of these months, the call doesn't yield to the event loop.
+        The range is inclusive. With `count`, only that many accounts of each kind and month are loaded. If
+        these months have no files, the call doesn't yield to the event loop.
         """
         kinds = [kind] if isinstance(kind, RecordKind) else list(kind)
         wanted = [(file, one) for month in months for one in kinds for file in self._files_of(one, month)]
@@ -243,7 +250,7 @@ class MonthRecords:
             yield from (entry for entry in self._read(file, block).items() if entry[0] > after)
 
     def _read(self, file: MonthFile, block: int) -> Block:
-        # Taken out and put back in single steps, because a thread that holds the totals may read too.
+        # Pop and reinsert are each atomic, which matters because a thread may read the records too.
         found = self._cache.pop((file, block), None) or file.read(block)
         self._cache[file, block] = found
         if len(self._cache) > _CACHED_BLOCKS:
@@ -263,7 +270,7 @@ class MonthRecords:
         return [file.name for file in self.files]
 
     def begin_flush(self) -> Flush:
-        """Return the records as they are now.
+        """Start a flush, and return a fixed view of the current records.
 
         Later records don't belong to the flush. One flush runs at a time.
         """
@@ -272,19 +279,22 @@ class MonthRecords:
         return Flush(dict(self._files), generations, self.erased, self._erased_in_files)
 
     def end_flush(self, flush: Flush, files: Mapping[FileGroup, Sequence[MonthFile]]) -> None:
-        """Read from the files that have all records of a flush. A flush that fails needs no call."""
+        """Switch to the files that a flush wrote, and free the flushed records. Skip this if it failed."""
         self._erased_in_files = flush.erased
         if flush.generations or files != flush.files:
             kept = {group: list(own) for group, own in files.items() if group.month >= self._dropped_before}
             self._use(kept, self._generations[-1:])
 
     def memory_bytes(self) -> int:
-        """Return about the memory of new records, cached blocks and open files."""
+        """Return the approximate memory used by new records, cached blocks and open files."""
         file_count = sum(map(len, self._files.values()))
         return self.pending_bytes + 2 * BLOCK_BYTES * len(self._cache) + _FILE_OVERHEAD * file_count
 
     def digest(self) -> int:
-        """Return a digest of all records but texts, whose erasure reaches each replica's files at another time."""
+        """Return a digest of all records except texts.
+
+        Texts are left out because each replica removes erased texts from its files at a different time.
+        """
         in_files = sum(file.digest for file in self.files if not group_of(file).has_texts)
         return in_files + sum(
             digest_of_records(kind, month, account, records)
@@ -301,7 +311,7 @@ def listed(files: Mapping[FileGroup, Sequence[MonthFile]]) -> list[MonthFile]:
 
 
 def _merged(sources: Sequence[Iterator[Entry]]) -> Iterator[Entry]:
-    """Yield each account of some sources once, with the records of the first source first."""
+    """Merge sorted sources by account, concatenating each account's records in source order."""
     if len(sources) == 1:
         yield from sources[0]
         return

@@ -1,8 +1,7 @@
-"""Deletes from a fold what lies before the horizons of retention (ADR 52).
+"""Deletes a fold's data before the retention horizons (ADR 52).
 
-Every replica does so at the offset of a `DeleteMonths` record. Files lose the deleted months later, each at
-its replica's pace. The offsets of the events that corrections have taken out stay, because an archive may
-have these events for longer.
+Every replica deletes at the offset of a `DeleteMonths` record, and removes the data from its files later. The
+offsets of events excluded by corrections are kept, because the archive may keep those events for longer.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from tallymark_store.fold.tables.cells import FREE
 
 
 def cutoffs_of(horizons: Horizons, schemas: SchemaTable) -> dict[int, tuple[int, int]]:
-    """Return by slot the instants by which its deleted days and its deleted periods have ended."""
+    """Return each slot's cutoff times: days and periods that end by these times are deleted."""
     found = {slot: schemas.record(slot).schema for slot in range(schemas.count)}
     return {slot: (horizons.days_ns(schema), horizons.periods_ns(schema)) for slot, schema in found.items()}
 
@@ -39,12 +38,12 @@ def used_months(state: FoldState) -> list[int]:
 
 
 def drop_closings(bills: Bills, month: int) -> None:
-    """Forget the closings of the months before a month."""
+    """Drop the closings of all months before `month`."""
     bills.closed.closings = {one: own for one, own in bills.closed.closings.items() if one >= month}
 
 
 def drop_corrections(corrections: Corrections, schemas: SchemaTable, horizons: Horizons) -> None:
-    """Forget the corrections whose events are all deleted, and that were made or reverted before the horizon."""
+    """Drop the corrections whose events, creation and revert all lie before the horizon."""
 
     def kept_ns(uid: int) -> int:
         slot = schemas.slot_of_uid(uid)

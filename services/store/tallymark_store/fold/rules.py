@@ -12,7 +12,7 @@ Every log begins with version 1. Each later version applies from its first offse
   metric includes the clock changes of its time zone.
 - Version 3: the log may contain NAMES records (`partition.account_names`).
 - Version 4: the log may contain FEATURE records (`ledger`).
-- Version 5: SCHEMA records may have parts (`fold.parts`).
+- Version 5: SCHEMA records may have parts (`fold.metrics.parts`).
 - Version 6: voided events refund what they used of a feature (`ledger.given_back`), and a one-time grant adds
   to the feature's default allowance.
 - Version 7: overage that a grant has retained since it ended is refunded before other grants are, and a grant
@@ -20,13 +20,13 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 8: a FEATURE record may have rates that depend on a dimension.
 - Version 9: a SCHEMA record may have retired thresholds, a FEATURE record may enable monthly usage and
   overage tracking (`ledger`), and the log may contain LEDGER records.
-- Version 10: the log may contain CORRECTION records (`fold.correction_steps`), and a NAMES record may erase
-  accounts (`fold.erased`).
+- Version 10: the log may contain CORRECTION records (`fold.billing.correction_steps`), and a NAMES record may
+  erase accounts (`fold.erased_accounts`).
 - Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records
-  (`fold.reached_totals`), and a correction may give a sealed value to an event that it covers
+  (`fold.alerts.reached_totals`), and a correction may give a sealed value to an event that it covers
   (`corrections.plans`).
 - Version 12: features with monthly tracking are recounted (`ledger.versions`), the billing months of accounts
-  have cells (`fold.billings`), and accounts may subscribe to plans and have caps (`ledger`).
+  have cells (`fold.metrics.billing_days`), and accounts may subscribe to plans and have caps (`ledger`).
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
   a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Voids,
   corrections and reverted loads change the counts that have their events (`ledger.cap_corrections`).
@@ -60,40 +60,35 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 
-V2_HISTORIES: Final = 2  # the first version that knows histories
-V3_ACCOUNT_NAMES: Final = 3  # the first version that knows the names of accounts
-V4_FEATURES: Final = 4  # the first version that knows features
-V5_METRIC_PARTS: Final = 5  # the first version that knows parts of metrics
-# The first version by which voided events give back, and grants that come once add to the default.
+V2_HISTORIES: Final = 2  # histories, and ordering by order time (`event_order`)
+V3_ACCOUNT_NAMES: Final = 3
+V4_FEATURES: Final = 4
+V5_METRIC_PARTS: Final = 5
 V6_VOID_REFUNDS: Final = 6
-# The first version by which no grant gets back what an event hadn't used of it, as far as is known.
+# A void refunds to each grant at most what the event is known to have drawn from that grant.
 V7_EXACT_REFUNDS: Final = 7
-V8_RATES_BY_DIMENSION: Final = 8  # the first version that knows rates by a dimension
-V9_MONTHLY_USAGE: Final = 9  # the first version that knows books, billing days and retired thresholds
-V10_CORRECTIONS: Final = 10  # the first version that knows corrections
-V10_ERASURES: Final = 10  # the first version that knows erasures
-V11_AMOUNTS_OVER_TIME: Final = 11  # the first version that knows minima, averages and amounts over time
-# The first version by which adjustments stand for amended events that a seal has refused.
+V8_RATES_BY_DIMENSION: Final = 8
+V9_MONTHLY_USAGE: Final = 9  # also billing days and retired thresholds
+V10_CORRECTIONS: Final = 10
+V10_ERASURES: Final = 10
+V11_AMOUNTS_OVER_TIME: Final = 11  # also minima and averages
+# An amendment that is refused because its period is sealed becomes an adjustment.
 V11_LATE_AMENDMENTS: Final = 11
-V12_PLANS_AND_BILLS: Final = 12  # the first version that recounts the ledger, and knows bills
-V13_EXACT_CAPS: Final = 13  # the first version by which caps of different shapes never share a count
-V13_TERMS: Final = 13  # the first version by which an allowance belongs to a paid term
-V13_LEVEL_CELLS: Final = 13  # the first version by which a cell has the sum of all changes of an amount
-V13_FILES_BY_MONTH: Final = (
-    13  # the first version whose replicas all take snapshots with files for each month
-)
-V13_MONTH_RECORDS: Final = 13  # the first version by which the fold adds month records
-V13_RETENTION: Final = 13  # the first version that knows horizons
-V13_UNCOUNTED_ENTRIES: Final = (
-    13  # the first version by which the audit log's entries of grants are in no cell
-)
-V13_PACE_ALERTS: Final = 13  # the first version that knows alerts on the pace
-VERSION: Final = 13  # the newest rules that this software knows
+V12_PLANS_AND_BILLS: Final = 12  # also recounts of the ledger, and caps
+V13_EXACT_CAPS: Final = 13  # caps of different shapes never share a count
+V13_TERMS: Final = 13  # an allowance belongs to a paid term
+V13_LEVEL_CELLS: Final = 13
+V13_FILES_BY_MONTH: Final = 13  # every replica accepts snapshots with separate cell files for each month
+V13_MONTH_RECORDS: Final = 13
+V13_RETENTION: Final = 13
+V13_UNCOUNTED_ENTRIES: Final = 13  # the audit log's entries for grants are counted in no cell
+V13_PACE_ALERTS: Final = 13
+VERSION: Final = 13  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 
 def version_for(record: FeatureRecord) -> int:
-    """Return the first version by which a log may have a feature."""
+    """Return the lowest rules version that supports this FEATURE record."""
     if record.plan is not None or record.feature.caps:
         return V12_PLANS_AND_BILLS
     if record.tracking_uids is not None:
@@ -102,7 +97,7 @@ def version_for(record: FeatureRecord) -> int:
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, tag="version", forbid_unknown_fields=True):
-    """Events behind this record follow the rules of this version."""
+    """Events after this record follow the rules of this version."""
 
     version: int
 
@@ -110,20 +105,23 @@ class RaiseVersion(msgspec.Struct, frozen=True, tag="version", forbid_unknown_fi
 class BeginHistory(
     msgspec.Struct, frozen=True, tag="history", forbid_unknown_fields=True, omit_defaults=True
 ):
-    """The log continues from an earlier state than it, or a copy of it, once reached."""
+    """The log was restored to an earlier state, and continues from there."""
 
     name: int  # the new history's random name, above 0
-    began_ns: int  # when it began, by the leader's clock
-    epoch: int  # the epoch in which it began
-    restored_ns: int = -1  # the append time at the restored log's end; -1: there is no restore to end
+    began_ns: int  # by the leader's clock
+    epoch: int  # the epoch in which the history began
+    restored_ns: int = -1  # the append time at the restored log's end; -1: no `EndRestore` is needed
 
 
 class EndRestore(msgspec.Struct, frozen=True, tag="end_restore", forbid_unknown_fields=True):
-    """Periods are sealed by log time again."""
+    """Ends a restore: periods are sealed by each event's append time again."""
 
 
 class AnnounceHorizons(msgspec.Struct, frozen=True, tag="announce_horizons", forbid_unknown_fields=True):
-    """The months before these horizons are about to be deleted. Earlier horizons withdraw an announcement."""
+    """Announces that the months before these horizons will be deleted.
+
+    Announcing earlier horizons withdraws the previous announcement.
+    """
 
     horizons: Horizons
 
@@ -139,42 +137,42 @@ Change = RaiseVersion | BeginHistory | EndRestore | AnnounceHorizons | DeleteMon
 
 
 class Predecessor(msgspec.Struct, frozen=True, array_like=True):
-    """A partition of the cluster before a move, which had this partition's accounts."""
+    """The partition that held this partition's accounts before a move."""
 
     partition: int
-    end: int  # of its log; exclusive
+    end: int  # the exclusive end offset of the predecessor's log
 
 
 class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The sum of the RULES records below an offset."""
+    """The rules in force at an offset: the result of applying all earlier RULES records."""
 
     version: int = 1
-    ordered_from: int = NEVER  # the first offset that follows version 2
+    ordered_from: int = NEVER  # the first offset under version 2
     ordered_since: int = NEVER  # the append time of the record before that offset; see `event_order`
     history: int = 0  # the name of the present history; 0: the partition's first one
-    history_epoch: int = 0  # the epoch in which it began
-    # The append time by which periods are sealed until the restore is ended; -1: by each event's own append
-    # time.
+    history_epoch: int = 0  # the epoch in which the present history began
+    # Until a restore is ended, periods are sealed as of this append time. -1: no restore is in progress.
     restored_ns: int = -1
     predecessors: tuple[Predecessor, ...] = ()  # the oldest first
     bills_ns: int = NEVER  # the append time of the record that begins version 12
-    # its offset, if the log had other RULES records before: earlier metrics are from a release without bills
+    # The offset of that record, if the log was upgraded from versions 2 to 11. Metrics created below this
+    # offset come from a release without bills.
     bills_offset: int = 0
     # Windows and months that start at this instant or later follow version 13. It is 0 in a log that had no
     # features by then.
     terms_ns: int = NEVER
-    uncounted_from: int = NEVER  # the first offset at which the entry of a grant is in no cell
-    horizons: Horizons = NO_HORIZONS  # reads go by these; they never fall
-    announced: Horizons = NO_HORIZONS  # changes go by these; they are never before `horizons`
+    uncounted_from: int = NEVER  # the first offset from which audit entries of grants are in no cell
+    horizons: Horizons = NO_HORIZONS  # the horizons for reads; they never move back
+    announced: Horizons = NO_HORIZONS  # the horizons for changes; never before `horizons`
     announced_ns: int = 0  # the append time of the last announcement
 
     @property
     def inherited_end(self) -> int:
-        """The offset below which predecessors have written the log; 0 where the partition has none."""
+        """The end offset of the log inherited from predecessors, or 0 without predecessors."""
         return self.predecessors[-1].end if self.predecessors else 0
 
     def origin(self, partition: int, offset: int) -> int:
-        """Return the partition of the place of the event that lies at an offset of this partition, whose number is given."""
+        """Return the partition that first stored the event at `offset`: a predecessor, or `partition`."""
         return next((former.partition for former in self.predecessors if offset < former.end), partition)
 
     def origins(self, partition: int, offsets: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
@@ -183,7 +181,7 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         return numbers[np.searchsorted([former.end for former in self.predecessors], offsets, side="right")]
 
     def after(self, change: Change, offset: int, append_ns: int) -> LogRules:
-        """Return the rules behind a RULES record at `offset` that was appended at `append_ns`."""
+        """Return the rules after a RULES record at `offset` that was appended at `append_ns`."""
         if isinstance(change, EndRestore):
             return msgspec.structs.replace(self, restored_ns=-1)
         if isinstance(change, AnnounceHorizons):
@@ -217,7 +215,7 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         )
 
     def sealing_ns(self, append_ns: int) -> int:
-        """Return the time by which periods are sealed for an event that is appended at `append_ns`."""
+        """Return the time that decides whether a period is sealed, for an event appended at `append_ns`."""
         return append_ns if self.restored_ns < 0 else min(append_ns, self.restored_ns)
 
 

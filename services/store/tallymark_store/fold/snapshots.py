@@ -42,9 +42,10 @@ from tallymark_store.fold.tables.growing_arrays import StoredTable
 Ints = npt.NDArray[np.int64]
 
 SNAPSHOT_VERSION = 1
-SPILLED_VERSION = 2  # of a snapshot that needs files besides
-RULES_VERSIONS = 2  # added to either if the log has RULES records, so that older releases refuse it
-# Added to that for each of these versions of the log's rules that it follows, for the same reason.
+SPILLED_VERSION = 2  # the snapshot also needs cell files or alert files
+# Added to either version if the log has RULES records, so that older releases refuse the snapshot.
+RULES_VERSIONS = 2
+# Also added, for the same reason, once for each rules version in `_LATER` that the log has reached.
 LATER_VERSIONS = 2
 _LATER = (
     V3_ACCOUNT_NAMES,
@@ -63,9 +64,9 @@ def _versions_of(rules: LogRules) -> int:
 def meta_of(
     partition: int, applied: int, rules: LogRules, filed: tuple[int, int, int], *, is_whole: bool
 ) -> Ints:
-    """Return a snapshot's figures.
+    """Return a snapshot's `fold_meta` part: its version, partition, offset and spilled counts.
 
-    `filed` are the cells, entries of sets and alert records that only files have.
+    `filed` has the numbers of cells, set entries and alert records that are only in files.
     """
     version = SNAPSHOT_VERSION if is_whole else SPILLED_VERSION
     if rules != FIRST:
@@ -125,7 +126,7 @@ def restore_fold(
 
     Args:
         partition: the partition's number.
-        parts: the result of `snapshot_of`; its tables may also still lie in a file.
+        parts: the result of `snapshot_of`. A table may also be a `StoredTable` that isn't read yet.
         hash_seed: as for a new fold.
         spilled: the files of cells, in the order of `SpilledFiles`.
         alert_files: the files of alert records, the oldest first.

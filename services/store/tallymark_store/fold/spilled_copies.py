@@ -20,8 +20,8 @@ from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState
 from tallymark_store.fold.tables.state_arrays import StateArrays
 
-ALL = -1  # in place of a kind
-_COPIED_RECORDS = 2 * UNIT_RECORDS_MAX  # records of files that a scan copies at once
+ALL = -1  # the `kind` that selects every cell group
+_COPIED_RECORDS = 2 * UNIT_RECORDS_MAX  # the most records that a scan copies per batch
 _HIGHEST = 2**63 - 1
 
 
@@ -36,9 +36,9 @@ class FoldCells(Protocol):
 def spilled_copies(
     fold: FoldCells, kind: int = ALL, first: int = -_HIGHEST - 1, end: int = _HIGHEST
 ) -> Iterator[StateArrays]:
-    """Yield copies of the units of a kind that only files have and that start in [first, end), in pieces.
+    """Yield batches of copies of the cell groups that are only in files and start in [first, end).
 
-    A piece is valid until the next one.
+    `kind` is `2 * slot + is_period`, or `ALL`. Each batch is valid only until the next iteration.
 
     Raises:
         DamagedError: a file is damaged.
@@ -50,7 +50,7 @@ def spilled_copies(
     longest = max([stop - start for start, stop in ranges], default=0)
     if not longest:
         return
-    # Each unit of an older file is looked up in the newer files of its month.
+    # Warm the newer files of each month, because every group of an older file is looked up in them.
     for newer, older in itertools.pairwise(files):
         if not newer.is_warm and older.month in (newer.month, UNSORTED):
             newer.warm_up()
@@ -59,7 +59,7 @@ def spilled_copies(
     for number, file, (start, stop) in zip(numbers, files, ranges, strict=True):
         record = start
         while record < stop:
-            # Clear only the used part: the memory has room for the largest unit, and most units are small.
+            # Clear only the used rows: the buffer fits the largest group, and most groups are small.
             copy.cells[: copy.counters[Counters.CELLS], Cell.LINKS] = 0
             copy.counters[:] = 0
             record = core.copy_units(
@@ -71,11 +71,12 @@ def spilled_copies(
             if copy.counters[Counters.CELLS]:
                 yield copy
         if end == _HIGHEST:
-            mappings.release_pages(file.data)  # a scan of all history would leave all of it resident
+            # Otherwise a scan of all history would leave every file resident.
+            mappings.release_pages(file.data)
 
 
 def _copy_state(fold: FoldCells, cells: int) -> StateArrays:
-    """Return a state without an index, with room for the copies of so many records, for scans."""
+    """Return unindexed state arrays with capacity for `cells` copied records, for scans."""
     rows = np.empty((limits.THRESHOLD_POSITIONS_MAX * cells, 2), dtype=np.int64)
     return fold.state.arrays.replace(
         cells=np.zeros((cells, Cell.WORDS), dtype=np.int64),

@@ -1,7 +1,7 @@
-"""The in-memory state of a partition's totals: cells, sets, threshold rows and alert records, which the core updates in place.
+"""The in-memory arrays of a partition's totals: cells, sets, threshold rows and alert records.
 
-`FoldState` owns the arrays and their indexes. The core never grows them. Instead it stops, and `FoldState`
-adds capacity, or reloads from a file the unit of cells that an event needs.
+`FoldState` owns the arrays and their indexes. The core updates them in place, but never grows them. Instead
+it stops, and `FoldState` adds capacity, or reloads the cell group that an event needs from a file.
 """
 
 from __future__ import annotations
@@ -32,17 +32,18 @@ _CELLS_RESERVED = 1 << 30
 _MEMBERS_RESERVED = 1 << 31
 _ROWS_RESERVED = 1 << 28
 _ALERTS_RESERVED = 1 << 27
-_ROOM_AHEAD = 1 << 16  # rows
-_INDEX_BYTES = 24  # of the index per cell: one or two entries at a load of nearly one half
+_ROOM_AHEAD = 1 << 16  # extra rows to reserve whenever capacity runs out
+_INDEX_BYTES = 24  # index bytes per cell: one or two entries at a load factor of nearly one half
 HELD = "the totals must not change while a thread reads them"
 NO_FLOORS: Ints = np.zeros((0, Floors.WORDS), dtype=np.int64)
 
 
 class SavedTables(NamedTuple):
-    """The tables of a snapshot, and the figures by which a state checks them."""
+    """A snapshot's tables, and the counts against which `FoldState` validates them."""
 
     tables: Sequence[Ints | StoredTable]  # cells, entries of sets, rows of thresholds, alert records
-    spilled: tuple[int, int] | None  # cells and entries that only files have; None: no row was ever freed
+    # The numbers of spilled cells and set entries; None: no row was ever freed.
+    spilled: tuple[int, int] | None
     metrics: int
     combinations: int
     floors: Ints = NO_FLOORS
@@ -50,26 +51,26 @@ class SavedTables(NamedTuple):
 
 
 class FoldState:
-    """The arrays that events change, except for those of the dimensions, and the files of cells that left memory.
+    """The arrays that events change, except those of the dimensions, and the list of cell files.
 
     Attributes:
-        held: a thread reads the state, so nothing may change it or move parts of it to files.
+        held: whether a thread is reading the state. Nothing may be changed or spilled meanwhile.
         cells: the cells; see `cells`.
         members: the entries of sets; see `uniques`.
         rows: the totals at which thresholds fire next; see `thresholds`.
         alerts: the alert records in memory.
         counters: `layouts.Counters`.
         spilled: the files of cells.
-        floors: by slot, see `cell_floors`. The array is replaced, and never changed.
-        has_dropped: whether files may have units below the floors.
-        arrays: all of these for the core. They are replaced when an array moves.
+        floors: by slot; see `cell_floors`. The array is replaced, never modified in place.
+        has_dropped: whether files may still contain cell groups below the floors.
+        arrays: all of the above, for the core. The object is replaced when an array is reallocated.
     """
 
     def __init__(self, spilled: SpilledFiles, *, seed: int = 0, saved: SavedTables | None = None) -> None:
-        """Begin without any totals, or with those of a snapshot.
+        """Start empty, or with a snapshot's tables.
 
         Raises:
-            RemoteProtocolError: the snapshot's tables don't fit together.
+            RemoteProtocolError: the snapshot's tables are inconsistent.
         """
         self.held = False
         self.spilled = spilled
@@ -81,8 +82,8 @@ class FoldState:
         self.alerts = Arena(np.int64, columns=Alert.WORDS, reserve_rows=_ALERTS_RESERVED)
         self.counters: Ints = np.zeros(Counters.WORDS, dtype=np.int64)
         self._arenas = self.cells, self.members, self.rows, self.alerts
-        self._room: tuple[int, ...] = (0, 0, 0, 0)  # rows of the four arenas for which there is room
-        # Changes only the layout of hash tables, so that callers can't choose accounts that collide.
+        self._room: tuple[int, ...] = (0, 0, 0, 0)  # the reserved rows of the four arenas
+        # The seed randomizes the hash tables, so that callers can't choose accounts that collide.
         self._seed = seed
         self.cell_index = Index()
         self.member_index = Index()
@@ -107,7 +108,7 @@ class FoldState:
         )
 
     def _fill(self, saved: SavedTables) -> None:
-        """Take over a snapshot's tables, and index them."""
+        """Load a snapshot's tables, and build their indexes."""
         for number, (arena, table) in enumerate(zip(self._arenas, saved.tables, strict=True)):
             arena.fill(table)
             self.counters[number] = table.shape[0]
@@ -117,7 +118,7 @@ class FoldState:
             is_sound = link_freed_rows(
                 self.cells.array[: self.cell_rows], self.members.array[: self.member_rows], self.rows.array, self.counters
             )  # fmt: skip
-        # A wrong number would send the core outside its arrays.
+        # Validate all references: a wrong row number would make the core access memory out of bounds.
         slots = self.alerts.array[: int(self.counters[Counters.ALERTS]), Alert.METRIC] & 0xFFFFFFFF
         entries = -1
         if is_sound and slots.max(initial=-1) < saved.metrics:
@@ -138,17 +139,17 @@ class FoldState:
             member = core.reindex_members(self.arrays.native, member)
             self.enlarge_indexes()
 
-    # ------------------------------------------------------------ room
+    # ------------------------------------------------------------ capacity
 
     def make_room(self, events: int, thresholds_each: int) -> None:
-        """Make room for all rows that so many events can add, so that no array runs full inside the core.
+        """Reserve all rows that this many events can add, because the core can't grow arrays.
 
         `thresholds_each` is the largest number of thresholds of a metric that the events name.
         """
         cells, members, rows, alerts = self.counters[: Counters.ALERTS + 1].tolist()
         crossings = thresholds_each * events
         needed = (cells + 2 * events, members + events, rows + crossings, alerts + crossings)
-        if self.spilled.files:  # an event may bring back its period's unit and a small day's
+        if self.spilled.files:  # an event may reload the group of its period and a small group of its day
             needed = (
                 needed[0] + 3 * events,
                 needed[1] + 2 * events,
@@ -156,7 +157,7 @@ class FoldState:
                 needed[3],
             )
         if any(map(gt, needed, self._room)):
-            # Reserve ahead, so that most batches find room. Reserving neither touches nor writes memory.
+            # Reserve extra rows, so that most batches skip this branch. Reserving doesn't touch the memory.
             self._room = tuple(count + _ROOM_AHEAD for count in needed)
             moves = [arena.ensure(count) for arena, count in zip(self._arenas, self._room, strict=True)]
             if any(moves):
@@ -165,17 +166,19 @@ class FoldState:
             self.member_index.advise()
 
     def enlarge_indexes(self) -> None:
-        """Enlarge the indexes that the core has marked as full."""
+        """Enlarge the indexes that the core has reported as full."""
         if self.cell_index.make_room() | self.member_index.make_room():
             self.arrays = self._arrays()
 
     # ------------------------------------------------------------ files
 
     def bring_back(self, combinations: int) -> None:
-        """Bring back the unit for which the core has stopped. `combinations`: how many there are.
+        """Reload the spilled cell group that the core stopped for.
+
+        `combinations` is the number of interned combinations, for validation.
 
         Raises:
-            DamagedError: the unit's file is damaged.
+            DamagedError: the group's file is damaged.
         """
         length, number, record = self.counters[
             [Counters.NEED, Counters.NEED_FILE, Counters.NEED_RECORD]
@@ -198,19 +201,22 @@ class FoldState:
                 return
 
     def add_file(self, file: SpilledFile) -> None:
-        """Add a new file of units that are still in memory. Call `cold_units.evict` for them next."""
+        """Add a new cell file whose groups are still in memory. Call `cold_groups.evict` next."""
         assert not self.held, HELD
         self.spilled.add(file)
         self.arrays = self._arrays()
 
     def replace_files(self, old: Sequence[SpilledFile], *new: SpilledFile) -> None:
-        """Replace neighbouring files by files with their units; see `SpilledFiles.replace`."""
+        """Replace adjacent cell files with their merged files; see `SpilledFiles.replace`."""
         assert not self.held, HELD
         self.spilled.replace(old, new)
         self.arrays = self._arrays()
 
     def raise_floors(self, floors: Ints) -> None:
-        """Remove the units below higher floors from memory, and hide those in files. Raises DamagedError."""
+        """Raise the floors: delete the groups below them in memory, and hide those in files.
+
+        Raises DamagedError.
+        """
         assert not self.held, HELD
         if not core.drop_units(self.arrays.native, floors, len(floors)):
             raise self.spilled.damaged(-1)
@@ -220,7 +226,7 @@ class FoldState:
         self.arrays = self._arrays()
 
     def note_dropped(self, cells: int, members: int) -> None:
-        """Count no longer some cells and entries of sets below the floors, which have left the files."""
+        """Subtract cells and set entries below the floors from the spilled counts, once no file has them."""
         self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] -= cells, members
 
     # ------------------------------------------------------------ snapshots
@@ -251,7 +257,7 @@ class FoldState:
 
     @property
     def spilled_cell_count(self) -> int:
-        """The number of cells that only files have."""
+        """The number of cells that are only in files."""
         return int(self.counters[Counters.SPILLED])
 
     @property
@@ -269,11 +275,11 @@ class FoldState:
         return int(self.counters[Counters.MEMBERS])
 
     def cell_bytes(self) -> int:
-        """Return the bytes of memory that cells take, with their share of the index."""
+        """Return the bytes of memory used by cells, including their index entries."""
         return (self.cell_count - self.spilled_cell_count) * (CELL_BYTES + _INDEX_BYTES)
 
     def set_bytes(self) -> int:
-        """Return the bytes of memory that the entries of sets take, with their share of the index."""
+        """Return the bytes of memory used by set entries, including their index entries."""
         return self._live_members * (MEMBER_BYTES + _INDEX_BYTES)
 
     @property

@@ -26,10 +26,10 @@ POSITIONS_PER_S: Final = 1 << 21
 
 
 class HistoryStart(NamedTuple):
-    """The start of a history's alert records."""
+    """The point at which a history's alert records begin."""
 
-    number: int  # the number of its first record
-    position: int  # the position of the same record
+    number: int  # of the history's first record
+    position: int  # of the history's first record
     name: int  # 0: the partition's first history, which has no name
 
 
@@ -37,17 +37,17 @@ _FIRST: Final = HistoryStart(0, 0, 0)
 
 
 class AlertPositions:
-    """The positions of one partition's alert records; see the module's docstring.
+    """Maps between the numbers and the positions of a partition's alert records.
 
     Attributes:
-        starts: the starts of the present history and of all that have records, ascending, without the first
-            history.
+        starts: ascending. They cover the current history and every earlier history that has records, except
+            the partition's first history.
     """
 
     __slots__ = ("starts",)
 
     def __init__(self, starts: Iterable[tuple[int, int, int]] = ()) -> None:
-        """Restore the positions from an earlier object's `starts`.
+        """Restore the positions from saved `starts`.
 
         Raises:
             ValueError: the starts don't ascend.
@@ -63,10 +63,10 @@ class AlertPositions:
             before = start
 
     def begin(self, name: int, began_ns: int, count: int) -> None:
-        """Begin a new history behind `count` records, at `began_ns` since 1970."""
+        """Begin a new history after `count` records. `began_ns` is a Unix time."""
         position = max(self.position(count) + 1, began_ns * POSITIONS_PER_S // 10**9)
         if self.starts and self.starts[-1].number == count:
-            self.starts.pop()  # that history has raised no alert
+            self.starts.pop()  # the previous history raised no alert
         self.starts.append(HistoryStart(count, position, name))
 
     def _start_of(self, number: int) -> HistoryStart:
@@ -88,15 +88,15 @@ class AlertPositions:
         return min(number, self.starts[at].number) if at < len(self.starts) else number
 
     def run_end(self, number: int, count: int) -> int:
-        """Return the end (exclusive) of the run of positions without a gap that holds a record.
+        """Return the number at which the history of record `number` ends (exclusive).
 
-        `count`: all records.
+        Positions have no gap within a history. `count` is the total number of records.
         """
         at = bisect_right(self.starts, number, key=_number)
         return self.starts[at].number if at < len(self.starts) else count
 
     def suffix(self, number: int) -> str:
-        """Return the end of a record's id, which names its history."""
+        """Return the suffix of a record's id: the name of the record's history."""
         name = self._start_of(number).name
         return f"-{name:x}" if name else ""
 

@@ -31,13 +31,15 @@ from tallymark_store.fold.tables.thresholds import ALERT_BYTES
 
 Ints = npt.NDArray[np.int64]
 
-_BELOW, _CAP, _PACE = 2, 3, 4  # the core's kinds of postings
+# Kinds of a feature's alerts, as the core stores them in place of a threshold index.
+_BELOW, _CAP, _PACE = 2, 3, 4
 
 
 class AlertChoice:
-    """A filter of alert records by accounts and metric codes; empty: all.
+    """A filter of alert records by account and metric code. An empty list matches everything.
 
-    A code stands for every metric that ever had it, also a deleted one; it need not exist.
+    A code matches every metric that ever had the code, including deleted metrics. An unknown code is no
+    error.
     """
 
     __slots__ = ("account_words", "accounts", "metric_codes")
@@ -52,7 +54,7 @@ class AlertRecords:
     """All alert records of one partition.
 
     Attributes:
-        files: the files of the records before those in memory.
+        files: the files with the older records, which are no longer in memory.
         positions: the positions of all records.
         first: the number of the first record that retention has kept. Files and memory may still have earlier
             records.
@@ -66,7 +68,7 @@ class AlertRecords:
         positions: AlertPositions,
         first: int = 0,
     ) -> None:
-        """Take the records in memory, which the core writes into `state`, and those in files."""
+        """Combine the records in memory, which the core writes into `state`, with the records in files."""
         self.files = files
         self.positions = positions
         self.first = first
@@ -76,7 +78,7 @@ class AlertRecords:
 
     @property
     def count(self) -> int:
-        """The number of alert records, and so the number of the next one."""
+        """The total number of alert records, which is also the number of the next record."""
         return self.files.end + int(self._state.counters[Counters.ALERTS])
 
     @property
@@ -95,21 +97,24 @@ class AlertRecords:
         return int(self._state.counters[Counters.ALERTS]) * ALERT_BYTES
 
     def oldest(self, count: int) -> Ints:
-        """Return the oldest records in memory, for a file. Folding doesn't change them."""
+        """Return the oldest records in memory, to be spilled. Further folding doesn't change them."""
         assert 0 < count <= len(self._table), "these records are in memory"
         return self._table[:count]
 
     def drop_before(self, time_ns: int) -> None:
         """Delete the records raised before an instant.
 
-        Call it while the fold applies a record. Raises DamagedError. A file is read only if it has records on
-        both sides of the instant. The files go when months are next spilled by age.
+        Call it while the fold applies a record. A file is read only if it has records on both sides of the
+        instant. The files themselves are removed when months are next spilled by age. Raises DamagedError.
         """
         assert not self._state.held, HELD
         self.first = self.at_time(time_ns)
 
     def oldest_month(self, until_ns: int) -> int:
-        """Return how many records in memory are of the oldest one's UTC month, if that has ended by a month's start."""
+        """Count the records in memory that were raised in the same UTC month as the oldest record.
+
+        Return 0 if that month isn't before `until_ns`, which is the start of a month.
+        """
         times = self._table[:, Alert.APPEND_NS]
         if not len(times) or times[0] >= until_ns:
             return 0
@@ -117,9 +122,9 @@ class AlertRecords:
         return bisect_left(range(len(times)), end_ns, key=lambda row: int(times[row]))
 
     def forget(self, file: AlertFile) -> None:
-        """Drop the oldest records from memory, because `file` has them."""
+        """Drop the oldest records from memory, now that `file` contains them."""
         assert not self._state.held, HELD
-        # Make a new array, because a thread may still read the dropped records.
+        # Copy the remaining records first, because they are moved to the front of the same array.
         count = file.end - file.start
         left = self._table[count:].copy()
         self.files.add(file)
@@ -128,7 +133,7 @@ class AlertRecords:
         self._state.counters[Counters.ALERT_BASE] = self.files.end
 
     def parts(self, start: int, end: int) -> Iterator[tuple[int, Ints]]:
-        """Yield the records of the numbers [start, end) in pieces, each with the number of its first record.
+        """Yield the records with numbers in [start, end) in batches, each with its first record's number.
 
         Raises:
             DamagedError: a file is damaged.
@@ -152,7 +157,9 @@ class AlertRecords:
         *,
         choice: AlertChoice | None = None,
     ) -> list[int]:
-        """Return up to `limit` numbers in [start, end), ascending, of the alert records that match (None: all do).
+        """Return the numbers of up to `limit` matching records in [start, end), ascending.
+
+        A filter that is None matches every record.
 
         Raises:
             DamagedError: a file is damaged.
@@ -211,7 +218,7 @@ class AlertRecords:
         return found + self._alerts_of(places, self._table[places - base])
 
     def _alerts_of(self, numbers: Ints, rows: Ints) -> list[AlertRecord]:
-        # Copy once, little-endian: a 128-bit number is then its two words as they lie there.
+        # In little-endian order, the bytes of two adjacent words are the encoding of a 128-bit number.
         rows = rows.astype("<i8", copy=False)
         data = rows.tobytes()
         return [
@@ -220,12 +227,12 @@ class AlertRecords:
         ]
 
     def at_time(self, time_ns: int) -> int:
-        """Return the number of the first alert record raised at `time_ns` or later; `count` if there is none.
+        """Return the number of the first record raised at or after `time_ns`, or `count` if there is none.
 
         Raises:
             DamagedError: a file is damaged.
         """
-        # Append times never fall along the log.
+        # Append times never decrease along the log, so a binary search works.
         base = self.files.end
         number = self.files.at_time(time_ns)
         if number < base:
@@ -274,9 +281,9 @@ class AlertRecords:
 
 
 def _mark_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
-    """Return the mark of a feature's alert as a threshold, and `AlertRecord.standing`.
+    """Decode a feature's alert record: its threshold, and the amounts that are included and left.
 
-    The core's `record_feature_alert` has the row.
+    The core writes the row in `record_feature_alert`.
     """
     mark = row[Alert.FIRST_MULTIPLE_LO]
     included, left = (
@@ -294,5 +301,5 @@ def _mark_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
 
 
 def _both(one: npt.NDArray[np.bool_] | None, other: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-    """Return where both masks are true; None is true everywhere."""
+    """Return the intersection of two masks. None counts as all true."""
     return other if one is None else one & other

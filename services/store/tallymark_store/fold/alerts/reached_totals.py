@@ -1,4 +1,4 @@
-"""The content of THRESHOLDS records: totals of a metric over time that have reached thresholds."""
+"""The payload of THRESHOLDS records: totals of an amount over time that have reached thresholds."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 
 
 class ReachedTotals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Totals in one billing period, as the leader has worked them out.
+    """Totals of one billing period, as computed by the leader.
 
-    The fold compares them with the thresholds.
+    The fold compares the totals with the metric's thresholds, and raises the alerts.
     """
 
     uid: int  # of the metric
-    time_ns: int  # an instant of the period
-    totals: bytes  # `layouts.Reached`, packed as the tables of `correction_steps`
-    is_own: bool = False  # whether the period is each account's own month
+    time_ns: int  # any instant within the period
+    totals: bytes  # rows of `layouts.Reached`, encoded by `correction_steps.packed`
+    is_own: bool = False  # whether the period is each account's billing month, not the metric's period
 
 
 encode_reached = msgspec.msgpack.Encoder().encode

@@ -1,10 +1,10 @@
 """A partition's adjustments: open ones in memory, and settled ones as month records (ADR 36).
 
-A settled adjustment never changes. It has a record in each month under which a reader looks for it: that of
-its creation for lists, that of its line for reviews, and that of the bill that has settled it.
+A settled adjustment never changes. It is stored under each month in which a reader looks for it: the month of
+its creation (for lists), of the line that it adjusts (for reviews), and of the bill that settled it.
 
-A log of rules 12 has no month records. Its settled adjustments stay in memory, until the leader has them
-shed.
+Before rules version 13 there are no month records. Settled adjustments then stay in memory until the leader
+writes a `ShedBills` record.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ class _Bills(Protocol):
 
 
 class _Record(msgspec.Struct, array_like=True, gc=False):
-    """A settled adjustment, as it is once its account is erased."""
+    """The month record of a settled adjustment, without the texts that an erasure removes."""
 
     line: AdjustmentLine
-    # When the correction was created that is its cause, if that was made for this account; the line then
-    # lacks its name.
+    # The creation time of the correction that caused the adjustment, if the correction was limited to this
+    # account. The correction's name is then stored in `_Texts`, not in `line`.
     correction_ns: int | None
 
 
 class _Texts(msgspec.Struct, array_like=True, gc=False):
-    """What an erasure removes from a settled adjustment."""
+    """The texts of a settled adjustment that an erasure removes."""
 
     id: str
     correction: str
@@ -65,11 +65,13 @@ _decode_texts = msgspec.msgpack.Decoder(_Texts).decode
 
 
 class Adjustments:
-    """Changes and reads the adjustments of one fold. It has no state of its own: see `Fold.adjustments`.
+    """Changes and reads a fold's adjustments.
+
+    This object has no state: `Fold.adjustments` creates it on each use.
 
     Attributes:
-        has_records: whether the log's rules know month records.
-        by_account: the ids of the adjustments in memory, the oldest first.
+        has_records: whether the log's rules version has month records.
+        by_account: the ids of each account's adjustments in memory, oldest first.
     """
 
     def __init__(
@@ -84,7 +86,7 @@ class Adjustments:
     # ------------------------------------------------------------ changes by the log
 
     def add(self, lines: Iterable[AdjustmentLine], place: tuple[int, int], append_ns: int) -> None:
-        """Add the adjustments of a record, and give them ids.
+        """Add the adjustments of a log record, and assign their ids.
 
         `place` is the record's partition and offset.
         """
@@ -107,9 +109,10 @@ class Adjustments:
     def settle(
         self, bills: Mapping[str, tuple[int, int] | None], settlement: Settlement, append_ns: int
     ) -> None:
-        """Settle those of some adjustments that are open.
+        """Settle adjustments. Unknown and already settled adjustments are skipped.
 
-        `bills` has by id the account and the end of the settling bill, if any.
+        `bills` maps each adjustment's id to the account and end of the bill that settles it, or to None if no
+        bill does.
         """
         ids = []
         for name, bill in bills.items():
@@ -123,7 +126,7 @@ class Adjustments:
         self._store(ids)
 
     def _store(self, ids: Iterable[str]) -> None:
-        """Turn settled adjustments into month records, if the log's rules know these."""
+        """Move settled adjustments to month records, if the log's rules version has month records."""
         lines = [self._take_out(name) for name in ids] if self.has_records else []
         causes = self._own_corrections({line.change.account_id for line in lines if line.correction})
         for line in lines:
@@ -155,7 +158,7 @@ class Adjustments:
         return line
 
     def _own_corrections(self, accounts: Collection[int]) -> dict[tuple[int | None, str], int]:
-        """Return by account and name when the corrections were created that were made for one of some accounts."""
+        """Return the creation time of each correction limited to one of `accounts`, by account and name."""
         return {
             (one.terms.choice.account_id, one.terms.name): one.created_ns
             for one in (self._corrections if accounts else ())
@@ -163,15 +166,15 @@ class Adjustments:
         }
 
     def settled_in_memory(self) -> Iterator[str]:
-        """Yield the ids of the settled adjustments that rules 12 have left in memory."""
+        """Yield the ids of settled adjustments that are still in memory from before rules version 13."""
         return (name for name, (_, one) in self._corrections.adjustments.items() if one.settlement)
 
     def shed(self, count: int) -> None:
-        """Turn some of `settled_in_memory` into month records."""
+        """Move up to `count` adjustments of `settled_in_memory` to month records."""
         self._store(list(islice(self.settled_in_memory(), count)))
 
     def erase(self, accounts: Iterable[int]) -> None:
-        """Replace the values of free dimensions in the adjustments that memory has of some accounts."""
+        """Replace the values of free dimensions in these accounts' in-memory adjustments."""
         details = self._bills.details
         for name in (name for account in accounts for name in self.by_account.get(account, ())):
             if name in details:
@@ -180,7 +183,7 @@ class Adjustments:
     # ------------------------------------------------------------ reads
 
     def in_memory(self, name: str) -> AdjustmentLine | None:
-        """Return an adjustment; None where it is a month record, or unknown."""
+        """Return the adjustment with this id, or None if it is unknown or has moved to month records."""
         uid, one = self._corrections.adjustments.get(name, (0, None))
         if one is None:
             return None
@@ -191,9 +194,9 @@ class Adjustments:
         )  # fmt: skip
 
     def of(self, account: int, months: Iterable[int] = ()) -> list[AdjustmentLine]:
-        """Return an account's adjustments that memory or the records of some months have, the oldest first.
+        """Return an account's adjustments from memory and from the records of `months`, oldest first.
 
-        Load these first.
+        Call `MonthRecords.load` for these months first.
         """
         found = {name: self.in_memory(name) for name in self.by_account.get(account, ())}
         for month in months:
@@ -201,7 +204,7 @@ class Adjustments:
         return sorted(filter(None, found.values()), key=lambda line: place_of(line.id))
 
     def recorded(self, month: int, account: int) -> list[AdjustmentLine]:
-        """Return the settled adjustments of an account that a month's records have. Load these first."""
+        """Return an account's settled adjustments of one month. Call `MonthRecords.load` first."""
         records = [*map(_decode_record, self._records.of(RecordKind.ADJUSTMENT, month, account))]
         if not records:
             return []
@@ -216,20 +219,20 @@ class Adjustments:
             return msgspec.structs.replace(line, correction=texts.correction, details=details)
         if record.correction_ns is None:
             return line
-        # The erasure has given the correction another name.
+        # The account was erased, which renamed the correction. Find the new name by the creation time.
         causes = self._own_corrections({line.change.account_id})
         names = (name for (_, name), created_ns in causes.items() if created_ns == record.correction_ns)
         return msgspec.structs.replace(line, correction=next(names, ""))
 
 
 def place_of(name: str) -> tuple[int, int]:
-    """Return the offset of the record that has made the adjustment with some id, and the adjustment's number in that record."""
+    """Return the sort key of an adjustment's id: its log record's offset, and its index in that record."""
     _, offset, number = name.split("-")
     return int(offset), int(number)
 
 
 def _months_of(line: AdjustmentLine) -> list[int]:
-    """Return the months that have a record of a settled adjustment."""
+    """Return the months under which a settled adjustment is stored."""
     months = {month_number(line.created_ns), month_number(line.change.end_ns - 1)}
     if line.bill is not None and line.settlement is not None:
         year, month = map(int, line.settlement.reference.split("-"))
@@ -238,7 +241,7 @@ def _months_of(line: AdjustmentLine) -> list[int]:
 
 
 def without_free_values(details: AdjustmentDetails) -> AdjustmentDetails:
-    """Return the details of an erased account's adjustment."""
+    """Return an adjustment's details with placeholders for the values of free dimensions."""
     if not details.groups:
         return details
     texts: dict[str, str] = {}

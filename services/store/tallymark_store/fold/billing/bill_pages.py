@@ -15,14 +15,14 @@ import msgspec
 from tallymark_protocol.messages import BillInfo, GroupValue, LineSource, Row, UsageLine
 from tallymark_store.fold.erased_accounts import ERASED_TEXT
 
-Texts = dict[int, list[str]]  # by account
+Texts = dict[int, list[str]]  # the values of free dimensions, by account
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
-    """Some closed bills of one month."""
+    """A compressed batch of closed bills of one month."""
 
-    data: bytes  # their sources, and the bills
-    texts: bytes  # `Texts`; in `data`, a free value is its place among its account's texts
+    data: bytes  # the `LineSource`s and the bills
+    texts: bytes  # `Texts`; `data` refers to each value by its index in the account's list
     closed_ns: int = 0
 
 
@@ -36,13 +36,13 @@ class _BillHead(msgspec.Struct, array_like=True, gc=False):
 
 
 class EncodedBill(NamedTuple):
-    """A closed bill as month records."""
+    """A closed bill, encoded as month records."""
 
     account: int
     start_ns: int
     end_ns: int
     record: bytes  # the time of the closing, the sources, and the bill
-    texts: bytes  # the bill's end, and the values of its free dimensions; empty where it has none
+    texts: bytes  # the bill's end, and its values of free dimensions; empty if there are none
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -55,7 +55,7 @@ _decode_texts_record = msgspec.msgpack.Decoder(tuple[int, list[str]]).decode
 
 
 def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Callable[[int], bool]) -> Page:
-    """Return bills as they are stored: without names and adjustments."""
+    """Encode bills as a page. Account names and adjustments are left out."""
     free = {source.uid: source.free for source in sources if any(source.free)}
     texts: Texts = {}
     stored = []
@@ -101,7 +101,7 @@ def _without_names(line: Any) -> Any:
 
 
 def with_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], str]) -> list[Any]:
-    """Return rows with a `group`, in which the values of free dimensions have other texts."""
+    """Return copies of the rows, with `replace` applied to each value of a free dimension in `group`."""
     places, known, found = (
         [place for place, is_free in enumerate(free) if is_free],
         dict[str, GroupValue](),
@@ -128,7 +128,7 @@ def _texts_of(page: Page) -> Texts:
 
 
 def with_texts_of(page: Page, keeps: Callable[[int], bool]) -> Page:
-    """Return a page that has the values of free dimensions only of the accounts that `keeps` accepts."""
+    """Return a copy of the page with the values of free dimensions only for accounts that pass `keeps`."""
     texts = {account: own for account, own in _texts_of(page).items() if keeps(account)}
     return msgspec.structs.replace(page, texts=_packed(texts))
 
@@ -149,16 +149,17 @@ class BillDecoder:
     """Decodes the month records of closed bills.
 
     Attributes:
-        sources: by uid, of the lines of all bills that were decoded.
+        sources: the `LineSource` of every line decoded so far, by metric uid.
     """
 
     def __init__(self) -> None:
         self.sources: dict[int, LineSource] = {}
-        # By encoded sources, which many bills share: `LineSource.free` of those with free dimensions.
+        # Maps an encoded list of sources, which many bills have in common, to `LineSource.free` by metric
+        # uid. Metrics without free dimensions are left out.
         self._free: dict[bytes, dict[int, list[bool]]] = {}
 
     def bill(self, records: Iterable[bytes], texts: Iterable[bytes], end_ns: int) -> BillInfo | None:
-        """Return the bill that has some end, given an account's records of a month."""
+        """Decode the bill that ends at `end_ns` from an account's records of one month."""
         for closed_ns, sources, bill in map(_decode_record, records):
             if bill.end_ns == end_ns:
                 usage = bill.usage

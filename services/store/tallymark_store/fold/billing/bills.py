@@ -32,30 +32,33 @@ from tallymark_store.fold.month_records import MonthRecords
 
 T = TypeVar("T")
 
-_LONGEST_NS: Final = 35 * DAY_NS  # of a line
+_LONGEST_NS: Final = 35 * DAY_NS  # the maximum length of a bill's line
 
 
 class Awaited(msgspec.Struct, frozen=True, array_like=True):
-    """Corrected events of sealed periods, whose adjustment waits until their line is closed or sealed: later events may outdo them."""
+    """A correction of sealed events whose adjustment is postponed until their line is closed or sealed.
+
+    Until then, later events can still change the correction's effect on the line.
+    """
 
     uid: int  # of the metric
-    last_ns: int  # the time of the last event
-    mark: Mark  # since the first event whose line is open
+    last_ns: int  # the time of the last corrected event
+    mark: Mark  # to be set later; it starts at the first corrected event whose line is still open
 
 
 class Bills(msgspec.Struct):
-    """What a fold keeps of bills in memory.
+    """The fold's in-memory state for bills.
 
-    `Corrections.adjustments` has the adjustments that these ids name.
+    The adjustment ids in these fields are keys of `Corrections.adjustments`.
     """
 
     closed: ClosedBills = msgspec.field(default_factory=ClosedBills)
     marks: Marks = msgspec.field(default_factory=Marks)
-    details: dict[str, AdjustmentDetails] = {}  # by id, of the adjustments that reviews have made
-    settled: dict[str, tuple[int, int]] = {}  # by id: the account and the end of the bill that has settled it
+    details: dict[str, AdjustmentDetails] = {}  # by adjustment id; only for adjustments made by reviews
+    settled: dict[str, tuple[int, int]] = {}  # by adjustment id: the account and end of the settling bill
     levels: LevelMarks = msgspec.field(default_factory=LevelMarks)
-    # From rules 13 on:
-    differences: dict[str, list[PlanLine]] = {}  # by id, the plan lines of adjustments
+    # From rules version 13 on:
+    differences: dict[str, list[PlanLine]] = {}  # by adjustment id: the adjustment's plan lines
     awaited: dict[int, list[Awaited]] = {}  # by account
 
     def take(
@@ -66,7 +69,7 @@ class Bills(msgspec.Struct):
         place: tuple[int, int],
         append_ns: int,
     ) -> None:
-        """Take in a record. `place` is its partition and its offset."""
+        """Apply a log record about bills. `place` is the record's partition and offset."""
         marks, offset = self.marks, place[1]
         if isinstance(change, BillsWatch):
             marks.until_ns = max(marks.until_ns, change.until_ns)
@@ -121,9 +124,9 @@ class Bills(msgspec.Struct):
     def _mark_again(
         self, change: ClosedPage | ClosingEnd, accounts: list[int], as_of: int, offset: int
     ) -> None:
-        """Mark what may have changed between the read of bills and their closing.
+        """Flag the accounts whose usage may have changed after their bills were read for closing.
 
-        Of joined accounts, that isn't known here.
+        Joined accounts are always flagged, because this partition can't see whether their usage changed.
         """
         since_ns = max(month_bounds(change.month).start_ns - _LONGEST_NS, 0)
         self.marks.mark_again([None, *accounts], as_of, since_ns, offset)
@@ -131,9 +134,9 @@ class Bills(msgspec.Struct):
             self.marks.mark(account, Mark(since_ns, TIME_END_NS), offset, is_effect=True)
 
     def take_step(self, step: Step, offset: int, until_ns: int) -> None:
-        """Mark the accounts of a correction's step, if it reaches into closed lines.
+        """Flag the accounts of a correction's step for review, if the step affects closed lines.
 
-        `until_ns` as in `Marks.mark`.
+        For `until_ns`, see `Marks.mark`.
         """
         for account, uid, first_ns, last_ns in step.awaited:
             mark = Mark(first_ns, first_ns, True, step.terms.name, step.is_revert)
@@ -146,7 +149,7 @@ class Bills(msgspec.Struct):
             self.marks.mark(account, mark, offset, until_ns=until_ns)
 
     def erase(self, accounts: Collection[int]) -> None:
-        """Replace what may name some erased customers."""
+        """Remove the texts that could identify these erased accounts."""
         self.closed.erase(accounts)
         self.marks.erase(accounts)
         for account in self.awaited.keys() & accounts:
@@ -158,9 +161,9 @@ class Bills(msgspec.Struct):
     def share(
         self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]], ids: Collection[str]
     ) -> Bills:
-        """Return the bills of some accounts, whose adjustments have some ids.
+        """Return the state of a subset of the accounts, for a move to more partitions.
 
-        `is_own` says of each account whether it is one of them.
+        `is_own` selects the accounts, and `ids` are the ids of their adjustments.
         """
 
         def own(by_account: dict[int, T]) -> dict[int, T]:
@@ -182,7 +185,7 @@ class Bills(msgspec.Struct):
         )
 
     def encoded(self) -> bytes:
-        """Return the state for a checkpoint and a digest; nothing where there is none."""
+        """Encode the state for checkpoints and digests. An empty state encodes as no bytes."""
         others = self.details, self.levels.metrics, self.awaited, self.closed.ends
         if self.marks == Marks() and not any(others):
             return b""
@@ -193,12 +196,15 @@ class Bills(msgspec.Struct):
 
     @classmethod
     def decoded(cls, data: bytes) -> Bills:
-        """Return the state that `encoded` has written. Raises ValueError."""
+        """Decode the result of `encoded`. Raises ValueError."""
         return msgspec.msgpack.decode(data, type=cls, dec_hook=_entries_of) if data else cls()
 
 
 def _fields(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
-    """Return the fields of some state, without the empty ones of rules 13: a replica of an older release has the same digest."""
+    """Return a struct's fields, omitting the `later` fields (added in rules version 13) while empty.
+
+    A replica of an older release, which lacks these fields, then computes the same digest.
+    """
     fields = msgspec.structs.asdict(state)
     return {name: value for name, value in fields.items() if value or name not in later}
 

@@ -1,12 +1,12 @@
-"""Knows which of a partition's bills are closed, without reading a file.
+"""Tracks which of a partition's bills are closed, so that the question never needs a file.
 
-The bills themselves are month records. A bill without lines or adjustments isn't stored: the end of a closing
-stands for all such bills, and for the stored bills that it covers. Other stored bills are known by their
-spans of time. An account's adjacent spans are merged, so closing single accounts month after month takes no
-more memory.
+The bills themselves are month records. A **closing** is one run that closes a month for all accounts. Its
+final record (`ClosingEnd`) proves that all bills it covers are closed, so bills without lines or adjustments
+aren't stored at all. Stored bills that no closing covers are tracked as **spans** of time. An account's
+adjacent spans are merged, so closing single accounts month after month takes no more memory.
 
-A log of rules 12 has no month records. Its bills stay in memory as the pages that the log has, until the
-leader has them shed.
+Before rules version 13 there are no month records. Bills then stay in memory as the log's pages, until the
+leader writes a `ShedBills` record.
 """
 
 from __future__ import annotations
@@ -34,42 +34,42 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billing.bill_pages import EncodedBill, Page, encoded_bills, with_texts_of
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 
-Rows = npt.NDArray[Any]  # in the order of their accounts
+Rows = npt.NDArray[Any]  # sorted by account
 Mask = npt.NDArray[np.bool_]
 
 ENTRY: Final = np.dtype([("account", "<u8"), ("end_ns", "<i8"), ("page", "<u4"), ("position", "<u4")])
 _SPAN: Final = np.dtype([("account", "<u8"), ("start_ns", "<i8"), ("end_ns", "<i8"), ("month", "<i8")])
-_SEVERAL_MONTHS: Final = -1  # as the month of a span
+_SEVERAL_MONTHS: Final = -1  # the month of a span that covers more than one month
 _NO_ENTRIES: Final[Rows] = np.zeros(0, ENTRY)
 
 
 class Closing(msgspec.Struct, frozen=True, array_like=True):
-    """A closing that has come to its end."""
+    """A completed closing of a month."""
 
     end: ClosingEnd
     closed_ns: int
 
     def covers(self, account: int, bill: BillPeriod) -> bool:
-        """Return whether the closing has closed a bill of its month."""
+        """Return whether this closing closed the given bill, which must belong to the closing's month."""
         has_ended = bill.end_ns <= self.end.ended_ns if bill.is_bounded else self.end.has_calendar
         return has_ended and account not in self.end.skipped
 
     def includes(self, other: ClosingEnd) -> bool:
-        """Return whether another closing of the month would close no further bill."""
+        """Return whether this closing already covers every bill that `other` would close."""
         end = self.end
         is_over = end.ended_ns >= min(other.ended_ns, month_bounds(end.month).end_ns + MARGIN_NS)
         return is_over and end.has_calendar >= other.has_calendar and set(end.skipped) <= set(other.skipped)
 
 
 class ClosedBills(msgspec.Struct):
-    """The closed bills of a fold. Arrays and pages are replaced, and never changed."""
+    """A fold's index of closed bills. Arrays and pages are replaced, never modified in place."""
 
-    pages: list[Page] = []  # of rules 12
-    entries: dict[int, Rows] = {}  # ENTRY, by month: the bills of `pages`
+    pages: list[Page] = []  # bills closed before rules version 13
+    entries: dict[int, Rows] = {}  # by month: a row of `ENTRY` for each bill in `pages`
     closings: dict[int, list[Closing]] = {}  # by month
-    # From rules 13 on:
-    spans: bytes = b""  # _SPAN: the bills in month records that no closing covers
-    # By account: the end of its last bill or adjusted line in month records.
+    # From rules version 13 on:
+    spans: bytes = b""  # rows of `_SPAN`: the bills in month records that no closing covers
+    # By account: the latest end of any of its bills or adjusted lines in month records.
     ends: dict[int, int] = {}
 
     # ------------------------------------------------------------ changes
@@ -95,18 +95,18 @@ class ClosedBills(msgspec.Struct):
             self.spans = b"".join((spans[: near.start].data, merged.data, spans[near.stop :].data))
 
     def note_end(self, account: int, end_ns: int) -> None:
-        """Note that month records have a bill or an adjusted line."""
+        """Record that the account has a bill or an adjusted line ending at `end_ns` in month records."""
         self.ends[account] = max(self.ends.get(account, 0), end_ns)
 
     def add_closing(self, end: ClosingEnd, append_ns: int) -> None:
-        """Take the end of a closing."""
+        """Apply the final record of a closing."""
         self.closings[end.month] = [*self.closings.get(end.month, ()), Closing(end, append_ns)]
         self.spans = _uncovered(np.frombuffer(self.spans, _SPAN), end).tobytes()
 
     def share(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
-        """Return the bills of some accounts, which have some `ends`.
+        """Return the index for a subset of the accounts, for a move to more partitions.
 
-        `is_own` says of each account whether it is one of them.
+        `is_own` selects the accounts, and `ends` is the field `ends` for these accounts.
         """
         entries = {month: own[is_own(own["account"].copy())] for month, own in self.entries.items()}
         everything = np.concatenate([_NO_ENTRIES, *entries.values()])
@@ -126,7 +126,7 @@ class ClosedBills(msgspec.Struct):
         return sorted({*self.entries, *self.closings, *records.months(RecordKind.BILL)})
 
     def empty_since(self, account: int, bill: BillPeriod) -> int:
-        """Return when a bill that isn't stored was closed; 0: it is open."""
+        """Return the time at which a closing covered the bill, or 0 if no closing has."""
         closings = self.closings.get(bill.month, ())
         return next((one.closed_ns for one in closings if one.covers(account, bill)), 0)
 
@@ -136,7 +136,7 @@ class ClosedBills(msgspec.Struct):
         return is_covered or self.is_listed(account, bill.month, bill.end_ns)
 
     def is_listed(self, account: int, month: int, end_ns: int) -> bool:
-        """Return whether a span or an entry has a bill.
+        """Return whether a span or a page entry contains the bill that ends at `end_ns`.
 
         Other bills are closed only if a closing covers them.
         """
@@ -166,11 +166,11 @@ class ClosedBills(msgspec.Struct):
                     yield bill
 
     def stored_until(self, account: int) -> int:
-        """Return the end of an account's last stored bill, or of a later line that a month record adjusts; 0: it has none."""
+        """Return the latest end of an account's stored bills and adjusted lines, or 0 if it has none."""
         in_pages = (self.between(month, account, account)["end_ns"].tolist() for month in self.entries)
         return max([self.ends.get(account, 0), *(end_ns for ends in in_pages for end_ns in map(int, ends))])
 
-    # ------------------------------------------------------------ the pages of rules 12
+    # ------------------------------------------------------------ legacy pages
 
     def add_page(self, month: int, bills: Sequence[tuple[int, int]], page: Page) -> None:
         """Keep a page in memory. `bills` has the account and the end of each of its bills."""
@@ -182,12 +182,12 @@ class ClosedBills(msgspec.Struct):
         self.pages.append(page)
 
     def between(self, month: int, first: int, last: int) -> Rows:
-        """Return the entries of the accounts from one to another, both included."""
+        """Return a month's page entries for the accounts `first` to `last`, inclusive."""
         entries = self.entries.get(month, _NO_ENTRIES)
         return entries[_between(entries, first, last)]
 
     def erase(self, accounts: Collection[int]) -> None:
-        """Forget the values of free dimensions that pages have of some accounts."""
+        """Remove these accounts' values of free dimensions from the pages."""
         numbers = {
             number
             for month in self.entries
@@ -198,7 +198,7 @@ class ClosedBills(msgspec.Struct):
             self.pages[number] = with_texts_of(self.pages[number], lambda account: account not in accounts)
 
     def shed(self, count: int, records: MonthRecords) -> None:
-        """Turn the last pages into month records."""
+        """Move the bills of the last `count` pages to month records."""
         kept = max(len(self.pages) - count, 0)
         for month, entries in list(self.entries.items()):
             is_shed = entries["page"] >= kept
@@ -214,9 +214,9 @@ class ClosedBills(msgspec.Struct):
 
 
 def _between(rows: Rows, first: int, last: int) -> slice:
-    """Return the rows of the accounts from one to another, both included.
+    """Return the slice of the rows for the accounts `first` to `last`, inclusive.
 
-    `searchsorted` would copy a column.
+    This uses `bisect`, because `searchsorted` would copy the column.
     """
     key = rows["account"].item
     low = bisect.bisect_left(range(len(rows)), first, key=key)
@@ -224,7 +224,7 @@ def _between(rows: Rows, first: int, last: int) -> slice:
 
 
 def _uncovered(spans: Rows, end: ClosingEnd) -> Rows:
-    """Return spans without those that a closing covers, whether or not a billing day has ended their bills."""
+    """Return the spans, except those that the closing covers whatever the account's billing day is."""
     is_covered = (spans["month"] == end.month) & (spans["end_ns"] <= end.ended_ns) & end.has_calendar
     is_covered &= ~np.isin(spans["account"], np.array(end.skipped, np.uint64))
     found: Rows = spans[~is_covered]
@@ -232,7 +232,7 @@ def _uncovered(spans: Rows, end: ClosingEnd) -> Rows:
 
 
 def _merged(spans: Rows) -> Rows:
-    """Return spans in order, with one for each run of adjacent spans of an account."""
+    """Sort spans, and merge each account's adjacent spans."""
     spans = spans[np.lexsort((spans["start_ns"], spans["account"]))]
     follows = (spans["account"][1:] == spans["account"][:-1]) & (
         spans["start_ns"][1:] == spans["end_ns"][:-1]

@@ -1,4 +1,4 @@
-"""The content of CORRECTION records: the steps of a correction, settlements of adjustments, and changes to bills.
+"""The payloads of CORRECTION records: steps of corrections, settlements, and changes to bills.
 
 A step contains everything that a correction changes for some accounts, so the correction is atomic for each
 account. Tables are little-endian int64 values in row order, compressed with zlib.
@@ -19,114 +19,114 @@ from tallymark_store.fold.billing.bill_pages import Page
 from tallymark_store.fold.billing.stale_levels import LevelsRestored, LevelsWatch
 
 Ints = npt.NDArray[np.int64]
-# By account, uid of a feature and start of a month: an amount of the feature.
+# Rows of account, feature uid, start of a month, and an amount of the feature.
 Charges = list[tuple[int, int, int, int]]
 
 _TABLE_BYTES_MAX: Final = 512 * 1024 * 1024
 
 
 class Use:
-    """The columns of a table of events that have used a feature."""
+    """Columns of a table of events that drew on a feature."""
 
     ACCOUNT, FEATURE, TRACKS_USAGE, OFFSET, STORED, TIME, COST = range(7)
     WORDS = 7
 
 
 class Charged:
-    """The columns of a table of changes of what accounts have used of recounted features: see `ledger.versions.Charge`."""
+    """Columns of a table of changes to the usage of recounted features (`ledger.versions.Charge`)."""
 
     ACCOUNT, FEATURE, SOURCE, TIME, PRECEDES_FEATURE, COST = range(6)
     WORDS = 6
 
 
 class Capped:
-    """The columns of a table of changes of what recent events add to the counts of caps: see `ledger.cap_corrections`."""
+    """Columns of a table of changes to the counts of caps (`ledger.cap_corrections`)."""
 
     ACCOUNT, FEATURE, SOURCE, COST, TIME, STORED, OFFSET, PROPERTIES = range(8)
     WORDS = 8
 
 
 class SealedValue:
-    """The columns of a table of the values that a correction gives events of sealed periods."""
+    """Columns of a table of the corrected values of events in sealed periods."""
 
     OFFSET, SLOT, ACCOUNT, TIME, ORDER_TIME, VALUE = range(6)
     WORDS = 6
 
 
 class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, omit_defaults=True):
-    """A correction comes into force for some accounts, or ends for them."""
+    """One step of a correction: applies or reverts the correction for a batch of accounts."""
 
     uid: int  # of the metric
     terms: CorrectionTerms
     is_revert: bool = False
-    is_last: bool = False  # no account is left
-    # Where the events lie that the correction covers, or has stored: the uids of their metrics, and the range
-    # of their times.
+    is_last: bool = False  # whether this step handles the last remaining accounts
+    # The metric uids and the time range of the events that the correction covers or has stored as
+    # replacements.
     uids: list[int] = []
     times: tuple[int, int] | None = None
-    accounts: dict[int, int] = {}  # that the step concerns, each with the number of its chosen events
-    # The correction gets these tables. A revert has the rows that the correction loses.
-    covered: bytes = b""  # offsets
-    values: bytes = b""  # `SealedValue`
-    due: bytes = b""  # offsets of covered events in whose place others have yet to be stored
+    accounts: dict[int, int] = {}  # the number of selected events of each account in this step
+    # Rows to add to the `Correction`'s tables. In a revert, `covered` and `values` are rows to remove.
+    covered: bytes = b""  # offsets of the events that the correction applies to
+    values: bytes = b""  # rows of `SealedValue`
+    due: bytes = b""  # offsets of covered events whose replacements aren't stored yet
     replaced: bytes = (
-        b""  # the offset of a covered event, and that of the event in its place; -1: it was refused
+        b""  # pairs of offsets: a covered event and its replacement, or -1 if the replacement was refused
     )
-    kept_out: bytes = b""  # offsets of events that never count again
-    # What becomes of the totals.
-    taken_out: bytes = b""  # offsets
-    put_back: bytes = b""  # offsets
-    cells: bytes = b""  # `layouts.Cell`
-    members: bytes = b""  # `layouts.CountedMember`
+    kept_out: bytes = b""  # offsets of events that are excluded permanently
+    # Changes to the totals.
+    taken_out: bytes = b""  # offsets of events that stop counting
+    put_back: bytes = b""  # offsets of events that count again
+    cells: bytes = b""  # the recounted cells, as rows of `layouts.Cell`
+    members: bytes = b""  # the recounted entries of sets, as rows of `layouts.CountedMember`
     adjustments: list[tuple[int, TotalChange]] = []  # each with the uid of its metric
-    # Joined accounts with sealed events, for which a review makes the adjustments of joined lines.
+    # Joined accounts with sealed events. A later review creates the adjustments of their joined lines.
     deferred: list[int] = []
-    # Sealed events of metrics whose lines span periods, from rules 13 on: account, uid, and the first and
-    # last time.
+    # Sealed events of metrics whose lines span several periods, as account, metric uid, and first and last
+    # event time. See `bills.Awaited`. From rules version 13 on.
     awaited: list[tuple[int, int, int, int]] = []
-    charged: bytes = b""  # `Charged`
-    capped: bytes = b""  # `Capped`
-    cap_properties: list[dict[str, str]] = []  # to which the column `PROPERTIES` refers by position
-    # What becomes of the grants of features that aren't recounted: see `ledger.corrected_uses`.
-    given_back: bytes = b""  # `Use`
-    used_again: bytes = b""  # `Use`
-    refunded: Charges = []  # the accounts' entries of `Corrections.refunded`
-    refunds: Charges = []  # the changes of these entries that the ledger has made for the step before
+    charged: bytes = b""  # rows of `Charged`
+    capped: bytes = b""  # rows of `Capped`
+    cap_properties: list[dict[str, str]] = []  # indexed by the column `Capped.PROPERTIES`
+    # Changes to the grants of features that aren't recounted: see `ledger.corrected_uses`.
+    given_back: bytes = b""  # rows of `Use` to refund
+    used_again: bytes = b""  # rows of `Use` to charge again
+    refunded: Charges = []  # the entries of `Corrections.refunded` for this step's accounts
+    refunds: Charges = []  # the ledger's changes to those entries in the previous step
 
 
 class Settle(msgspec.Struct, frozen=True, tag="settle", forbid_unknown_fields=True):
-    """Adjustments are settled."""
+    """Settles adjustments."""
 
     ids: list[str]
     settlement: Settlement
 
 
 class ClosedPage(msgspec.Struct, frozen=True, tag="closed", forbid_unknown_fields=True):
-    """Bills are closed. The fields without a comment are those of `BillsStore`."""
+    """Closes a page of bills. Fields without a comment mean the same as in `BillsStore`."""
 
     month: int
     as_of: int
-    bills: list[tuple[int, int]]  # of each bill of the page, the account and the end
+    bills: list[tuple[int, int]]  # the account and the end of each bill in `page`
     page: Page
     settled: list[tuple[str, int, int]]
     joined: list[int]
 
 
 class LinesFinal(msgspec.Struct, frozen=True, tag="lines_final", forbid_unknown_fields=True):
-    """Lines for which corrections wait are closed or sealed."""
+    """Reports that lines with postponed adjustments (`bills.Awaited`) are now closed or sealed."""
 
-    lines: list[tuple[int, int, int]]  # an account, the uid of a metric, and the end of its last such line
+    lines: list[tuple[int, int, int]]  # account, metric uid, and the end of the last closed or sealed line
 
 
 class ShedBills(msgspec.Struct, frozen=True, tag="shed_bills", forbid_unknown_fields=True):
-    """Some of the closed bills and settled adjustments that rules 12 have kept in memory become month records."""
+    """Moves closed bills and settled adjustments from before rules version 13 to month records."""
 
-    pages: int  # at most
-    adjustments: int  # at most
+    pages: int  # the maximum number to move
+    adjustments: int  # the maximum number to move
 
 
 class _OfBills(msgspec.Struct, frozen=True, tag="bills", forbid_unknown_fields=True):
-    """Holds a message, which is an array, among the maps of other records."""
+    """Wraps a `BillsChange`, which encodes as an array, so that it fits a union of map-encoded records."""
 
     change: BillsChange
 
@@ -160,13 +160,13 @@ def decode_correction(payload: bytes) -> CorrectionChange:
 
 
 def packed(numbers: npt.ArrayLike) -> bytes:
-    """Return a table as a record has it."""
+    """Encode a table of integers for a record."""
     data = np.asarray(numbers, "<i8").tobytes()
     return data and zlib.compress(data, 1)
 
 
 def unpacked(data: bytes, width: int = 0) -> Ints:
-    """Return a table of a record with rows of some width; without one, a plain list of numbers.
+    """Decode a table with `width` columns, or a flat array if `width` is 0.
 
     Raises RemoteProtocolError.
     """

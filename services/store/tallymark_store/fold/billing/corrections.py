@@ -1,4 +1,4 @@
-"""Tracks a partition's corrections, the events that they removed, and the adjustments to sealed totals.
+"""A partition's corrections, the events that they exclude, and the adjustments to sealed totals.
 
 Cells exclude the events in `Corrections.out`, and scans skip them, so the cost of a read doesn't depend on
 the number of corrections. An event of a sealed period is never added to or removed from `out`: an adjustment
@@ -25,22 +25,22 @@ NO_OFFSETS: Final[Ints] = np.zeros(0, np.int64)
 
 
 class Correction(msgspec.Struct, frozen=True):
-    """A correction in one partition. The fields without a comment are the sums of those of its steps."""
+    """A correction's state in one partition. Fields without a comment accumulate those of its `Step`s."""
 
     uid: int
     terms: CorrectionTerms
     created_ns: int
     reverted_ns: int = 0  # 0: no revert has begun
-    steps: int = 0  # how many it has had
-    is_finished: bool = False  # whether the last step has come, of the correction or of its revert
+    steps: int = 0  # the number of steps applied
+    is_finished: bool = False  # whether the last step of the correction, or of its revert, was applied
     uids: tuple[int, ...] = ()
     times: tuple[int, int] | None = None
     accounts: dict[int, int] = {}
-    covered: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending
-    values: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # flat
-    due: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending
-    replaced: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # flat
-    kept_out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending
+    covered: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # sorted offsets
+    values: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # rows of `SealedValue`, flattened
+    due: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # sorted offsets
+    replaced: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # pairs of offsets, flattened
+    kept_out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # sorted offsets
 
     @property
     def sealed_values(self) -> Ints:
@@ -56,12 +56,12 @@ class Correction(msgspec.Struct, frozen=True):
 
     @property
     def refused(self) -> int:
-        """The number of covered events whose replacement was refused, and for which no adjustment stands."""
+        """The number of covered events whose replacement was refused and that got no sealed value either."""
         pairs = self.replaced.reshape(-1, 2)
         return len(np.setdiff1d(pairs[pairs[:, 1] < 0, 0], self.sealed_values[:, SealedValue.OFFSET]))
 
     def after(self, step: Step, append_ns: int) -> Correction:
-        """Return the correction after a step."""
+        """Return the correction with a step applied."""
         covered, values = unpacked(step.covered), unpacked(step.values, SealedValue.WORDS)
         replaced, own = unpacked(step.replaced, 2), self.sealed_values
         if step.is_revert:
@@ -89,15 +89,15 @@ class Correction(msgspec.Struct, frozen=True):
 class Corrections(msgspec.Struct, dict=True):
     """The corrections of a fold.
 
-    Arrays and corrections are replaced, and never changed: a thread may keep reading them.
+    Arrays and `Correction`s are replaced, never modified in place, so a thread may keep reading old ones.
     """
 
-    by_name: dict[tuple[int, str], Correction] = {}  # by the metric's uid and the name; the oldest first
-    out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending offsets
-    # By id, each with its metric's uid; the oldest first. `adjustments.Adjustments` adds and removes them.
+    by_name: dict[tuple[int, str], Correction] = {}  # by metric uid and name, oldest first
+    out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # the sorted offsets of the excluded events
+    # Metric uid and adjustment by id, oldest first. `adjustments.Adjustments` maintains this dict.
     adjustments: dict[str, tuple[int, AdjustmentInfo]] = {}
-    # By account, uid of a feature and start of a month: the overage and credits that were given back for
-    # events of forgotten windows.
+    # The overage and credits refunded for events whose grant windows the ledger no longer has, by account,
+    # feature uid and start of the month.
     refunded: dict[tuple[int, int, int], int] = {}
 
     def __iter__(self) -> Iterator[Correction]:
@@ -105,18 +105,18 @@ class Corrections(msgspec.Struct, dict=True):
 
     @cached_property
     def adjustment_ids(self) -> dict[int, list[str]]:
-        """By account the keys of `adjustments`, the oldest first."""
+        """The ids in `adjustments` by account, oldest first."""
         found: dict[int, list[str]] = {}
         for name, (_, one) in self.adjustments.items():
             found.setdefault(one.change.account_id, []).append(name)
         return found
 
     def as_now(self) -> Corrections:
-        """Return `by_name` and `out` as they are now, for a read that takes long."""
+        """Return a copy of `by_name` and `out` that stays unchanged during a long read."""
         return Corrections(dict(self.by_name), self.out)
 
     def take_step(self, step: Step, append_ns: int) -> None:
-        """Take in the record of a step."""
+        """Apply a correction's step."""
         key = step.uid, step.terms.name
         known = self.by_name.get(key) or Correction(step.uid, step.terms, append_ns)
         self.by_name[key] = known.after(step, append_ns)
@@ -126,9 +126,9 @@ class Corrections(msgspec.Struct, dict=True):
                 self.refunded[account, feature, month] = left
 
     def erase(self, accounts: Container[int]) -> None:
-        """Take all texts out of the corrections that were made for some erased accounts.
+        """Remove names and other texts from the corrections that were limited to one of these accounts.
 
-        Their events stay out.
+        The corrected events remain excluded.
         """
         names: dict[tuple[int, str], str] = {}
         by_name, taken = {}, set(self.by_name)
@@ -136,7 +136,8 @@ class Corrections(msgspec.Struct, dict=True):
             terms, choice = correction.terms, correction.terms.choice
             name = terms.name
             if choice.account_id in accounts:
-                # A move leaves a partition only some corrections, so a name of a later place may be taken.
+                # The placeholder is numbered by the correction's index. A move keeps only some corrections
+                # and so shifts the indexes: the number may be in use already.
                 free = (f"{ERASED_TEXT}.{later}" for later in itertools.count(number))
                 name = names[key] = next(
                     one for one in free if one == terms.name or (correction.uid, one) not in taken
@@ -164,11 +165,14 @@ class Corrections(msgspec.Struct, dict=True):
                 )
 
     def causes(self, offsets: Ints) -> dict[int, tuple[str, int]]:
-        """Return for the events that are out, by offset, the name of a correction, and the offset of the event in their place or -1."""
+        """Explain which of these events are excluded, and why.
+
+        The result maps an offset to the correction's name and the offset of the event's replacement, or -1.
+        """
         offsets = offsets[are_among(offsets, self.out)]
         if not len(offsets):
             return {}
-        # An event of a sealed period stays out when its correction is reverted.
+        # The default: an event of a sealed period stays excluded after its correction is reverted.
         found = dict.fromkeys(offsets.tolist(), ("a reverted correction", -1))
         for correction in self:
             is_cause = are_among(offsets, correction.covered) | are_among(offsets, correction.kept_out)
@@ -176,7 +180,8 @@ class Corrections(msgspec.Struct, dict=True):
         amending = [correction for correction in self if len(correction.replaced)]
         parents = np.concatenate([NO_OFFSETS.reshape(0, 2), *(correction.pairs for correction in amending)])
         parents = parents[parents[:, 1].argsort()]
-        # The newest event of a correction in force stands for all that it descends from.
+        # A replacement may have been amended again. Follow each chain backwards, so that every earlier
+        # version points to the newest replacement by a correction that isn't reverted.
         for correction in amending:
             pairs = NO_OFFSETS.reshape(0, 2) if correction.reverted_ns else correction.pairs[::-1]
             while len(pairs):
@@ -190,25 +195,25 @@ class Corrections(msgspec.Struct, dict=True):
         return found
 
     def encoded(self) -> bytes:
-        """Return the state for a checkpoint and a digest; nothing where no correction has left anything."""
+        """Encode the state for checkpoints and digests. An empty state encodes as no bytes."""
         has_state = self.by_name or self.adjustments or self.refunded or len(self.out)
         return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if has_state else b""
 
     @classmethod
     def decoded(cls, data: bytes) -> Corrections:
-        """Return the state that `encoded` has written. Raises ValueError."""
+        """Decode the result of `encoded`. Raises ValueError."""
         return msgspec.msgpack.decode(data, type=cls, dec_hook=_numbers_of) if data else cls()
 
 
 def wanted_out(corrections: Iterable[Correction]) -> Ints:
-    """Return the ascending offsets of the events that some correction keeps from counting, in sealed periods too."""
+    """Return the sorted offsets of all events that these corrections exclude, even in sealed periods."""
     return np.unique(
         np.concatenate([NO_OFFSETS, *(part for one in corrections for part in (one.covered, one.kept_out))])
     )
 
 
 def are_among(offsets: Ints, ascending: Ints) -> npt.NDArray[np.bool_]:
-    """Return for each offset whether a sorted array has it."""
+    """Return a mask of the `offsets` that occur in the sorted array."""
     if not len(ascending):
         return np.zeros(len(offsets), np.bool_)
     found: npt.NDArray[np.bool_] = ascending.take(ascending.searchsorted(offsets), mode="clip") == offsets
@@ -216,13 +221,13 @@ def are_among(offsets: Ints, ascending: Ints) -> npt.NDArray[np.bool_]:
 
 
 def merged(ascending: Ints, more: Ints) -> Ints:
-    """Return a sorted array with further offsets."""
+    """Return the sorted union of a sorted array and `more`."""
     more = sorted_distinct(more[~are_among(more, ascending)])
     return np.insert(ascending, ascending.searchsorted(more), more) if len(more) else ascending
 
 
 def without(ascending: Ints, offsets: Ints) -> Ints:
-    """Return a sorted array without some offsets."""
+    """Return a sorted array with `offsets` removed."""
     offsets = offsets[are_among(offsets, ascending)]
     return np.delete(ascending, ascending.searchsorted(offsets)) if len(offsets) else ascending
 

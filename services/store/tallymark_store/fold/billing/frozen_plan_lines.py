@@ -1,6 +1,6 @@
-"""The plan lines of closed bills as they were before a change reached them, as month records.
+"""Month records that preserve a closed bill's plan lines before a backdated change alters them.
 
-Bills that store none read these.
+A bill that was stored without its plan lines is read with these lines.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ _decode = msgspec.msgpack.Decoder(tuple[int, list[PlanLine]]).decode
 
 
 def freeze(records: MonthRecords, account: int, end_ns: int, lines: list[PlanLine]) -> None:
-    """Keep the lines of the bill with some end."""
+    """Store the plan lines of the account's bill that ends at `end_ns`."""
     records.add(RecordKind.FROZEN_PLANS, month_number(end_ns - 1), account, _encode((end_ns, lines)))
 
 
 def frozen_lines(records: MonthRecords, account: int, end_ns: int) -> list[PlanLine] | None:
-    """Return the lines of the bill with some end before the first change; None where none has reached it.
+    """Return the preserved plan lines of the bill that ends at `end_ns`, or None if there are none.
 
-    Load them first.
+    Call `MonthRecords.load` first.
     """
     found = map(_decode, records.of(RecordKind.FROZEN_PLANS, month_number(end_ns - 1), account))
     return next((lines for own_ns, lines in found if own_ns == end_ns), None)

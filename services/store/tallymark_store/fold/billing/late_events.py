@@ -1,4 +1,4 @@
-"""Finds the events of a batch that affect closed bills, and records the event times of loads, which may affect closed bills later."""
+"""Flags accounts for review when a late event or a load affects their closed bills."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def load_slots(schemas: SchemaTable) -> frozenset[int]:
 def carries_over(schema: MetricSchema) -> bool:
     """Return whether an event of a metric may change the lines of later months.
 
-    A recount marks what features carry over.
+    Rollover of features isn't considered here: the ledger's recount sets those flags.
     """
     return schema.aggregation.is_over_time or schema.period_type in {PeriodType.YEAR, PeriodType.LIFETIME}
 
 
 def earliest_of_load(marks: Marks, schemas: SchemaTable, rules: LogRules, slot: int) -> int:
-    """Return the time of a load's earliest event; 0 where that is unknown, or the slot is no load's."""
+    """Return the time of a load's earliest event, or 0 if it is unknown or the slot isn't a load."""
     record = schemas.record(slot)
     is_load = is_part(record.schema.code) and slot not in schemas.voids_slots
     if not is_load or rules.version < V12_PLANS_AND_BILLS or schemas.offsets_of(slot)[0] < rules.bills_offset:
@@ -55,9 +55,10 @@ def mark_batch(
     *,
     has_ends: bool,
 ) -> None:
-    """Take notice of a batch: its payload, its columns, and its verdicts.
+    """Flag the accounts with late events in a batch, and record each load's earliest event time.
 
-    `has_ends`: the log's rules know `Marks.ends`.
+    `batch` is the payload, its columns and its verdicts. `has_ends` says whether the log's rules version has
+    `Marks.ends`.
     """
     data, columns, verdicts = batch
     slots, metrics, times = (
@@ -96,15 +97,15 @@ def mark_switch(
     bills_offset: int,
     offset: int,
 ) -> None:
-    """Mark all accounts where a load begins or ends to count in closed bills.
+    """Flag all accounts if applying or reverting a load affects closed bills.
 
-    `parts` are those of a metric before and after a record.
+    `parts` are a metric's parts before and after a SCHEMA record.
     """
     before, after = ({part.uid: part for part in own if not part.subtracts} for own in parts)
     for uid in sorted({*before, *after}):
         slot = schemas.slot_of_uid(uid)
         if slot >= 0 and before.get(uid) != after.get(uid):
-            is_earlier = schemas.offsets_of(slot)[0] < bills_offset  # nobody has noted its times
+            is_earlier = schemas.offsets_of(slot)[0] < bills_offset  # loaded before event times were tracked
             since_ns = 0 if is_earlier else marks.loads.get(uid, TIME_END_NS)
             if since_ns < marks.until_ns:
                 marks.mark(None, Mark(since_ns, since_ns), offset)

@@ -1,7 +1,8 @@
-"""Marks the accounts whose closed bills a change may affect, so that a review compares those bills with current totals (ADR 36).
+"""Flags the accounts whose closed bills a change may have affected (ADR 36).
 
-A mark is a hint: an unnecessary mark only costs a review that finds nothing. Offsets show whether a review
-has seen a mark's cause.
+A **review** compares a flagged account's closed bills with the current totals, creates adjustments for the
+differences, and clears the flag. A flag is only a hint: an unnecessary flag costs a review that finds
+nothing. The log record that sets a flag is its **cause**. Offsets show whether a review has seen a cause.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ _NO_MARK = Mark(TIME_END_NS, TIME_END_NS)
 
 
 class Marked(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The last mark of an account, or of all accounts."""
+    """The state of one account's review flag, or of the flag that applies to all accounts."""
 
     mark: Mark = _NO_MARK
     is_due: bool = False
-    marked: int = -1  # the offset of the last cause
-    reviewed: int = -1  # that of the last record of a review
+    marked: int = -1  # the offset of the flag's latest cause
+    reviewed: int = -1  # the offset of the latest record that a review wrote
     seen: int = 0  # a review has seen all causes below this offset
 
 
@@ -32,19 +33,21 @@ _UNMARKED = Marked()
 
 
 class Marks(msgspec.Struct, dict=True):
-    """The marks of a fold."""
+    """A fold's review flags."""
 
-    until_ns: int = 0  # no closed bill has a later instant
+    until_ns: int = 0  # no closed bill extends beyond this time
     accounts: dict[int, Marked] = {}
     of_all: Marked = _UNMARKED
-    loads: dict[int, int] = {}  # by uid, the time of a load's earliest event
-    # From rules 13 on:
-    ends: dict[int, int] = {}  # by due account: lines that start later haven't changed. Absent: all may have
+    loads: dict[int, int] = {}  # by a load's uid: the time of its earliest event
+    # From rules version 13 on:
+    # By flagged account: lines that start after this time are unchanged. Without an entry, any later line may
+    # have changed.
+    ends: dict[int, int] = {}
     forgotten: int = 0  # causes and reviews below this offset may be missing from `accounts`
 
     @cached_property
     def due_accounts(self) -> set[int]:
-        """The accounts whose own marks are due."""
+        """The accounts that are flagged individually."""
         return {account for account, one in self.accounts.items() if one.is_due}
 
     def mark(
@@ -56,14 +59,15 @@ class Marks(msgspec.Struct, dict=True):
         is_effect: bool = False,
         until_ns: int = TIME_END_NS,
     ) -> None:
-        """Mark an account, or all.
+        """Flag an account for review. An existing flag is widened to cover both changes.
 
         Args:
-            account: None: all.
-            mark: what has changed.
-            offset: of the cause.
-            is_effect: whether the record may follow from the account's last cause.
-            until_ns: the cause changes no line that starts later. Only from rules 13 on.
+            account: None flags all accounts.
+            flag: describes the change.
+            offset: the offset of the record that causes the flag.
+            is_effect: whether the record may be a consequence of the account's previous cause. The flag then
+                keeps the name of that cause's correction.
+            until_ns: lines that start after this time are unaffected. Only from rules version 13 on.
         """
         known = self.of_all if account is None else self.accounts.get(account, _UNMARKED)
         if known.is_due and is_effect:
@@ -78,7 +82,7 @@ class Marks(msgspec.Struct, dict=True):
         self._put(account, Marked(mark, True, offset, known.reviewed, known.seen))
 
     def extend(self, account: int, until_ns: int, offset: int) -> None:
-        """Let an account's due mark, if it has one, reach as far as an effect of its cause does."""
+        """Extend an account's flag, if it is set, to the lines that start up to `until_ns`."""
         if self.ends.get(account, TIME_END_NS) < until_ns:
             self.mark(account, self.accounts[account].mark, offset, until_ns=until_ns)
 
@@ -94,18 +98,18 @@ class Marks(msgspec.Struct, dict=True):
             self.ends.pop(account, None)
 
     def mark_again(self, accounts: Iterable[int | None], as_of: int, since_ns: int, offset: int) -> None:
-        """Mark those of some accounts that had a cause at or above an offset: a closing has read them below it."""
+        """Flag again the accounts that changed after a closing read their bills at offset `as_of`."""
         for account in accounts:
             known = self.of_all if account is None else self.accounts.get(account, _UNMARKED)
             if known.marked >= as_of:
                 again = msgspec.structs.replace(known.mark, since_ns=min(since_ns, known.mark.since_ns))
                 self.mark(account, again, offset)
-        if as_of < self.forgotten:  # another closing has ended since the read
+        if as_of < self.forgotten:  # another closing has since dropped the entries that would tell
             self.mark(None, Mark(since_ns, since_ns), offset)
 
     def forget(self, offset: int) -> None:
-        """Forget the accounts that aren't due, and have had neither a cause nor a review from an offset on."""
-        if not self.of_all.is_due and offset > self.forgotten:  # else `Marked.seen` says who is done
+        """Drop the entries of unflagged accounts whose last cause and last review are below `offset`."""
+        if not self.of_all.is_due and offset > self.forgotten:  # the flag of all accounts needs each `seen`
             self.forgotten = offset
             self.accounts = {
                 account: one
@@ -118,7 +122,7 @@ class Marks(msgspec.Struct, dict=True):
         return max(self.accounts.get(account, _UNMARKED).seen, self.forgotten)
 
     def due(self, account: int) -> Mark | None:
-        """Return the mark of an account, with that of all accounts."""
+        """Return an account's flag combined with the flag of all accounts, or None if neither applies."""
         own, of_all = self.accounts.get(account, _UNMARKED), self.of_all
         if self._is_among_all(own):
             return joint_mark(own.mark, of_all.mark) if own.is_due else of_all.mark
@@ -128,7 +132,7 @@ class Marks(msgspec.Struct, dict=True):
         return self.of_all.is_due and self.of_all.marked >= own.seen
 
     def ends_of(self, accounts: Iterable[int]) -> dict[int, int]:
-        """Return `ends` for what `due` returns of some accounts."""
+        """Return the entries of `ends` for these accounts, unless the flag of all accounts applies to them."""
         return {
             account: self.ends[account]
             for account in accounts
@@ -136,32 +140,33 @@ class Marks(msgspec.Struct, dict=True):
         }
 
     def is_any_due(self) -> bool:
-        """Return whether any account has a mark."""
+        """Return whether any account is flagged."""
         return self.of_all.is_due or bool(self.due_accounts)
 
     def was_reviewed(self, account: int, as_of: int) -> bool:
-        """Return whether a review may have written about an account at or above an offset."""
+        """Return whether a review may have written a record about the account at or after offset `as_of`."""
         reviewed = self.accounts.get(account, _UNMARKED).reviewed
         return max(reviewed, self.of_all.reviewed, self.forgotten - 1) >= as_of
 
     def note_review(self, accounts: Iterable[int], offset: int) -> None:
-        """Note that the record at an offset is about a review of some accounts."""
+        """Record that a review of these accounts wrote the record at `offset`."""
         for account in accounts:
             self.accounts[account] = msgspec.structs.replace(
                 self.accounts.get(account, _UNMARKED), reviewed=offset
             )
 
     def note_adjustment(self, account: int, as_of: int, offset: int) -> None:
-        """Mark an account again if its adjustment was computed before its last cause. Only from rules 13 on.
+        """Flag an account again if its adjustment was computed before the flag's latest cause.
 
-        Another review may have seen that cause without the adjustment. It must not clear the mark.
+        A concurrent review may have seen that cause but not the adjustment, and must not clear the flag. Only
+        from rules version 13 on.
         """
         marked = max(self.accounts.get(account, _UNMARKED).marked, self.of_all.marked)
         if marked >= as_of and (mark := self.due(account)) is not None:
             self.mark(account, mark, offset, until_ns=self.ends_of([account]).get(account, TIME_END_NS))
 
     def clear(self, change: MarksClear, offset: int) -> None:
-        """Take in the record that forgets marks."""
+        """Apply the record with which a review clears flags. A flag with a newer cause stays set."""
         for kept in change.kept:
             self.mark(kept, self.of_all.mark, offset)
         for account in [None] if change.accounts is None else change.accounts:
@@ -172,7 +177,7 @@ class Marks(msgspec.Struct, dict=True):
             )
 
     def erase(self, accounts: Iterable[int]) -> None:
-        """Forget the names of the corrections of some accounts."""
+        """Remove the names of corrections from these accounts' flags."""
         for account in accounts:
             if known := self.accounts.get(account):
                 mark = msgspec.structs.replace(known.mark, correction="", is_revert=False)

@@ -1,4 +1,8 @@
-"""Marks the accounts whose levels a backdated change may have shifted, so that the leader restores those levels."""
+"""Tracks the accounts whose levels a backdated change may have shifted.
+
+A level is stored as a change: its difference from the amount before. A change with an earlier time therefore
+shifts every later level, until the leader restores those levels.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +19,18 @@ from tallymark_protocol.chunks.single_events import account_numbers, metric_numb
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.metrics.schemas import SchemaTable
 
-LEVEL: Final = "tallymark.level"  # the property of a change that has the level
+LEVEL: Final = "tallymark.level"  # the property in which a change carries the level that was set
 _LEVEL_BYTES: Final = LEVEL.encode()
 
 
 class LevelsWatch(msgspec.Struct, frozen=True, tag="levels_watch", forbid_unknown_fields=True):
-    """A metric has levels from now on."""
+    """Announces that levels are set for a metric from this record on."""
 
     uid: int
 
 
 class LevelsRestored(msgspec.Struct, frozen=True, tag="levels_restored", forbid_unknown_fields=True):
-    """The leader has restored the levels of some accounts, or after some loads, as of an offset."""
+    """Reports that the leader has restored the levels affected by these accounts and loads, up to `as_of`."""
 
     as_of: int
     accounts: list[int]
@@ -34,19 +38,17 @@ class LevelsRestored(msgspec.Struct, frozen=True, tag="levels_restored", forbid_
 
 
 class LevelMarks(msgspec.Struct):
-    """The marks of a fold."""
+    """A fold's list of the levels that the leader has yet to restore."""
 
-    metrics: list[int] = []  # the uids of those with levels
-    accounts: dict[
-        int, tuple[int, int]
-    ] = {}  # the earliest time that has changed, and the offset of the last cause
-    loads: dict[
-        int, tuple[int, int]
-    ] = {}  # by the uid of a load that was switched: that of its metric, and the offset
-    latest_ns: int = 0  # no level is timed later, so a later change shifts none
+    metrics: list[int] = []  # the uids of the metrics for which levels are set
+    # By account: the earliest event time that changed, and the offset of the latest change.
+    accounts: dict[int, tuple[int, int]] = {}
+    # By the uid of a load that was applied or reverted: its metric's uid, and the record's offset.
+    loads: dict[int, tuple[int, int]] = {}
+    latest_ns: int = 0  # the latest time of any level; a change after this time shifts no level
 
     def take(self, change: LevelsWatch | LevelsRestored) -> None:
-        """Take in a record."""
+        """Apply a log record about levels."""
         if isinstance(change, LevelsWatch):
             self.metrics = sorted({*self.metrics, change.uid})
             return
@@ -56,14 +58,14 @@ class LevelMarks(msgspec.Struct):
                     del marks[key]
 
     def slots(self, schemas: SchemaTable) -> frozenset[int]:
-        """Return the slots whose events may shift a level at once: those of the metrics, and of their voided events."""
+        """Return the slots whose events can shift a level: the watched metrics and their voided events."""
         own = {slot for uid in self.metrics if (slot := schemas.slot_of_uid(uid)) >= 0}
         return frozenset(
             own | {one.slot for slot in own for one in schemas.parts_of(slot) if one.part.subtracts}
         )
 
     def mark(self, accounts: Iterable[int], since_ns: int, offset: int) -> None:
-        """Mark some accounts."""
+        """Record that these accounts' levels from `since_ns` on may be stale."""
         for account in accounts:
             self.accounts[account] = min(self.accounts.get(account, (since_ns,))[0], since_ns), offset
 
@@ -75,14 +77,14 @@ class LevelMarks(msgspec.Struct):
         offset: int,
         append_ns: int,
     ) -> None:
-        """Take notice of a batch that has events of some `slots`."""
+        """Record the accounts that have backdated events of the watched `slots` in a batch."""
         data, columns = batch
         if (
             columns[C_EVENTS] <= 2
             and _LEVEL_BYTES in data[columns[C_PROPERTY_BYTES] : columns[C_ACCOUNT]].tobytes()
         ):
             self.latest_ns = max(self.latest_ns, read_time(data, columns, 0))
-            return  # the leader has set a level, and has cared for the next one
+            return  # the leader wrote this level itself, and has already corrected the next level
         if columns[C_TIME_ENCODING] == lay.ABSENT and append_ns > self.latest_ns:
             return
         is_watched = np.isin(schemas.metrics_of(data, columns).slots, list(slots))[

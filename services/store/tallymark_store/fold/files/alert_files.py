@@ -1,14 +1,14 @@
-"""The file format for a partition's oldest alert records, which are spilled by age, or when memory is short.
+"""The format of alert files, which hold the alert records spilled by age or for lack of memory.
 
 The module is pure: it reads a file from mapped bytes and returns the buffers of a new file, which
 `checkpoints.spilled_files` writes to disk. Records are immutable and in log order, so a file covers a range
-of positions, and consecutive files have no gap between them::
+of record numbers, and consecutive files have no gap between them::
 
     0   8 bytes  magic "TMKALERT"         40  i64  append time of the last record
     8   u32      version                  48  u32  CRC-32C of the checksums
     12  u32      partition                52  u32  0
-    16  i64      position of the first    56  u32  0
-    24  i64      records                  60  u32  CRC-32C of the header so far
+    16  i64      number of the first      56  u32  0
+    24  i64      count of records         60  u32  CRC-32C of the header so far
     32  i64      append time of the first
     64  records, in the form that `thresholds` describes
         checksums: u32, the CRC-32C of every 256 records
@@ -38,7 +38,7 @@ Bytes = npt.NDArray[np.uint8]
 
 VERSION = 1
 SUMMED_RECORDS = 256
-READ_RECORDS = 1 << 14  # returned at a time
+READ_RECORDS = 1 << 14  # records per batch of a read
 _HEADER = Header(b"TMKALERT", VERSION, "qqqqIII")
 
 
@@ -47,18 +47,18 @@ class AlertFile:
 
     Attributes:
         name: the file's name.
-        start: the position of its first record.
-        end: the position behind its last record.
-        memory_bytes: the memory that its sums take.
+        start: the number of its first record.
+        end: the number after its last record.
+        memory_bytes: the memory used by its checksums.
         first_ns: the append time of its first record.
         last_ns: the append time of its last record.
-        month: the start of the UTC month of that time.
+        month: the start of the UTC month that contains `last_ns`.
     """
 
     def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
-        """Open a file by its bytes, which must stay unchanged and mapped.
+        """Open a file from its mapped bytes, which must stay mapped and unchanged.
 
-        `read` reads them without the mapping.
+        `read`, if given, reads the header and the checksums without touching the mapping.
 
         Raises:
             SpilledFileError: the file is damaged, or belongs to another version or partition.
@@ -83,13 +83,13 @@ class AlertFile:
         self._records: Bytes = data[_HEADER.size : sums_at]
 
     def rows(self, start: int, end: int) -> Ints:
-        """Return the records of the positions [start, end), all of which this file must have.
+        """Return the records with numbers in [start, end), which must all be in this file.
 
         Raises:
-            DamagedError: a block of 256 records doesn't match its sum.
+            DamagedError: a block of 256 records doesn't match its checksum.
         """
         first, stop = start - self.start, end - self.start
-        self.load(start, end)  # the copies below would wait for the disk with the interpreter's lock
+        self.load(start, end)  # otherwise the copies below would wait for the disk while holding the GIL
         for at in range(first // SUMMED_RECORDS, _sum_count(stop)):
             part = self._records[at * SUMMED_RECORDS * ALERT_BYTES : (at + 1) * SUMMED_RECORDS * ALERT_BYTES]
             if google_crc32c.value(part.tobytes()) != int(self._sums[at]):
@@ -98,24 +98,24 @@ class AlertFile:
         return np.frombuffer(found, dtype="<i8").astype(np.int64, copy=False).reshape(-1, Alert.WORDS)
 
     def load(self, start: int, end: int) -> None:
-        """Have the blocks with this file's records of [start, end) in the page cache."""
+        """Load the blocks with this file's records in [start, end) into the page cache."""
         first, stop = max(start - self.start, 0) // SUMMED_RECORDS, _sum_count(max(end - self.start, 0))
         blocks = self._records[first * SUMMED_RECORDS * ALERT_BYTES : stop * SUMMED_RECORDS * ALERT_BYTES]
         if not is_loaded(blocks):
             load_pages([blocks])
 
     def pieces(self, start: int, end: int) -> Iterator[tuple[int, Ints]]:
-        """Yield this file's records of [start, end) in pieces, each with the position of its first record.
+        """Yield this file's records in [start, end) in batches, each with its first record's number.
 
         Raises:
-            DamagedError: a block of 256 records doesn't match its sum.
+            DamagedError: a block of 256 records doesn't match its checksum.
         """
         stop = min(end, self.end)
         for at in range(max(start, self.start), stop, READ_RECORDS):
             yield at, self.rows(at, min(at + READ_RECORDS, stop))
 
     def damage(self) -> Iterator[int]:
-        """Check every record. Yield the position of each damaged piece, -1 for each sound one."""
+        """Verify every block. Yield the file position of each damaged block, and -1 for each intact block."""
         for at in range(_sum_count(self.end - self.start)):
             place = at * SUMMED_RECORDS * ALERT_BYTES
             part = self._records[place : place + SUMMED_RECORDS * ALERT_BYTES]
@@ -124,17 +124,17 @@ class AlertFile:
 
 
 class AlertFiles:
-    """The files of a partition, the oldest records first.
+    """A partition's alert files, oldest first.
 
     Attributes:
-        end: the position behind the last record in a file, which is that of the first record in memory.
+        end: the number after the last record in a file, which is the number of the first record in memory.
     """
 
     def __init__(self, partition: int, files: Sequence[AlertFile] = (), start: int = 0) -> None:
-        """Take a partition's files, which have the records from `start` on: retention has deleted the others.
+        """Use files that begin at record number `start`. Retention has deleted the earlier records.
 
         Raises:
-            SpilledFileError: the files don't begin with the first record, or don't follow each other.
+            SpilledFileError: the first file doesn't begin at `start`, or the files aren't contiguous.
         """
         self.partition = partition
         self.files = list(files)
@@ -151,11 +151,11 @@ class AlertFiles:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of memory that the sums take."""
+        """The bytes of memory used by the files' checksums."""
         return sum(file.memory_bytes for file in self.files)
 
     def add(self, file: AlertFile) -> None:
-        """Add a new file of the records that follow."""
+        """Add a new file, which must begin at `end`."""
         assert file.start == self.end, "files follow each other"
         self.files.append(file)
         self.end = file.end
@@ -168,11 +168,11 @@ class AlertFiles:
         self.files[at : at + len(old)] = [new]
 
     def remove_below(self, position: int) -> None:
-        """Give up the files that have no record from a position on."""
+        """Drop the files whose records all have numbers below the given number."""
         self.files = [file for file in self.files if file.end > position]
 
     def rows(self, start: int, end: int) -> Iterator[tuple[int, Ints]]:
-        """Yield the records of [start, end) that are in files, in pieces, each with the position of its first record.
+        """Yield the spilled records in [start, end) in batches, each with its first record's number.
 
         Raises:
             DamagedError: a file is damaged.
@@ -182,12 +182,14 @@ class AlertFiles:
                 yield from file.pieces(start, end)
 
     def loader(self, start: int, count: int, times: Sequence[int] = ()) -> Callable[[], None] | None:
-        """Return a function that waits for the disk in place of a read on the loop; None if the read needs no file.
+        """Return a function that prefetches the blocks for a read, or None if the read needs no file.
+
+        Run the function in a thread, so that the read itself doesn't block the event loop.
 
         Args:
-            start: the read begins at this position, or at the first of `times` if that is later.
-            count: it reads at most so many records.
-            times: it calls `at_time` for these.
+            start: the record number at which the read begins, unless the first of `times` is later.
+            count: the maximum number of records to read.
+            times: the times that the read will pass to `at_time`.
         """
         if not self.files:
             return None
@@ -197,7 +199,7 @@ class AlertFiles:
         files = AlertFiles(self.partition, self.files, self.files[0].start)
 
         def load() -> None:
-            with contextlib.suppress(DamagedError):  # the read finds the damage again
+            with contextlib.suppress(DamagedError):  # the read itself will report the damage
                 found = [files.at_time(time_ns) if time_ns > 0 else 0 for time_ns in times]
                 first = max([start, *found[:1]])
                 for file in files.files:
@@ -207,7 +209,7 @@ class AlertFiles:
         return load
 
     def at_time(self, time_ns: int) -> int:
-        """Return the position of the first record raised at `time_ns` or later; `end` if no file has one.
+        """Return the number of the first record raised at or after `time_ns`, or `end` if no file has one.
 
         Raises:
             DamagedError: a file is damaged.
@@ -217,7 +219,7 @@ class AlertFiles:
                 continue
             if file.first_ns >= time_ns:
                 return file.start
-            low, high = file.start, file.end - 1  # the last record is late enough
+            low, high = file.start, file.end - 1  # the last record is known to be at or after `time_ns`
             while low < high:
                 middle = (low + high) // 2
                 if int(file.rows(middle, middle + 1)[0, Alert.APPEND_NS]) < time_ns:
@@ -238,7 +240,10 @@ def _sum_count(records: int) -> int:
 
 
 def encode(partition: int, start: int, parts: Iterator[Ints], count: int) -> Iterator[tuple[int, Bytes]]:
-    """Yield the buffers of a file of `count` records from position `start` on, each with its place; the header last."""
+    """Yield each buffer of a new file with its file position. The header comes last.
+
+    The file has `count` records, numbered from `start`.
+    """
     sums = np.zeros(_sum_count(count), dtype="<u4")
     waiting = np.zeros((0, Alert.WORDS), dtype=np.int64)
     first_ns = last_ns = done = 0
@@ -266,6 +271,6 @@ def encode(partition: int, start: int, parts: Iterator[Ints], count: int) -> Ite
 
 
 def in_pieces(rows: Ints) -> Iterator[Ints]:
-    """Yield rows in pieces."""
+    """Yield the rows in batches of `READ_RECORDS`."""
     for at in range(0, len(rows), READ_RECORDS):
         yield rows[at : at + READ_RECORDS]

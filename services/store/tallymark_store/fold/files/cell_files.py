@@ -1,4 +1,4 @@
-"""Files of spilled units: their in-memory handles, the pieces from which they are built, and scans over them.
+"""Cell files, which hold spilled cell groups: opening, listing, writing and merging them.
 
 The module is pure: it reads a file from mapped bytes, and returns the buffers of a new file with their
 positions. `checkpoints.spilled_files` writes the buffers to disk, and `checkpoints` keeps a file for as long
@@ -6,12 +6,9 @@ as anything needs it.
 
 A file's header::
 
-    0   8 bytes  magic "TMKCELLS"        40  u64      filter blocks
-    8   u32      version                 48  4 i64    lowest start of days, of periods; highest of both
-    12  u32      partition               80  u32      CRC-32C of the index
-    16  u64      records                 84  u32      CRC-32C of the filter
-    24  u64      blocks                  88  u32      CRC-32C of the header so far
-    32  u64      units
+    0 8 bytes magic "TMKCELLS" 40 u64 filter blocks 8 u32 version 48 4 i64 lowest start of days, of periods;
+    highest of both 12 u32 partition 80 u32 CRC-32C of the index 16 u64 records 84 u32 CRC-32C of the filter
+    24 u64 blocks 88 u32 CRC-32C of the header so far 32 u64 units
 
 The header is written last, so a file without a header is incomplete.
 """
@@ -42,35 +39,38 @@ Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
 VERSION = 1
-# Records of the largest unit: a set of 130,000 entries; larger units stay in memory.
+# The largest cell group that can be spilled, in records. That is a set of about 130,000 entries.
 UNIT_RECORDS_MAX = 1 << 16
-PIECE_RECORDS = 1 << 18  # records that leave memory together: 24 MiB
+PIECE_RECORDS = 1 << 18  # records per spill batch: 24 MiB
 _WRITTEN_RECORDS = 1 << 17  # records packed at a time
 _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
-_FILTER_BITS = 12  # per unit
+_FILTER_BITS = 12  # per cell group
 _HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
 _HIGHEST = 2**63 - 1
 _TABLES = [UnitFile.INDEX, UnitFile.FILTER]
 
 
 class SpilledFile:
-    """An open file of units. It is **cold** at first: it takes no memory, and none of its pages was touched.
+    """An open cell file.
+
+    A file starts **cold**: it uses no memory, and none of its pages has been touched. `warm_up` makes it
+    **warm**.
 
     Attributes:
         name: the file's name.
         data: its bytes.
         records: the number of its records.
-        units: the number of its units.
+        groups: the number of its cell groups.
         file_bytes: the file's length.
-        month: the month key of all its units (`cell_months`); `UNSORTED` if they have several.
+        month: the month key of its cell groups (`cell_months`), or `UNSORTED` if they have several keys.
         memory_bytes: the memory that its index and filter take.
         row: the file's row in the table for the core.
     """
 
     def __init__(self, name: str, data: Bytes, partition: int, read: ReadBytes | None = None) -> None:
-        """Open a file by its bytes, which must stay unchanged and mapped.
+        """Open a file from its mapped bytes, which must stay mapped and unchanged.
 
-        `read` reads them without the mapping.
+        `read`, if given, reads the header without touching the mapping.
 
         Raises:
             SpilledFileError: the header is damaged, or belongs to another version or partition.
@@ -94,9 +94,9 @@ class SpilledFile:
         self.file_bytes = len(data)
         self.memory_bytes = 0
         self._partition = partition
-        # The index and the filter: their places, and their checksums.
+        # The start, end and checksum of the index and of the filter.
         self._tables = (index_at, filter_at, index_crc), (filter_at, len(data), filter_crc)
-        self._copies: list[list[Bytes]] = []  # of both, once the file is warm
+        self._copies: list[list[Bytes]] = []  # in-memory copies of both, once the file is warm
         self._starts: list[tuple[int, int]] = [(starts[0], starts[2]), (starts[1], starts[3])]
         keys = {
             cell_months.key_of(is_period, start)
@@ -123,7 +123,7 @@ class SpilledFile:
 
     @property
     def is_warm(self) -> bool:
-        """Whether index and filter are in memory, so that most look-ups of missing units read no block."""
+        """Whether the index and filter are in memory, so that most lookups of absent groups read no block."""
         return bool(self.memory_bytes)
 
     @property
@@ -133,7 +133,7 @@ class SpilledFile:
         return self.data[start:end]
 
     def warm_up(self) -> None:
-        """Copy index and filter to memory, in any thread.
+        """Copy the index and the filter to memory. Any thread may call this.
 
         Call `SpilledFiles.note_warm` next. Raises DamagedError.
         """
@@ -145,14 +145,15 @@ class SpilledFile:
         mappings.release_pages(tables)
         if [google_crc32c.value(one.tobytes()) for one in copies] != [crc for _, _, crc in self._tables]:
             raise damage(self._partition, self.name)
-        self._copies.append(copies)  # two threads may come here, and the core may read either one's copies
+        # Append, because two threads may race here and the core may use either thread's copies.
+        self._copies.append(copies)
         self.row[[UnitFile.INDEX, UnitFile.FILTER]] = [one.ctypes.data for one in copies]
         self.memory_bytes = len(tables)
 
     def cooled(self) -> SpilledFile:
-        """Return the file as it was when it was opened.
+        """Return a cold copy of this object.
 
-        A thread may still use this object's index and filter.
+        This object stays unchanged, because a thread may still use its index and filter.
         """
         mappings.release_pages(self.data)
         cold = copy.copy(self)
@@ -163,7 +164,7 @@ class SpilledFile:
     def damage(self) -> Iterator[int]:
         """Check the bytes that opening the file didn't check.
 
-        Yield each damaged block, -1 for sound parts.
+        Yield the file position of each damaged part, and -1 for each intact part.
         """
         yield _HEADER.size if self.data[_HEADER.size : BLOCK_BYTES].any() else -1
         for first in range(0, int(self.row[UnitFile.BLOCK_COUNT]), _CHECKED_BLOCKS):
@@ -174,12 +175,12 @@ class SpilledFile:
             yield -1 if google_crc32c.value(self.data[start:end].tobytes()) == crc else start
 
     def may_have(self, is_period: int, first: int, end: int) -> bool:
-        """Return whether the file may have days, or periods, that start in [first, end)."""
+        """Return whether the file may have days (or periods, if `is_period`) that start in [first, end)."""
         lowest, highest = self._starts[is_period]
         return lowest < end and first <= highest and lowest <= highest
 
     def records_of(self, kind: int) -> tuple[int, int]:
-        """Return the range of the records of a kind. Raises DamagedError."""
+        """Return the range of the records of a kind, which is `2 * slot + is_period`. Raises DamagedError."""
         first, end = core.first_of_kind(self.row, kind), core.first_of_kind(self.row, kind + 1)
         if first < 0 or end < 0:
             raise damage(self._partition, self.name)
@@ -187,15 +188,15 @@ class SpilledFile:
 
 
 class SpilledFiles:
-    """The files of a partition. Of several files with the same unit, the first has the newest copy.
+    """A partition's cell files. If several files contain a cell group, the first has the newest copy.
 
-    The list begins with the files of single months, by their month keys. From the first file that breaks this
-    order on, files are **unsorted**: they are older than the others, and each look-up tries them all. Only
-    earlier releases wrote such files.
+    The list begins with single-month files in the order of their month keys. The first file that breaks this
+    order and all files after it are **unsorted**: they are older than the others, and every lookup tries them
+    all. Only earlier releases wrote such files.
 
     Attributes:
         table: a row for each file, for the core.
-        memory_bytes: what filters and indexes take.
+        memory_bytes: the memory used by filters and indexes.
         month_files_max: the highest number of files of one month key.
     """
 
@@ -204,7 +205,7 @@ class SpilledFiles:
         self._use(list(files))
 
     def _use(self, files: list[SpilledFile]) -> None:
-        keys: list[int] = []  # of the sorted files
+        keys: list[int] = []  # the month keys of the sorted files
         for file in files:
             if file.month == UNSORTED or (keys and file.month < keys[-1]):
                 break
@@ -231,7 +232,7 @@ class SpilledFiles:
         return {key: list(same) for key, same in itertools.groupby(files, lambda file: file.month)}
 
     def overlapping(self, is_period: int, first: int, end: int) -> list[int]:
-        """Return the numbers of the files that may have days, or periods, that start in [first, end)."""
+        """Return the indexes of the files that may have days (or periods) that start in [first, end)."""
         if not self.files or first >= end:
             return []
         low = bisect_left(self._keys, cell_months.key_of(is_period, first))
@@ -244,7 +245,7 @@ class SpilledFiles:
         return bool(self.overlapping(is_period, first, end))
 
     def note_warm(self, file: SpilledFile) -> None:
-        """Have look-ups use the index and filter that `warm_up` has copied, if the file is still here."""
+        """Make lookups use the index and filter that `warm_up` copied, if the file is still listed."""
         if file in self.files:
             self.table[self.files.index(file), _TABLES] = file.row[_TABLES]
             self.memory_bytes = sum(one.memory_bytes for one in self.files)
@@ -255,9 +256,9 @@ class SpilledFiles:
         self._use([*self.files[:at], file, *self.files[at:]])
 
     def replace(self, old: Sequence[SpilledFile], new: Sequence[SpilledFile]) -> None:
-        """Replace neighbouring files by new files with their units.
+        """Replace adjacent files with new files that contain the same cell groups.
 
-        New files that replace all unsorted files are listed by month.
+        If all unsorted files are replaced, the whole list is sorted by month key.
         """
         at = self.files.index(old[0])
         assert self.files[at : at + len(old)] == list(old)
@@ -273,7 +274,7 @@ class SpilledFiles:
 
 
 class TotalsDamagedError(DamagedError):
-    """A file of cells or alert records is damaged. The log may still have the events that were in it."""
+    """A file of cells or alert records is damaged. The log may still have the events to rebuild it."""
 
 
 def damage(partition: int, name: str) -> TotalsDamagedError:
@@ -282,41 +283,43 @@ def damage(partition: int, name: str) -> TotalsDamagedError:
 
 
 class Piece:
-    """Units that are being spilled: copies of their records, unsorted."""
+    """A batch of cell groups that is being spilled: unsorted copies of their records."""
 
     def __init__(self, cut: Ints, rows: int, records: int = PIECE_RECORDS) -> None:
-        """Make room for `records`.
+        """Allocate space for `records` records.
 
-        `cut` says which units are cold, `rows` how many rows of cells may have a set.
+        `cut` is the cutoff that selects the cold groups. `rows` is the number of cell rows that may have a
+        set.
         """
         assert len(cut) == Cut.WORDS
         self.cut = cut
         records = max(records, UNIT_RECORDS_MAX)
         self.records: Ints = np.empty((records, Cell.WORDS), dtype=np.int64)
         self.units: Ints = np.empty((records, Unit.WORDS), dtype=np.int64)
-        self.entry_rows: Ints = np.empty(
-            (records, 2), dtype=np.int64
-        )  # for records of sets: the rows of their entries
-        self.set_units: Ints = np.zeros(
-            rows, dtype=np.int64
-        )  # by row of a cell: the number of its unit plus one
+        # For each record of a set: the in-memory rows of its two entries.
+        self.entry_rows: Ints = np.empty((records, 2), dtype=np.int64)
+        # By cell row: one plus the index of the cell's group in this batch.
+        self.set_units: Ints = np.zeros(rows, dtype=np.int64)
         self.record_count = 0
         self.unit_count = 0
 
     def end_of_slice(self, first: int, records: int) -> int:
-        """Return the end of a run of units from `first` on with about `records` records, at least one unit."""
+        """Return the end of a run of groups that starts at `first` and has about `records` records.
+
+        The run has at least one group.
+        """
         starts = self.units[: self.unit_count, Unit.FIRST]
         return max(int(starts.searchsorted(starts[first] + records)), first + 1)
 
     def months(self) -> list[Ints]:
-        """Return the units, those of each month key apart."""
+        """Return the cell groups, split by month key."""
         units = self.units[: self.unit_count]
         keys = cell_months.keys_of(units[:, Unit.NAME_KIND] & 1, units[:, Unit.NAME_START])
         order = np.argsort(keys, kind="stable")
         return np.split(units[order], np.flatnonzero(np.diff(keys[order])) + 1)
 
     def sorted_records(self, units: Ints | None = None) -> Iterator[Ints]:
-        """Yield the records of all units, or of one of `months`, in the order of files and in pieces."""
+        """Yield the records of all groups, or of one element of `months`, in file order and in batches."""
         if units is None:
             units = self.units[: self.unit_count]
         order = np.lexsort(
@@ -331,7 +334,7 @@ class Piece:
 
 
 def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Ints]:
-    """Yield the merged records of several files, the newest first, in pieces.
+    """Merge files, given newest first, and yield their records in batches.
 
     Raises:
         DamagedError: a file is damaged.
@@ -355,18 +358,19 @@ def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Int
 def encode(
     partition: int, parts: Iterator[Ints], records_max: int, units_max: int
 ) -> Iterator[tuple[int, Bytes]]:
-    """Yield the buffers of a file of sorted records, each with its place in the file.
+    """Yield each buffer of a new file of sorted records, with the buffer's file position.
 
     The header comes last.
     """
     index: Ints = np.zeros((records_max // BLOCK_RECORDS + 1, 3), dtype=np.int64)
-    lines = np.zeros((max(1, -(-units_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)  # of the filter
+    # The filter's cache lines.
+    lines = np.zeros((max(1, -(-units_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)
     figures: Ints = np.zeros(UnitFileFigures.WORDS, dtype=np.int64)
     figures[UnitFileFigures.LAST_KIND] = -1
     figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 2] = _HIGHEST
     figures[UnitFileFigures.LAST_START : UnitFileFigures.LAST_START + 2] = -_HIGHEST - 1
     last: Ints = np.zeros((1, BLOCK_WORDS), dtype=np.int64)  # the block that isn't full yet
-    count = 0  # of the records so far
+    count = 0  # records packed so far
     for records in parts:
         first, used = divmod(count, BLOCK_RECORDS)
         full = (used + len(records)) // BLOCK_RECORDS
@@ -397,5 +401,5 @@ def _raw(words: npt.NDArray[Any]) -> Bytes:
 
 
 def file_bytes_max(records: int, units: int) -> int:
-    """Return the largest size of a file with so many records and units."""
+    """Return an upper bound for the size of a file with this many records and cell groups."""
     return (BLOCK_BYTES + 24) * (records // BLOCK_RECORDS + 2) + 64 * (units * _FILTER_BITS // 512 + 1)

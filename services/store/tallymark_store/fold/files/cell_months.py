@@ -1,9 +1,9 @@
-"""The months by which files of cells are kept apart, and the ages at which cells leave memory.
+"""The month keys that divide cells among files, and the ages at which cells are spilled.
 
-A unit belongs to the UTC month in which it starts. Days, periods and the own months of accounts are kept
-apart, because they leave memory, and are deleted, at different times. A **month key** names one of these
-three kinds in one month. Keys ascend as the core expects files: days before periods, and each by their
-starts. An own month's start is negative (`billings.OWN_MONTH`).
+A cell group belongs to the UTC month in which it starts. Days, periods and accounts' billing months go to
+separate files, because they are spilled and deleted at different times. A **month key** identifies one of
+these three kinds in one month. Keys ascend in the order in which the core expects files: days before periods,
+and each by start. A billing month's start is stored as a negative number (`billing_days.OWN_MONTH`).
 
 All times before 2000 count as one month, and so do all times from 2100 on. That bounds the number of a
 partition's files.
@@ -25,22 +25,22 @@ from tallymark_store.fold.files import cell_groups
 Ints = npt.NDArray[np.int64]
 
 _LOWEST: Final = -(2**63)
-OWN_MONTHS_END: Final = _LOWEST // 2  # of the starts of own months
+OWN_MONTHS_END: Final = _LOWEST // 2  # the stored start of every billing month is below this value
 _STARTS: Final = (
     np.arange("2000-01", "2100-02", dtype="datetime64[M]").astype("datetime64[ns]").view(np.int64)
 )
 _EDGES: Final[Ints] = np.concatenate([[_LOWEST], _STARTS + _LOWEST, [OWN_MONTHS_END], _STARTS, [2**63 - 1]])
 KEY_COUNT: Final = 2 * len(_EDGES)
-UNSORTED: Final = KEY_COUNT  # in place of the key of a file that has several
+UNSORTED: Final = KEY_COUNT  # the key of a file that spans several month keys
 
 
 def keys_of(are_periods: Ints, starts: Ints) -> Ints:
-    """Return the month keys of units. `are_periods` has 1 for a period, and 0 for a day."""
+    """Return the month keys of cell groups. `are_periods` has 1 for a period, and 0 for a day."""
     return are_periods * len(_EDGES) + _EDGES[:-1].searchsorted(starts, side="right") - 1
 
 
 def key_of(is_period: int, start: int) -> int:
-    """Return the month key of one unit."""
+    """Return the month key of one cell group."""
     return is_period * len(_EDGES) + int(_EDGES[:-1].searchsorted(start, side="right")) - 1
 
 
@@ -52,28 +52,28 @@ def keys_of_records(records: Ints) -> Ints:
 
 
 def bounds_of(key: int) -> tuple[int, int, int]:
-    """Return 1 if a month key is of periods and else 0, and the half-open range of its units' starts."""
+    """Decode a month key into `is_period` (0 or 1) and the half-open range of its groups' starts."""
     is_period, number = divmod(key, len(_EDGES))
     return is_period, int(_EDGES[number]), int(_EDGES[number + 1])
 
 
 def month_start(time_ns: int) -> int:
-    """Return the start of the UTC month that has an instant; 0 for instants before 1970."""
+    """Return the start of the UTC month that contains an instant, or 0 for instants before 1970."""
     return month_of(min(max(time_ns, 0), TIME_END_NS - 1), UTC).start_ns
 
 
 class Ages(msgspec.Struct, frozen=True):
     """How long after a month's end its data stays in memory.
 
-    A month leaves as a whole, so its file is written once.
+    A month is spilled as a whole, so its file is written once.
     """
 
-    days_ns: int = 7 * DAY_NS  # most late events, and the month's closing, have come by then
+    days_ns: int = 7 * DAY_NS  # by then most late events have arrived, and the month is closed
     periods_ns: int = 35 * DAY_NS  # also for sets, thresholds and alert records
-    interval_ns: int = DAY_NS  # old units that late events have brought back leave again so often
+    interval_ns: int = DAY_NS  # how often old groups that late events reloaded are spilled again
 
     def cut(self, now_ns: int) -> Ints:
-        """Return the cut for a `Piece` with which the units leave memory that are old by now."""
+        """Return the cutoff that spills the cell groups that are old enough at `now_ns`."""
         cut = np.zeros(Cut.WORDS, dtype=np.int64)
         cut[Cut.DAYS_BEFORE] = month_start(now_ns - self.days_ns)
         cut[Cut.PERIODS_UNTIL] = until_ns = month_start(now_ns - self.periods_ns)
@@ -82,7 +82,7 @@ class Ages(msgspec.Struct, frozen=True):
 
 
 def is_old(key: int, cut: Ints) -> bool:
-    """Return whether the month of a key has left memory by a cut of `Ages`."""
+    """Return whether a cutoff from `Ages.cut` spills the month with this key."""
     is_period, _, end = bounds_of(key)
     if end <= OWN_MONTHS_END:
         return end - _LOWEST <= int(cut[Cut.OWN_MONTHS_BEFORE])

@@ -1,4 +1,7 @@
-"""The header of a file of cells or alert records: magic, version, partition, fields specific to the file type, and a CRC-32C of them."""
+"""The common header of cell files, alert files and month files.
+
+It has a magic, a version, the partition, fields specific to the file type, and a CRC-32C of all these.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ _CRC = struct.Struct("<I")
 
 
 class SpilledFileError(Exception):
-    """The bytes are not a whole file of their kind; the message says what is wrong."""
+    """The bytes aren't a complete, valid file of the expected type. The message says what is wrong."""
 
 
 class Header:
-    """The header of one kind of file. `fields` is the format of the kind's own fields, as `struct` has it.
+    """The header of one file type. `fields` is the `struct` format of the type-specific fields.
 
     Attributes:
         size: of the header, in bytes.
@@ -40,7 +43,7 @@ class Header:
         return head + _CRC.pack(google_crc32c.value(head))
 
     def unpack(self, name: str, data: Bytes, partition: int) -> list[Any]:
-        """Return the own fields of the header with which a file begins.
+        """Validate a file's header, and return its type-specific fields.
 
         Raises:
             SpilledFileError: the header is damaged, or belongs to another version or partition.

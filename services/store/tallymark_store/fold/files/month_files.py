@@ -1,7 +1,7 @@
 """The format of month files: immutable files of one month's records, sorted by kind and account.
 
 After the header come compressed blocks, and then the index, which has a row for each block. A block holds
-records of one kind, and all records that the file has of each of its accounts.
+records of one kind. An account's records of that kind are never split across blocks.
 
 The header::
 
@@ -12,7 +12,7 @@ The header::
     24  u64      blocks                  64  u32  CRC-32C of the header so far
     32  u64      position of the index
 
-Opening a file reads only its header, so a month that nobody asks for takes no memory.
+Opening a file reads only its header, so a month that is never read uses no memory.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class MonthFileDamagedError(TotalsDamagedError):
     """A month file is damaged.
 
     Attributes:
-        file_name: of that file.
+        file_name: the name of the damaged file.
     """
 
     def __init__(self, partition: int, name: str, month: int) -> None:
@@ -77,15 +77,15 @@ class MonthFile:
 
     Attributes:
         name: the file's name.
-        month: as `month_number` counts.
-        kinds: of its records, ascending.
-        record_bytes: of its records, before compression.
+        month: the file's month, as numbered by `month_number`.
+        kinds: the `RecordKind`s in the file, ascending.
+        record_bytes: the uncompressed size of its records.
         digest: the sum of `digest_of_records`.
         file_bytes: the file's length.
     """
 
     def __init__(self, name: str, data: Bytes, partition: int) -> None:
-        """Open a file by its bytes, which must stay unchanged and mapped.
+        """Open a file from its mapped bytes, which must stay mapped and unchanged.
 
         Raises:
             SpilledFileError: the file is damaged, or belongs to another version or partition.
@@ -120,7 +120,7 @@ class MonthFile:
         return MonthFileDamagedError(self._partition, self.name, self.month)
 
     def blocks(self, kind: int, first_account: int = 0, last_account: int | None = None) -> range:
-        """Return the blocks that may have records of some accounts, both included.
+        """Return the blocks that may have records of the accounts in an inclusive range.
 
         Raises MonthFileDamagedError.
         """
@@ -132,15 +132,16 @@ class MonthFile:
         return range(start + int(lasts.searchsorted(np.uint64(first_account))), end)
 
     def load(self, kind: int, first_account: int, last_account: int, count: int | None = None) -> None:
-        """Read the blocks of some accounts from the disk, or those of the first `count` of them.
+        """Load the blocks of an inclusive range of accounts into the page cache.
 
-        Call it in a thread.
+        With `count`, load only enough for that many accounts. Call it in a thread.
         """
         load_pages([self._data[self._index_at :]])
         blocks = self.blocks(kind, first_account, last_account)
         rows = self._index()[:, blocks.start : blocks.stop]
         if count is not None:
-            # The first block may end with the first account, and a scan looks one account ahead.
+            # Allow two extra blocks: the first block may contain only one wanted account, and a scan reads
+            # one account ahead.
             rows = rows[:, : 2 + int(rows[_ACCOUNT_COUNT, 1:].cumsum().searchsorted(np.uint64(count)))]
         if rows.size:
             load_pages([self._data[int(rows[_START, 0]) : int(rows[_END, -1])]])
@@ -182,7 +183,7 @@ class MonthFile:
     def damage(self) -> Iterator[int]:
         """Check the bytes that opening the file didn't check.
 
-        Yield each damaged position, -1 for sound parts.
+        Yield the file position of each damaged part, and -1 for intact parts.
         """
         self._is_index_checked = False
         load_pages([self._data])
@@ -204,9 +205,9 @@ class MonthFileEncoder:
     """Encodes a new month file.
 
     Args:
-        partition: whose records.
-        month: of the records.
-        write: takes the file's bytes with their position, except for the header.
+        partition: the partition that owns the records.
+        month: the month of the records.
+        write: called with a file position and the bytes to write there, for everything but the header.
     """
 
     def __init__(self, partition: int, month: int, write: Callable[[int, bytes], None]) -> None:
@@ -215,7 +216,7 @@ class MonthFileEncoder:
         self._rows: list[tuple[int, ...]] = []  # of the index
         self._block: Block = {}
         self._block_bytes = self._record_bytes = self._digest = 0
-        self._last = (-1, -1)  # kind and account
+        self._last = (-1, -1)  # the kind and account added last
 
     def add(self, kind: int, account: int, records: list[bytes]) -> None:
         """Add all records of a kind and an account."""
@@ -238,7 +239,10 @@ class MonthFileEncoder:
         self._block, self._block_bytes = {}, 0
 
     def finish(self) -> bytes:
-        """Write the rest, and return the header, which is written last: a file without a header is incomplete."""
+        """Write the last block and the index, and return the header.
+
+        The caller writes the header last, so a file without a header is incomplete.
+        """
         self._end_block()
         assert self._rows, "a file has records"
         index, padding = np.array(self._rows, "<u8").T.tobytes(), -self._position % 8

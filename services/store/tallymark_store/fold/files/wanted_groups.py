@@ -1,4 +1,7 @@
-"""The units that a fold or a read is about to look for in files, so that a thread can load their blocks first (`wal.pages`)."""
+"""Prefetching for cell files: lists the cell groups that the fold or a read is about to look up.
+
+A thread then loads their blocks (`wal.pages`), so that the event loop doesn't wait for the disk.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,15 @@ from tallymark_store.wal.pages import RANGES_MAX, PageCheck, Pages
 
 Ints = npt.NDArray[np.int64]
 
-_WORDS: Final = 5  # of the core's `tm_wanted_units`, which begins with the file's number
+_WORDS: Final = 5  # the size of the core's `tm_wanted_units`, whose first word is the file's index
 _FEW: Final = 64
-_UNITS_MAX: Final = 1 << 18  # of one list
+_UNITS_MAX: Final = 1 << 18  # the maximum length of one list
 
 
 class WantedUnits:
-    """Ranges of units, each of one account in one file.
+    """Ranges of cell groups to prefetch, each for one account in one file.
 
-    Any thread may load them, whatever becomes of the files.
+    Any thread may load them, even after the files have been replaced.
     """
 
     def __init__(self, spilled: SpilledFiles, rows: Ints) -> None:
@@ -36,7 +39,7 @@ class WantedUnits:
         return len(self._rows)
 
     def are_loaded(self) -> bool:
-        """Return whether the loop may look the units up now."""
+        """Return whether the event loop can look up the groups without waiting for the disk."""
         if not len(self._rows) or not is_mapped(self._files[0].data):
             return True
         if len(self._rows) > RANGES_MAX:
@@ -47,7 +50,7 @@ class WantedUnits:
         )
 
     def load(self) -> None:
-        """Read the units' blocks from the disk, and the part of each index that leads to them.
+        """Load the groups' blocks, and the index pages that lead to them, into the page cache.
 
         Call it in a thread.
         """
@@ -58,13 +61,14 @@ class WantedUnits:
         core.blocks_of_units(self._table, self._rows, len(self._rows), blocks)
         pages, numbers = Pages(), self._rows[:, 0]
         for number in set(numbers.tolist()):
-            starts, ends = (1 + blocks[numbers == number].T) * BLOCK_BYTES  # behind the header's block
+            # Block 0 of the file is the header.
+            starts, ends = (1 + blocks[numbers == number].T) * BLOCK_BYTES
             pages.add(self._files[number].data, starts, ends)
         return pages
 
 
 class UnitLister:
-    """Lists wanted units on the loop. Mostly there are none, which costs one call of the core."""
+    """Lists the cell groups to prefetch. Usually there are none, which costs one call into the core."""
 
     def __init__(self) -> None:
         self._few = Found(_FEW * _WORDS)
@@ -72,7 +76,10 @@ class UnitLister:
     def check(
         self, check: PageCheck, spilled: SpilledFiles, want: Callable[..., int], *arguments: Any
     ) -> None:
-        """Pass the units that a function `want_…` of the core lists to a check, and raise what the check raises."""
+        """Call `check` with the groups listed by `want`, one of the core's `want_…` functions.
+
+        An exception from `check` propagates.
+        """
         count = want(*arguments, self._few.array, _FEW)
         if count:
             rows = self._few.array.reshape(-1, _WORDS)[:count].copy()
@@ -84,7 +91,7 @@ class UnitLister:
     def check_period(
         self, check: PageCheck, spilled: SpilledFiles, arguments: tuple[int, int, int, int, int]
     ) -> None:
-        """Do as `check` for the core's `want_period`, which takes addresses."""
+        """Like `check`, for the core's `want_period`, which takes addresses instead of arrays."""
         if count := core.list_period_reads(*arguments, self._few.address, _FEW):
             check(WantedUnits(spilled, self._few.array.reshape(-1, _WORDS)[:count].copy()))
 
@@ -95,9 +102,9 @@ def units_between(
     accounts: Sequence[int],
     starts: Iterable[tuple[int, int, int]],
 ) -> WantedUnits:
-    """Return some accounts' units of some metrics.
+    """Return the cell groups to prefetch for these metrics and accounts.
 
-    `starts` has ranges: 1 for periods or 0 for days, the first start, the end.
+    Each element of `starts` is `is_period` (0 or 1) and a half-open range of start times.
     """
     files = [
         (number, is_period, first, end)

@@ -28,23 +28,23 @@ from tallymark_store.fold.tables.hash_index import Index
 
 Rows = npt.NDArray[Any]
 
-_BEFORE_BILLS: Final = np.dtype(  # a row before rules 12
+_BEFORE_BILLS: Final = np.dtype(  # the legacy row format, before rules version 12
     [("account", "<u8"), ("offset", "<i8"), ("from_ns", "<i8"), ("zone", "<u4"), ("day", "<u4")]
 )
-_BEFORE_TERMS: Final = np.dtype([*_BEFORE_BILLS.descr, ("set_ns", "<i8")])  # before rules 13
+_BEFORE_TERMS: Final = np.dtype([*_BEFORE_BILLS.descr, ("set_ns", "<i8")])  # the legacy format of version 12
 BILLING: Final = np.dtype([*_BEFORE_TERMS.descr, ("clock_ns", "<i8")])
-OWN_MONTH: Final = -(2**63)  # is added to the start of an own month's cell
+OWN_MONTH: Final = -(2**63)  # added to the start in a billing month's cell, to tell it from a period's
 _ROWS_RESERVED: Final = 1 << 26
 _NO_ZONES: Final = (np.zeros(0, np.int64), np.zeros(0, np.int64))
 
 
 class Billings:
-    """The billings of one replica of a partition.
+    """The accounts' billing days and time zones in one replica.
 
     Attributes:
-        count: of rows.
-        native: the core's `tm_billings`; None while there is no row. Read it anew after every change.
-        address: of `native`, or 0.
+        count: the number of rows.
+        native: the core's `tm_billings`, or None while there are no rows. Any change may replace it.
+        address: the address of `native`, or 0.
     """
 
     def __init__(self, salt: int) -> None:
@@ -53,14 +53,14 @@ class Billings:
         self.address = 0
         self._upgraded_ns = TIME_END_NS
         self._salt = salt
-        self._zones: list[
-            tuple[int, ZoneTable]
-        ] = []  # each with the offset of the record that has brought it
+        # Each zone with the offset of the record that introduced it.
+        self._zones: list[tuple[int, ZoneTable]] = []
         self._zone_tables = _NO_ZONES  # `zone_starts` and `zones` of the core
-        self._found = np.empty(8, np.int64)  # what the core writes about one account
-        self._accounts = 0, np.zeros(0, np.uint64)  # a number of rows, and `accounts` of these
-        self._last: tuple[int, AccountMonths] | None = None  # of `months_of`, which a replay calls many times
-        # From the first row on:
+        self._found = np.empty(8, np.int64)  # the core's output buffer for `rows_of`
+        self._accounts = 0, np.zeros(0, np.uint64)  # the cached `accounts`, with the row count at that time
+        # The last result of `months_of`, which a replay calls repeatedly.
+        self._last: tuple[int, AccountMonths] | None = None
+        # Created with the first row:
         self._rows: Arena
         self._cache: Arena
         self._index: Index
@@ -97,7 +97,7 @@ class Billings:
         return sorted(self._found[:count].tolist())
 
     def months_of(self, account: int) -> AccountMonths:
-        """Return an account's months."""
+        """Return an account's billing months."""
         if self._last is not None and self._last[0] == account:
             return self._last[1]
         rows = self.rows_of(account)
@@ -108,7 +108,7 @@ class Billings:
         return self._last[1]
 
     def snapshot(self, account: int | None = None) -> Callable[[int], AccountMonths]:
-        """Return `months_of` as it is now, for a thread; of one account, or of all."""
+        """Return a `months_of` that later changes don't affect, for a thread. `account` limits it."""
         rows = self.rows if account is None else self.rows[self.rows_of(account)]
         rows, zones, upgraded_ns = (
             rows[rows["account"].argsort(kind="stable")],
@@ -125,14 +125,14 @@ class Billings:
         return months_of if len(rows) else lambda _: NO_BILLINGS
 
     def use_rules(self, rules: LogRules) -> None:
-        """Go by the log's rules, which say from when on the rows of earlier records have cells."""
+        """Adopt the log's rules, which say from when billing days set before version 12 have cells."""
         if self._upgraded_ns != rules.bills_ns:
             self._upgraded_ns, self._last = rules.bills_ns, None
             if self.native is not None:
                 self._renew_native()
 
     def follow(self, ahead: Billings, end_offset: int) -> None:
-        """Take the rows of the records below an offset from the judge's billings."""
+        """Copy the rows of the records below `end_offset` from the ledger's instance, which is ahead."""
         if self.count < (count := ahead._below(end_offset)):
             self._zones += [
                 (offset, zone) for offset, zone in ahead._zones[len(self._zones) :] if offset < end_offset
@@ -140,7 +140,7 @@ class Billings:
             self._extend(ahead.rows[self.count : count])
 
     def zone_for_record(self, zone: ZoneTable) -> ZoneTable | int:
-        """Return a zone as `SetBilling` has it."""
+        """Return a zone for a `SetBilling` record: its index if the log has it already, else the zone."""
         return next(
             (
                 place
@@ -160,9 +160,9 @@ class Billings:
         set_ns: int,
         clock_ns: int = 0,
     ) -> None:
-        """Take in the `SetBilling` at an offset.
+        """Apply the `SetBilling` record at `offset`.
 
-        Raises RemoteProtocolError where it names a zone that the log lacks.
+        Raises RemoteProtocolError if the record refers to a zone that isn't in the log.
         """
         if isinstance(zone, ZoneTable):
             self._zones.append((offset, zone))
@@ -204,14 +204,14 @@ class Billings:
         self.address = self.native.address
 
     def _below(self, offset: int) -> int:
-        """Return how many rows are of records below an offset."""
+        """Return the number of rows whose records are below `offset`."""
         count = self.count
         while count and self._rows.array[count - 1]["offset"] >= offset:
             count -= 1
         return count
 
     def take_back(self, applied: int) -> None:
-        """Take back the records from an offset on."""
+        """Roll back the records at or after offset `applied`."""
         kept = self._below(applied)
         if kept < self.count:
             core.unindex_billings(self.native, kept, self.count)
@@ -220,10 +220,10 @@ class Billings:
         self._zone_tables = _NO_ZONES
 
     def parts(self, applied: int) -> dict[str, Rows | bytes]:
-        """Return the parts of a checkpoint as of the folded offset; none where there is no row."""
+        """Return the checkpoint parts for the records below `applied`. Without rows there are no parts."""
         rows = self.rows[: self._below(applied)]
         zones = [(offset, zone) for offset, zone in self._zones if offset < applied]
-        if not rows["clock_ns"].any():  # older releases read these
+        if not rows["clock_ns"].any():  # use a legacy format, which older releases can read
             earlier = _BEFORE_BILLS if (rows["set_ns"] < 0).all() else _BEFORE_TERMS
             rows = rows[list(earlier.names or ())].astype(earlier)
         return (
@@ -233,9 +233,9 @@ class Billings:
         )
 
     def load(self, parts: Mapping[str, Any]) -> None:
-        """Take the parts of a checkpoint.
+        """Restore the rows from a checkpoint's parts.
 
-        Raises ValueError or msgspec.DecodeError where they don't fit together.
+        Raises ValueError or msgspec.DecodeError if the parts are inconsistent.
         """
         if "ledger.billings" not in parts:
             return

@@ -26,31 +26,34 @@ Ints = npt.NDArray[np.int64]
 
 
 def joined(known: Ints, new: Ints, from_ns: int) -> Ints:
-    """Join the boundaries of existing cells to those by new clock changes.
+    """Combine the boundaries of existing cells with the boundaries under a zone's new rules.
 
     Args:
-        known: the boundaries of cells so far: rising starts of days, or of periods, and the end of time.
-        new: the same by the new clock changes.
-        from_ns: no event that was counted by `known` has this time or a later one; above 0.
+        known: the current cell boundaries: ascending starts of days or periods, then the end of time.
+        new: the boundaries under the new rules, in the same form.
+        from_ns: all events counted so far have an earlier time. It is above 0.
 
     Returns:
-        `new` itself if no boundary has moved that an event may lie behind, else boundaries of the same form.
+        `new` itself if no boundary before `from_ns` has moved; otherwise the combined boundaries.
     """
     passed = int(known.searchsorted(from_ns))
     kept = known[:passed]
     if np.array_equal(kept, new[: new.searchsorted(from_ns)]):
         return new
-    # A boundary less than half a length after a kept one is the same day or period, whose start has moved.
+    # A new boundary less than half a day or period after a kept boundary is that same boundary, shifted.
     gap = (int(known[-2]) - int(known[0])) // max(len(known) - 2, 1) // 2
     following = _next_start(new, kept, gap)
     if new[following] < from_ns:
-        # Only the new changes have this start in the past, so earlier events behind it are in the cell
-        # before. It keeps its old time.
+        # This boundary is in the past only under the new rules. Events after it were already counted in the
+        # previous cell, so the boundary keeps its old time.
         kept = known[: passed + 1]
         following = _next_start(new, kept, gap)
     return np.concatenate((kept[kept < TIME_END_NS], new[following:]))
 
 
 def _next_start(new: Ints, kept: Ints, gap: int) -> int:
-    """Return the position of the first boundary that isn't the last kept one, moved; at the latest the last."""
+    """Return the index of the first new boundary more than `gap` after the last kept boundary.
+
+    If there is none, return the index of the end of time.
+    """
     return int(new.searchsorted(min(int(kept[-1]) + gap, TIME_END_NS - 1), side="right"))

@@ -37,7 +37,7 @@ OTHER = 1
 VALUES = 2
 
 WIDTH = limits.DIMENSIONS_MAX
-assert WIDTH <= STEP_MAX  # values that an event may add
+assert WIDTH <= STEP_MAX  # one event may add a value for each dimension
 
 # Columns of a combination: its slot, then one code per dimension (MISSING beyond the last).
 C_SLOT = 0
@@ -46,7 +46,7 @@ COMBO_FIELDS = 1 + WIDTH
 
 
 class DimensionArrays(ArrayGroup):
-    """The arrays that the core takes as `tm_dimensions`. `seed` is that of the hashes."""
+    """The arrays passed to the core as `tm_dimensions`. `seed` is the hash seed."""
 
     dimensions: Ints
     combos: npt.NDArray[np.int32]
@@ -75,7 +75,7 @@ class DimensionArrays(ArrayGroup):
 class Dimensions:
     """The interned values and combinations of one partition; see the module's docstring.
 
-    `seed` changes nothing but the places of entries in the hash tables.
+    `seed` affects only the layout of the hash tables.
     """
 
     def __init__(self, *, seed: int = 0) -> None:
@@ -107,7 +107,7 @@ class Dimensions:
 
     @property
     def combo_count(self) -> int:
-        """The number of combinations that have a number, 0 included."""
+        """The number of interned combinations, including combination 0."""
         return int(self.counters[DimensionCounters.COMBINATIONS])
 
     @property
@@ -131,7 +131,7 @@ class Dimensions:
         )
 
     def ensure(self, combos: int, values: int, pool_bytes: int) -> None:
-        """Make room for `combos`, `values` and `pool_bytes` more."""
+        """Reserve capacity for this many more combinations, values and bytes of text."""
         counters = self.counters.tolist()
         has_moved = self._combos.ensure(counters[DimensionCounters.COMBINATIONS] + combos)
         has_moved |= self._values.ensure(counters[DimensionCounters.VALUES] + values)
@@ -141,12 +141,12 @@ class Dimensions:
         self.make_room()
 
     def make_room(self) -> None:
-        """Enlarge the indexes that the core has marked as full."""
+        """Enlarge the indexes that the core has reported as full."""
         if self._combo_index.make_room() | self._value_index.make_room():
             self.arrays = self._arrays()
 
     def put(self, schemas: SchemaTable, slot: int) -> None:
-        """Take in the keys and the declared values of a new or updated slot of the schema table."""
+        """Intern the keys and declared values of a new or updated metric."""
         filters = schemas.record(slot).schema.filters
         declared = schemas.declared(slot)
         if len(self._dimensions) < (slot + 1) * WIDTH:
@@ -187,11 +187,11 @@ class Dimensions:
         )
 
     def selection(self, schemas: SchemaTable, slot: int, filters: list[tuple[str, list[str]]]) -> Ints:
-        """Return filters as the codes that pass them, for `selected`. A combination must pass all filters.
+        """Translate filters into rows of dimension and accepted code. A combination must pass all filters.
 
         Raises:
-            InvalidRequestError: a key isn't declared or comes twice, or its dimension doesn't declare a value
-                (events with that value are in `other`).
+            InvalidRequestError: a key is undeclared or repeated, or a value is undeclared (events with such a
+                value are counted in `other`).
         """
         rows: list[tuple[int, int]] = []
         seen: set[int] = set()
@@ -215,13 +215,16 @@ class Dimensions:
         return np.array(rows, dtype=np.int64).reshape(len(rows), 2)
 
     def mask(self, selection: Ints) -> npt.NDArray[np.bool_]:
-        """Return for every combination whether it passes; only valid for combinations of the selection's metric."""
+        """Return a mask of the combinations that pass a `selection`.
+
+        The mask is valid only for combinations of the selection's metric.
+        """
         mask = np.zeros(self.combo_count, dtype=np.bool_)
         core.mask_combinations(self.arrays.combos, selection, len(selection), mask, len(mask))
         return mask
 
     def number_of(self, encoded: bytes, owner: int) -> int:
-        """Return the number of a value of a dimension, which is `slot * WIDTH` and its position; -1 where it has none."""
+        """Return a value's number, or -1. `owner` is `slot * WIDTH` plus the dimension's index."""
         data = np.frombuffer(encoded or b"\x00", dtype=np.uint8)
         return core.find_value(self.arrays.native, data, len(encoded), owner)
 
@@ -244,7 +247,7 @@ class Dimensions:
         return [self.group_value(codes[C_CODES + d]) for d in dimensions]
 
     def groups(self, combos: Ints, dimensions: list[int]) -> Iterator[list[GroupValue]]:
-        """Yield `group` for some combinations."""
+        """Yield the result of `group` for each combination."""
         if not dimensions:
             return ([] for _ in combos)
         codes = self._combos.array.take(combos, axis=0).T.tolist()
@@ -291,7 +294,7 @@ class Dimensions:
         return self
 
     def _reindex(self) -> None:
-        """Fill the empty indexes, and make room whenever a shard is due to grow."""
+        """Rebuild the empty indexes, growing them whenever a shard fills up."""
         combo, value = 1, 0  # combination 0 has no entry
         while combo < self.combo_count:
             combo = core.reindex_combinations(self.arrays.native, combo)

@@ -18,7 +18,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 
 
 def counts_at(part: Part, time_ns: int) -> bool:
-    """Return whether a part's events of some time count."""
+    """Return whether a part's events with this event time count."""
     return any(start <= time_ns < end for start, end in zip(part.spans[::2], part.spans[1::2], strict=True))
 
 
@@ -28,10 +28,10 @@ def switched(
     """Return the parts of a metric's next version.
 
     Args:
-        known: those of the version before, with their ranges.
+        known: the parts of the previous version, with the time ranges in which they count.
         counting: the parts that count from now on.
-        open_ns: where the first billing period begins that isn't sealed.
-        sealing_ns: the time by which periods are sealed, where accounts have months of their own; else None.
+        open_ns: the start of the first billing period that isn't sealed.
+        sealing_ns: the time that decides which periods are sealed, if accounts have billing days; else None.
     """
     found = {part.uid: _ended(part, open_ns) for part in known}
     before = {part.uid: part for part in known}
@@ -59,7 +59,10 @@ def _with_switch(part: Part, old: Part | None, counts: bool, sealing_ns: int | N
 
 
 def for_account(part: Part, open_since: Callable[[int], int]) -> Part:
-    """Return a part with the ranges in which it counts for an account; `open_since` is the account's, by the time of sealing."""
+    """Return a part with the time ranges in which it counts for one account.
+
+    `open_since` maps a sealing time to the start of the account's first period that was unsealed then.
+    """
     if not part.switches:
         return part
     bounds = list(accumulate((~one if one < 0 else open_since(one) for one in part.switches), max))
@@ -71,7 +74,7 @@ def for_account(part: Part, open_since: Callable[[int], int]) -> Part:
 
 
 def _ended(part: Part, open_ns: int) -> Part:
-    """Return a part that counts in no period from `open_ns` on."""
+    """Return the part with its time ranges cut off at `open_ns`."""
     spans: list[int] = []
     for start, end in zip(part.spans[::2], part.spans[1::2], strict=True):
         if start < open_ns:
@@ -80,6 +83,6 @@ def _ended(part: Part, open_ns: int) -> Part:
 
 
 def counting(parts: list[Part]) -> int:
-    """Return a number above 0 that stands for the loads among a metric's parts that count from now on."""
+    """Return a positive checksum of the uids of a metric's currently applied loads."""
     uids = sorted(part.uid for part in parts if part.spans[-1:] == [TIME_END_NS] and not part.subtracts)
     return 1 + zlib.crc32(b"".join(uid.to_bytes(8, "little") for uid in uids))

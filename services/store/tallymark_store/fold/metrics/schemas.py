@@ -56,32 +56,34 @@ Ints = npt.NDArray[np.int64]
 DAY_NS = 86_400 * 10**9
 FIXED_PERIOD_NS = 30 * DAY_NS
 
-# How the periods or days of a metric follow each other.
+# The kinds of boundaries between a metric's periods or days.
 K_FIXED = 0  # multiples of a length since 1970
 K_LIFETIME = 1
 K_TABLE = 2
 
-# Whose events a metric has, as in the core.
+# What a metric's events are: usage, a feature's overage, or a feature's alerts. The core has the same values.
 ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS = range(3)
-# What the own months of accounts mean for a metric, as in the core.
+# Whether a metric has no cells for accounts' billing months, has such cells, or is also billed by them. The
+# core has the same values.
 MONTHS_IGNORED, MONTHS_COUNTED, MONTHS_BILLED = range(3)
 
 _END = TIME_END_NS
-_KNOWN_MAX = 1_024  # how many payloads' metric tables are remembered
-_KNOWN_BYTES_MAX = 4_096  # the largest metric table that is remembered
-# A zone's days take 850 KB, and the partitions of a process mostly need the same tables in the same order.
+_KNOWN_MAX = 1_024  # the maximum number of cached metric tables of payloads
+_KNOWN_BYTES_MAX = 4_096  # the maximum size of a cached metric table
+# Partitions share their `bounds` arrays: a zone's days take 850 KB, and the partitions of a process mostly
+# need the same tables in the same order.
 _SHARED_BOUNDS: weakref.WeakValueDictionary[Hashable, Ints] = weakref.WeakValueDictionary()
 
 
 class SchemaArrays(ArrayGroup):
-    """The arrays that the core takes as `tm_schemas`.
+    """The arrays passed to the core as `tm_schemas`.
 
     Attributes:
-        slots: int64[n, SLOT_FIELDS].
-        bounds: tables of boundaries: starts, then the exclusive end of the last.
+        slots: a row of `layouts.Metric` for each slot.
+        bounds: concatenated tables of boundaries. Each table has the starts, then the exclusive last end.
         cache: scratch, int64[n, 4]; each thread needs its own (see `SchemaTable.with_own_cache`).
         uids: uint64[n].
-        thresholds: int64[n * THRESHOLD_POSITIONS_MAX, THRESHOLD_FIELDS].
+        thresholds: THRESHOLD_POSITIONS_MAX rows of `layouts.Threshold` for each slot.
     """
 
     slots: Ints
@@ -118,7 +120,7 @@ def _interval(arrays: SchemaArrays, slot: int, time: int, *, is_day: bool) -> tu
     return start, end
 
 
-# A zone's 107,000 days take 0.1 s to compute, and every partition needs the same ones.
+# Cached: a zone's 107,000 days take 0.1 s to compute, and every partition needs the same table.
 @functools.lru_cache(maxsize=64)
 def _table(
     period: tuple[PeriodType, int] | None, name: str, instants: tuple[int, ...], offsets: tuple[int, ...]
@@ -132,14 +134,14 @@ def _table(
 
 def _are_intervals(boundaries: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
     """Return whether each range [starts, ends) reaches from one boundary to the next."""
-    # -1 wraps around to a start that isn't equal.
+    # The index -1 wraps around to the last boundary, which can't equal the start.
     place = boundaries[:-1].searchsorted(starts, side="right") - 1
     found: npt.NDArray[np.bool_] = (boundaries[place] == starts) & (boundaries[place + 1] == ends)
     return found
 
 
 def _lengthened(array: npt.NDArray[Any], rows: int) -> npt.NDArray[Any]:
-    """Return a copy of an array with further rows of zeros."""
+    """Return a copy of an array with `rows` rows of zeros appended."""
     longer = np.zeros((len(array) + rows, *array.shape[1:]), array.dtype)
     longer[: len(array)] = array
     return longer
@@ -152,40 +154,40 @@ def _role_of(code: str) -> int:
 
 
 def _months_of(schema: MetricSchema) -> int:
-    if not is_joinable(schema.code) and not is_part(schema.code):  # no bill has the metric
+    if not is_joinable(schema.code) and not is_part(schema.code):  # the metric appears on no bill
         return MONTHS_IGNORED
     return MONTHS_BILLED if is_monthly(schema) else MONTHS_COUNTED
 
 
 class SlotPart(NamedTuple):
-    """A part of a metric: the slot that has its events, and when they count."""
+    """A part of a metric: the slot with the part's events, and the time ranges in which they count."""
 
     slot: int
     part: Part
 
 
 class PayloadMetrics(NamedTuple):
-    """What a partition knows of the metrics of a payload."""
+    """A payload's metric table, resolved against the partition's metrics."""
 
-    slots: Ints  # of each entry of the payload's metric table; -1 for an unknown metric
-    native: Structure  # for the core: the slots, and the schemas
-    thresholds: int  # the most alert records that one event makes
-    dimensions: int  # the most that one of the metrics has
+    slots: Ints  # the slot of each entry in the metric table; -1 for an unknown metric
+    native: Structure  # the slots and the schemas, for the core
+    thresholds: int  # the most alert records that one event can raise
+    dimensions: int  # the most dimensions of any of the metrics
     has_unknown: bool  # whether a metric is unknown
-    has_voids: bool  # whether a metric has the copies of another one's voided events
+    has_voids: bool  # whether any metric is a part that holds copies of voided events
 
 
 class SchemaTable:
     """The metrics of one partition; see the module's docstring. Read `arrays` again after every `put`."""
 
     def __init__(self) -> None:
-        self.count = 0  # slots
+        self.count = 0  # the number of slots
         self.changes = 0  # how often `put` was called
-        self.carries_over = False  # whether some metric does
+        self.carries_over = False  # whether any metric's amount carries over between periods
         self.has_grace = False  # whether any metric seals its periods
-        self.may_alert = False  # whether an event of some metric may make an alert record
-        self._alerts_each: dict[int, int] = {}  # by slot, the most alert records that one event makes
-        self._voids_uids: frozenset[int] = frozenset()  # of the parts that subtract
+        self.may_alert = False  # whether an event of any metric can raise an alert
+        self._alerts_each: dict[int, int] = {}  # by slot: the most alert records that one event can raise
+        self._voids_uids: frozenset[int] = frozenset()  # the uids of the parts that hold voided events
         self._sealed_carrying: set[int] = set()
         self.arrays = SchemaArrays(
             np.zeros((0, Metric.WORDS), dtype=np.int64),
@@ -194,19 +196,21 @@ class SchemaTable:
             np.zeros(0, dtype=np.uint64),
             np.zeros((0, Threshold.WORDS), dtype=np.int64),
         )
-        self._records: list[MetricRecord] = []  # the schemas in force
+        self._records: list[MetricRecord] = []  # by slot: the current version
         # Per slot and dimension: value -> the offset from which it counts as declared.
         self._declared: list[list[dict[str, int]]] = []
-        self._first_offsets: list[int] = []  # per slot: the offset of the record that made it
+        self._first_offsets: list[int] = []  # by slot: the offset of the record that created the slot
         self._slot_of_uid: dict[int, int] = {}
         self._slot_of_code: dict[str, int] = {}  # live metrics only
-        self._places: list[tuple[int, int, int]] = []  # of the tables in `bounds`; see `_place`
-        self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}  # the same places, by period and zone
+        self._places: list[tuple[int, int, int]] = []  # the location of each table in `bounds`; see `_place`
+        # The same locations, by period and zone.
+        self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}
         self._bounds_key: tuple[Hashable, ...] = ()  # the keys of the tables in `bounds`, in their order
-        # By slot the columns from S_PERIOD on by the zone's calendar, if the cells have other boundaries.
+        # By slot: the columns from `Metric.PERIOD_KIND` on under the zone's current rules. Only slots whose
+        # cells have different boundaries have an entry.
         self._calendars: dict[int, Ints] = {}
-        self._calendar: SchemaArrays | None = None  # `arrays` with these columns, made at the first use
-        # By the number of metrics, in two bytes, and a payload's metric table.
+        self._calendar: SchemaArrays | None = None  # `arrays` with those columns, built on first use
+        # The cache of `metrics_of`. The key is a payload's metric count (two bytes) and its metric table.
         self.known_metrics: dict[bytes, PayloadMetrics] = {}
         self._parts: dict[int, tuple[SlotPart, ...]] = {}  # see `parts_of`; by slot
         self._with_equal_parts: dict[int, bool] = {}  # see `has_cells_of_parts`; by slot
@@ -216,7 +220,7 @@ class SchemaTable:
     def put(self, record: MetricRecord, offset: int) -> int:
         """Apply the schema record at `offset` and return its slot.
 
-        An older version than the known one changes nothing.
+        A version older than the current version is ignored.
 
         Raises:
             RemoteProtocolError: the new version breaks a rule of `schema.check_update`.
@@ -244,7 +248,8 @@ class SchemaTable:
             self._sealed_carrying.add(slot)
         code = record.schema.code
         if not record.deleted:
-            # Uids are create revisions, so the higher of two uids with one code is the live one.
+            # A uid is the etcd revision at which the metric was created, so the higher of two uids with the
+            # same code is the live metric.
             other = self._slot_of_code.get(code, -1)
             if other < 0 or self._records[other].uid <= record.uid:
                 self._slot_of_code[code] = slot
@@ -333,7 +338,7 @@ class SchemaTable:
         self._records[slot] = msgspec.structs.replace(record, zone=zone, zone_from_ns=None)
 
     def _change_clocks(self, slot: int, schema: MetricSchema, zone: ZoneTable, from_ns: int) -> None:
-        """Let days and periods that begin from an instant on follow a zone's new clock changes."""
+        """Apply a zone's new rules to the days and periods that begin at or after `from_ns`."""
         row = self.arrays.slots[slot]
         calendar = self._place_calendar(schema, zone)
         cells = calendar.copy()
@@ -355,16 +360,17 @@ class SchemaTable:
             self._calendars[slot] = calendar
 
     def _boundaries(self, columns: Ints) -> Ints:
-        """Return the boundaries that the columns of a slot's days or periods describe: starts, and the end of time."""
+        """Return the boundaries described by a slot's day or period columns: starts, then the end of time."""
         kind, first, count, _ = columns.tolist()
         if kind != K_TABLE:
-            # Days are the only arithmetic kind that depends on the zone: they are arithmetic in UTC.
+            # Days are the only fixed-length kind that depends on the zone, and their length is fixed only in
+            # UTC.
             assert (kind, first) == (K_FIXED, DAY_NS), "only days and tables change with a zone's clocks"
             return _table(None, UTC.name, tuple(UTC.instants), tuple(UTC.offsets))
         return self.arrays.bounds[first : first + count + 1]
 
     def _place_calendar(self, schema: MetricSchema, zone: ZoneTable) -> Ints:
-        """Return the columns of a slot from S_PERIOD on by a zone's calendar, and put its boundaries into `bounds`."""
+        """Add a zone's boundaries to `bounds`, and return a slot's columns from `Metric.PERIOD_KIND` on."""
         row = np.zeros(Metric.WORDS, dtype=np.int64)
         utc = not zone.instants and zone.offsets == [0]
         if schema.period_type == PeriodType.LIFETIME:
@@ -386,9 +392,9 @@ class SchemaTable:
         return row[Metric.PERIOD_KIND :]
 
     def _put_thresholds(self, slot: int, thresholds: list[AlertThreshold]) -> None:
-        """Append new thresholds, and retire some.
+        """Append a metric's new thresholds, and update which thresholds are retired.
 
-        Totals refer to thresholds by position, so the known ones must come first.
+        Cells refer to thresholds by index, so the existing thresholds must keep their indexes.
         """
         known = self._records[slot]
         try:
@@ -415,15 +421,15 @@ class SchemaTable:
         return self._tables[key]
 
     def _place(self, table: Ints, key: Hashable) -> tuple[int, int, int]:
-        """Put a table of boundaries, which `key` identifies, into `bounds` once.
+        """Add a table of boundaries to `bounds`, unless it is there already. `key` identifies the table.
 
-        Return its place, its number of starts, and their distance.
+        Return the table's start in `bounds`, its number of intervals, and their average length.
         """
         count, bounds = len(table) - 1, self.arrays.bounds
         for place in self._places:
             if place[1] == count and np.array_equal(bounds[place[0] : place[0] + len(table)], table):
                 return place
-        # The end of time cuts the last period off, so its length doesn't count.
+        # The end of time truncates the last period, so that period is left out of the average.
         step = (int(table[-2]) - int(table[0])) // max(count - 1, 1)
         self._places.append((len(bounds), count, max(step, 1)))
         self._bounds_key += (key,)
@@ -435,9 +441,9 @@ class SchemaTable:
         return self._places[-1]
 
     def copy(self) -> SchemaTable:
-        """Return a copy with arrays of its own."""
-        # Records and boundaries never change, and the cache of payloads' metrics refers to this table's
-        # arrays.
+        """Return a copy that shares no mutable arrays with this table."""
+        # Records and boundaries are immutable, so the copy shares them. `known_metrics` refers to this
+        # table's arrays, so the copy starts with an empty cache.
         kept: dict[int, Any] = {
             id(one): one for one in (*self._records, self.arrays.bounds, self._bounds_key)
         }
@@ -468,12 +474,12 @@ class SchemaTable:
         return np.array([self._slot_of_code.get(code, -1) for code in codes], dtype=np.int64)
 
     def metrics_of(self, data: npt.NDArray[np.uint8], columns: Ints) -> PayloadMetrics:
-        """Return what is known of a validated payload's metrics.
+        """Resolve the metric table of a validated payload.
 
         Don't change the result, because it is cached.
         """
         start, end = int(columns[payload.C_METRIC_ENDS]), int(columns[payload.C_PROPERTY_ENDS])
-        # Ends and codes. With the count in front, no two tables have equal bytes.
+        # The bytes are the codes' end positions and the codes. The count in front makes the key unambiguous.
         key = int(columns[payload.C_METRICS]).to_bytes(2, "little") + data[start:end].tobytes()
         found = self.known_metrics.get(key)
         if found is None:
@@ -498,15 +504,15 @@ class SchemaTable:
         )
 
     def record(self, slot: int) -> MetricRecord:
-        """Return the metric in a slot as in force, with the zone that its totals are kept by."""
+        """Return the current version of a slot's metric, with the zone that its totals use."""
         return self._records[slot]
 
     def role_of(self, slot: int) -> int:
-        """Return whose events a metric has: a ROLE_ value."""
+        """Return a metric's `ROLE_` value."""
         return int(self.arrays.slots[slot, Metric.ROLE])
 
     def counts_months(self, slot: int) -> bool:
-        """Return whether a slot has cells for the own months of accounts."""
+        """Return whether a slot has cells for accounts' billing months."""
         return bool(self.arrays.slots[slot, Metric.MONTHS] != MONTHS_IGNORED)
 
     def parts_for(self, slot: int, months: AccountMonths) -> tuple[SlotPart, ...]:
@@ -518,7 +524,7 @@ class SchemaTable:
         return tuple(SlotPart(own, for_account(part, open_since)) for own, part in parts)
 
     def parts_of(self, slot: int) -> tuple[SlotPart, ...]:
-        """Return the parts that count for a slot, in some range of time, and that the partition has events of."""
+        """Return a slot's parts that count in any time range and that exist in this partition."""
         found = self._parts.get(slot)
         if found is None:
             parts = [(self.slot_of_uid(part.uid), part) for part in self._records[slot].parts]
@@ -527,21 +533,21 @@ class SchemaTable:
 
     @property
     def voids_slots(self) -> set[int]:
-        """The slots that have the copies of voided events."""
+        """The slots of the parts that hold copies of voided events."""
         return {self._slot_of_uid[uid] for uid in self._voids_uids if uid in self._slot_of_uid}
 
     @property
     def sealed_carrying_slots(self) -> set[int]:
-        """The slots whose periods are sealed, and whose amounts carry over.
+        """The slots of the metrics that have a grace period and whose amounts carry over.
 
-        Copies of voided events keep their time, and aren't among them.
+        Parts with voided events are excluded, because those copies keep their original event time.
         """
         return self._sealed_carrying and self._sealed_carrying - self.voids_slots
 
     def has_cells_of_parts(self, slot: int) -> bool:
-        """Return whether the cells of a slot's parts have the slot's own days and periods.
+        """Return whether all of a slot's parts have the same cell boundaries as the slot.
 
-        A part that is younger than a change of the zone's clocks has other ones.
+        A part that was created after a change of the zone's rules has different boundaries.
         """
         found = self._with_equal_parts.get(slot)
         if found is None:
@@ -551,11 +557,17 @@ class SchemaTable:
         return found
 
     def declared(self, slot: int) -> list[dict[str, int]]:
-        """Return by dimension its declared values, with the offset from which each counts; empty: any value counts."""
+        """Return each dimension's declared values, with the offset from which each value counts.
+
+        A free dimension has an empty dict.
+        """
         return self._declared[slot]
 
     def offsets_of(self, slot: int) -> tuple[int, int]:
-        """Return the offsets [first, end) at which a slot's code means this slot; the code's next uid ends it."""
+        """Return the offsets [first, end) in which the slot's code refers to this slot.
+
+        The range ends where the code is reused for a new metric.
+        """
         first = self._first_offsets[slot]
         code = self._records[slot].schema.code
         later = [
@@ -567,7 +579,7 @@ class SchemaTable:
 
     @property
     def calendar(self) -> SchemaArrays:
-        """`arrays` with the days and periods of each metric's zone, which cells may not have."""
+        """`arrays` with the boundaries under each zone's current rules, which past cells may not match."""
         if not self._calendars:
             return self.arrays
         if self._calendar is None:
@@ -586,11 +598,11 @@ class SchemaTable:
         return period_bounds(self.calendar, slot, time_ns)
 
     def has_moved(self, slot: int) -> bool:
-        """Return whether a past cell of a slot has other boundaries than the days and periods of its zone."""
+        """Return whether any past cell of a slot has different boundaries than the zone's current rules."""
         return slot in self._calendars
 
     def moved_periods(self, slot: int, starts: Ints, ends: Ints) -> Ints:
-        """Return the positions of the ranges [starts, ends) that are billing periods of a slot but not of its cells."""
+        """Return the indexes of the ranges [starts, ends) that are billing periods but match no cell."""
         columns = slice(Metric.PERIOD_KIND, Metric.PERIOD_STEP + 1)
         calendar, cells = self.calendar.slots[slot, columns], self.arrays.slots[slot, columns]
         if np.array_equal(calendar, cells):

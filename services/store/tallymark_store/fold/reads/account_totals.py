@@ -25,11 +25,11 @@ from tallymark_store.fold.tables.cells import fired_thresholds
 Ints = npt.NDArray[np.int64]
 
 _WORD: Final = 2**64 - 1
-_GROUPS_FIRST: Final = 64  # for which a merge has room at first; a power of two
+_GROUPS_FIRST: Final = 64  # the initial capacity of a merge, in groups; a power of two
 
 
 class DayRow(NamedTuple):
-    """The statistics of one group, and of one day if days are kept apart."""
+    """The statistics of one group of dimension values, for one day if the read is per day."""
 
     group: list[GroupValue]
     stats: Stats
@@ -37,16 +37,17 @@ class DayRow(NamedTuple):
 
 
 class DayRows(NamedTuple):
-    """What the day cells hold for a range of days: rows in order of first appearance, and the days to recount.
+    """The merged day cells of a range of days, in order of first appearance.
 
-    `overflowed` lists the starts of days whose cells are incomplete; `rows` has nothing of them.
+    `overflowed` lists the starts of the days with too many combinations for their cells. `rows` excludes
+    those days, and the caller must count them from raw events.
     """
 
     rows: list[DayRow]
     overflowed: list[int]
 
 
-# What the core says of a running total: the period, and the words of the cell without its name.
+# The result of `core.running_total`: the period's start and end, then the cell's words from `COUNT` on.
 _TotalWords: Final = ctypes.c_int64 * (2 + Cell.LINKS + 1 - Cell.COUNT)
 
 _CellWords: Final = ctypes.c_int64 * (Cell.LINKS + 1 - Cell.COUNT)
@@ -54,8 +55,8 @@ _CELL: Final = struct.Struct(f"{Cell.LINKS + 1 - Cell.COUNT}q")  # reads those w
 
 
 def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Stats | None, int, int]:
-    """Return the running total of the billing period that contains `time_ns`, and that period's [start, end)."""
-    found = _TotalWords()  # one for each call, because threads read totals, too
+    """Return the total of the billing period that contains `time_ns`, and the period's start and end."""
+    found = _TotalWords()  # allocated per call, because threads also read totals
     has_cell = core.running_total(
         fold.state.arrays.native.address, fold.schemas.arrays.native.address, slot, account, time_ns, found
     )
@@ -67,12 +68,12 @@ def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Sta
 
 
 def month_stats(fold: Fold, account: int, slot: int, start_ns: int) -> Stats | None:
-    """Return the cell of an account's own month; None where there is none. Raises DamagedError."""
+    """Return the statistics of an account's billing month, or None without a cell. Raises DamagedError."""
     return period_cell_stats(fold, account, slot, start_ns + OWN_MONTH)
 
 
 def period_cell_stats(fold: Fold, account: int, slot: int, start: int) -> Stats | None:
-    """Return a period's cell, given the start that it has; None where there is none. Raises DamagedError."""
+    """Return the statistics of the period cell with this stored start, or None. Raises DamagedError."""
     found = _CellWords()
     state = fold.state.arrays.native.address
     status = core.period_cell(state, slot, account, start, found)
@@ -85,7 +86,10 @@ def period_cell_stats(fold: Fold, account: int, slot: int, start: int) -> Stats 
 
 
 def level_of(fold: Fold, account: int, slot: int) -> tuple[int, int]:
-    """Return the sum in an account's level cell, and a time after which the cell has no change; -1 where there is no cell."""
+    """Return the sum in an account's level cell, and an upper bound for the times of its changes.
+
+    Without a level cell, return (0, -1).
+    """
     found = _CellWords()
     if core.period_cell(fold.state.arrays.native.address, slot, account, LEVEL_START, found) <= 0:
         return 0, -1
@@ -94,12 +98,12 @@ def level_of(fold: Fold, account: int, slot: int) -> tuple[int, int]:
 
 
 class RunningAmount(NamedTuple):
-    """What cells have of an account's amount in a billing period."""
+    """An account's amount over time in one billing period, as read from the cells."""
 
     start_ns: int
     end_ns: int
     opening: int  # the amount at the period's start
-    changes: Changes  # that are timed in the period
+    changes: Changes  # those with an event time in the period
     last_ns: int  # the time of the latest change
     alert_flags: int
     earlier_events: int  # the number of the changes that make up `opening`
@@ -135,9 +139,9 @@ def day_rows(
 ) -> DayRows:
     """Merge the day cells of the days that begin in [day_start_from, day_start_to).
 
-    Both bounds are starts of days of the metric's zone. `selection` comes from `Dimensions.selection`,
-    `group_by` has positions of dimensions in the order of the rows' groups. COUNT_UNIQUE has no day cells.
-    With `LEVEL_START` for both bounds, the level cells are merged.
+    Both bounds are starts of days in the metric's zone. `selection` comes from `Dimensions.selection`.
+    `group_by` has the indexes of the dimensions, in the order in which each row lists their values.
+    COUNT_UNIQUE has no day cells. With `LEVEL_START` for both bounds, the level cells are merged.
     """
     counted = aggregation(fold.schemas, slot)
     assert not counted.counts_distinct, "sets have no day cells"
@@ -155,7 +159,7 @@ def day_rows(
 def group_rows(
     fold: Fold, account: int, slot: int, starts: tuple[int, int], group_by: list[int]
 ) -> list[Row] | None:
-    """Return `day_rows` as the rows of an answer, in no order; None if a day has overflowed.
+    """Like `day_rows`, but return unordered `Row`s, or None if any day has overflowed.
 
     Raises DamagedError.
     """
@@ -177,7 +181,7 @@ def merged_days(
     *,
     per_day: bool,
 ) -> Ints:
-    """Return what `day_rows` is made of, as rows of `layouts.Merged`. Raises DamagedError."""
+    """Merge day cells as `day_rows` does, and return rows of `layouts.Merged`. Raises DamagedError."""
     wanted, dimensions = NO_SELECTION if selection is None else selection, np.array(group_by, np.int64)
     room = _GROUPS_FIRST
     while True:

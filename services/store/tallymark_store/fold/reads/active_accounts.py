@@ -21,15 +21,17 @@ from tallymark_store.fold.tables.state_arrays import StateArrays
 
 Accounts = npt.NDArray[np.uint64]
 
-_FIRST_START: Final = OWN_MONTH // 2  # before the periods of any metric's calendar
+# Below every period's start, and above the stored starts of billing months.
+_FIRST_START: Final = OWN_MONTH // 2
 
 
 def active_accounts(
     fold: Fold, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1
 ) -> Accounts:
-    """Return the accounts above `after` with an event or an amount of some metrics in a range, and perhaps others; ascending.
+    """Return the sorted accounts above `after` that have an event or an amount in a time range.
 
-    It looks at every cell in memory, so run it in a thread. Raises DamagedError.
+    The result may include further accounts. This scans every cell in memory, so run it in a thread. Raises
+    DamagedError.
     """
     schemas, start_ns = fold.schemas, max(start_ns, 0)
     firsts, calendars = np.full(schemas.count, TIME_END_NS, np.int64), schemas.with_own_cache()

@@ -19,14 +19,14 @@ from tallymark_store.fold.tables.cells import fired_thresholds
 Ints = npt.NDArray[np.int64]
 
 _WORD = 2**64 - 1
-_MERGED = struct.Struct("<16xq16s5q")  # a row of `Merged` as the first fields of `Stats`
+_MERGED = struct.Struct("<16xq16s5q")  # unpacks a row of `Merged` into the first fields of `Stats`
 _AGGREGATIONS = {int(agg): aggregation_of(agg) for agg in AggType}
 
 
 class ChangeStats(Stats, frozen=True, gc=False):
-    """The statistics of changes of an amount.
+    """The statistics of the changes to an amount over time.
 
-    They stay within a store, which makes totals of them (`queries.held_amounts`).
+    They are never sent to a client: `queries.held_amounts` computes totals from them.
     """
 
     moment: int = 0  # the sum of value times event time
@@ -46,11 +46,11 @@ def cell_stats(schemas: SchemaTable, slot: int, cell: Ints) -> Stats:
 
 
 def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> Stats:
-    """Return Stats made of count, sum (two words), min, max, last value, time and offset."""
+    """Decode a cell's words: count, sum (two words), min, max, and the last value, time and offset."""
     count, lo, hi, low, high, last, time, offset = words
     if counted.counts_distinct:
         return Stats(count=count, unique=lo, alert_flags=alert_flags)
-    if not count:  # corrections have taken out all events
+    if not count:  # corrections have removed all of the cell's events
         return Stats(alert_flags=alert_flags)
     if counted.is_over_time:
         total, moment = int128.join_words(lo, hi), moment_of(low, high, last)

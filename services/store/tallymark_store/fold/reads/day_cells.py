@@ -19,15 +19,15 @@ NO_SELECTION: Ints = np.zeros((0, 2), dtype=np.int64)
 
 
 def everywhere(fold: Fold, kind: int, first: int, end: int) -> Iterator[StateArrays]:
-    """Yield the state, and then copies of the units that only files have: see `spilled_copies`."""
+    """Yield the in-memory state, then copies of the spilled cell groups (`spilled_copies`)."""
     yield fold.state.arrays
     yield from spilled_copies(fold, kind, first, end)
 
 
 def period_cells(fold: Fold, slot: int, first: int, end: int) -> Iterator[tuple[Ints, Ints]]:
-    """Yield all accounts' cells of the billing periods that begin in [first, end): arrays, and rows in them.
+    """Yield all accounts' cells for the periods that begin in [first, end), as (array, row indexes).
 
-    An array is valid until the next one.
+    Each array is valid only until the next iteration.
     """
     for state in everywhere(fold, 2 * slot + 1, first, end):
         found = np.empty(int(state.counters[Counters.CELLS]), dtype=np.int64)
@@ -38,9 +38,10 @@ def period_cells(fold: Fold, slot: int, first: int, end: int) -> Iterator[tuple[
 def scan_days(
     fold: Fold, state: StateArrays, slot: int, first: int, end: int, selection: Ints, room: int = 4_096
 ) -> Ints:
-    """Return the rows of a state's matching day cells, of the days that begin in [first, end).
+    """Return the row indexes of the matching cells for the days that begin in [first, end).
 
-    `room` is a guess of their number. The head of a day that overflowed is also listed as -1 - row.
+    `room` is the initial capacity of the result. The head cell of a day that overflowed is also listed, as
+    `-1 - row`.
     """
     combos = fold.dimensions.arrays.combos
     while True:

@@ -1,4 +1,6 @@
-"""The layout of a cell: the statistics of one account and metric for a billing period, or for a day and one combination.
+"""The layout of a cell: the statistics of one account and metric.
+
+A cell covers a billing period, or a day and one combination.
 
 A cell is 96 bytes (twelve 64-bit words). Cells are stored in one dense array in order of creation::
 
@@ -32,8 +34,8 @@ A **level cell** has the start `LEVEL_START`: see `level_cells`.
 
 COUNT ignores the value: its cells use only words 0 to 3, 9, 10 and 11.
 
-Spilling a cell to a file (see `units`) **frees** its row: word 2 is FREE, word 0 is one plus the next freed
-row (0 at the end of the list), and the other words are zero.
+Spilling a cell to a file (see `cell_groups`) **frees** its row: word 2 is FREE, word 0 is one plus the next
+freed row (0 at the end of the list), and the other words are zero.
 """
 
 from tallymark_core.layouts import Cell
@@ -41,9 +43,9 @@ from tallymark_core.layouts import Cell
 CELL_BYTES = 8 * Cell.WORDS
 
 NO_COMBO = 0
-HEAD_KEY = 0xFFFFFFFE  # in hashes only
+HEAD_KEY = 0xFFFFFFFE  # used only for index lookups, never stored in a cell
 PERIOD = 0xFFFFFFFF
-FREE = -1  # no slot has this key
+FREE = -1  # the key of a freed row; no slot has this key
 
 HEAD = 1 << 30  # in aux
 OVERFLOW = 1 << 31
@@ -51,7 +53,7 @@ LENGTH_MASK = HEAD - 1
 
 
 def signed(account: int) -> int:
-    """Return the int64 with the bits of an account id, as a cell has it."""
+    """Reinterpret an unsigned account id as the int64 that a cell stores."""
     return account - 2**64 if account >= 2**63 else account
 
 

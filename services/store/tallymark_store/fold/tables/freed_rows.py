@@ -1,4 +1,4 @@
-"""Rebuilds the free lists of rows, which a snapshot doesn't contain.
+"""Rebuilds the free lists for a legacy snapshot, which contains freed rows but not their lists.
 
 Only snapshots of earlier releases have freed rows. Cells are linked through their first word, and set entries
 through their second. Threshold rows are linked through their first word, with one list per number of
@@ -18,10 +18,9 @@ Ints = npt.NDArray[np.int64]
 
 
 def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> bool:
-    """Link the freed rows of cells and of sets' entries anew, and close the gaps between rows of thresholds.
+    """Rebuild the free lists of cells and set entries, and compact the threshold rows.
 
-    Return False where a cell refers to a missing row of thresholds. `cells` and `members` are the rows in use
-    or freed.
+    `cells` and `members` include the freed rows. Return False if a cell refers to a missing threshold row.
     """
     free = _linked(cells, cells[:, Cell.KEY] == FREE, Cell.ACCOUNT)
     counters[[Counters.FREE_CELLS, Counters.FREE_CELL]] = free
@@ -37,13 +36,13 @@ def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> b
 
 
 def close_threshold_gaps(cells: Ints) -> Ints:
-    """Have cells name rows of thresholds that follow each other from the first one on.
+    """Renumber the cells' references to threshold rows, so that the rows are contiguous from 0.
 
-    Return where each of these rows has been.
+    Return the old index of each row.
     """
     keys, links = cells[:, Cell.KEY], cells[:, Cell.LINKS]
-    # One pass over all cells, which may be gigabytes. PERIOD is the highest combination, and few cells are of
-    # periods.
+    # The cells may be gigabytes, so make only one pass over them. PERIOD is the highest combination, so one
+    # comparison finds the few period cells.
     periods = np.flatnonzero(keys.view(np.uint64) >= np.uint64(PERIOD << 32))
     owners = periods[(keys[periods] != FREE) & ((links[periods] >> 8) & 0xFF > 0)]
     counts = (links[owners] >> 8) & 0xFF
@@ -55,7 +54,7 @@ def close_threshold_gaps(cells: Ints) -> Ints:
 
 
 def _linked(table: Ints, is_free: npt.NDArray[np.bool_], word: int) -> tuple[int, int]:
-    """Link the freed rows of a table through a word.
+    """Chain a table's freed rows into a list through the column `word`.
 
     Return how many there are, and the head of their list.
     """

@@ -26,16 +26,16 @@ _HUGE_STEP = 32 * 1024 * 1024  # bytes advised at a time
 
 
 class StoredTable(Protocol):
-    """A table that lies in a file."""
+    """A table in a file, which can be read straight into an array."""
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """As of an array."""
+        """The table's numpy shape."""
         ...
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """As of an array."""
+        """The table's numpy dtype."""
         ...
 
     def read_to(self, out: npt.NDArray[Any]) -> None:
@@ -44,7 +44,10 @@ class StoredTable(Protocol):
 
 
 def transient_rows(dtype: npt.DTypeLike, rows: int, *, columns: int = 1) -> npt.NDArray[Any]:
-    """Return an array for a copy of a table. A large one is mapped, or `malloc` would keep its memory."""
+    """Allocate an array for a short-lived copy of a table.
+
+    A large array gets its own mapping, because `malloc` wouldn't return the memory to the system.
+    """
     is_large = rows * columns * np.dtype(dtype).itemsize >= _HUGE_PAGE
     arena = Arena(dtype, columns=columns, reserve_rows=rows if is_large else 0, initial_rows=rows)
     arena.advise_range(0, rows)
@@ -52,7 +55,7 @@ def transient_rows(dtype: npt.DTypeLike, rows: int, *, columns: int = 1) -> npt.
 
 
 class Arena:
-    """Rows of one dtype.
+    """A growable array of rows of one dtype.
 
     `array` is (rows,) or (rows, columns), and has at least the rows that `ensure` was asked for. The core
     writes the rows, and only the owner knows how many are in use. Read `array` anew after every `ensure`.
@@ -65,20 +68,20 @@ class Arena:
         self._columns = columns
         self.row_bytes = self._dtype.itemsize * columns
         self._map: mmap.mmap | None = None
-        self._advised = _HUGE_FROM  # bytes below this offset have their page size decided
+        self._advised = _HUGE_FROM  # the page size is already chosen for the bytes below this position
         self.array: npt.NDArray[Any]
         if not (reserve_rows and self._reserve(reserve_rows)):
             self.array = self._allocate(initial_rows)
 
     @property
     def reserved(self) -> bool:
-        """Whether growing costs nothing."""
+        """Whether the array lies in a reserved address range, and so grows without copying."""
         return self._map is not None
 
     def ensure(self, rows: int) -> bool:
-        """Make `array` at least `rows` long, and its pages huge where it is large.
+        """Make `array` at least `rows` long, and request huge pages if it is large.
 
-        Return whether `array` is another one.
+        Return whether `array` was reallocated.
         """
         moves = rows > len(self.array)
         if moves:
@@ -92,7 +95,8 @@ class Arena:
     def fill(self, table: npt.NDArray[Any] | StoredTable) -> None:
         """Fill the first rows from a table.
 
-        A stored one is read directly into them: it may be most of the memory.
+        A `StoredTable` is read straight into the rows, because a temporary copy could double the memory in
+        use.
         """
         rows = table.shape[0]
         self.ensure(rows)
@@ -111,7 +115,7 @@ class Arena:
         self._advised = target
 
     def advise_range(self, start_row: int, end_row: int) -> None:
-        """Ask for huge pages for those that lie wholly within these rows."""
+        """Request huge pages wherever a whole huge page lies within these rows."""
         start = math.ceil(start_row * self.row_bytes / _HUGE_PAGE) * _HUGE_PAGE
         end = end_row * self.row_bytes // _HUGE_PAGE * _HUGE_PAGE
         if self._map is not None and end > start:

@@ -29,36 +29,36 @@ SHARD_BITS = 6
 SHARDS = 1 << SHARD_BITS
 ROWS_MAX = 2**32 - 2  # entries hold the row number plus one in 32 bits
 STEP_MAX = 8  # entries that the core may add between two checks of FULL
-_CAPACITY_FIRST = 8 * STEP_MAX  # so that a quarter is room for two steps
-_CAPACITY_SMALL = 1 << 11  # all shards of this size grow within a millisecond
+_CAPACITY_FIRST = 8 * STEP_MAX  # large enough that growing by a quarter makes space for two steps
+_CAPACITY_SMALL = 1 << 11  # at this size, growing all shards takes under a millisecond
 _CAPACITY_LARGE = 1 << 16
-# Entries that a shard may have if addresses could be reserved: 1.4 G rows in all. It is no power of two: a
-# processor finds pages, and cache lines of page tables, by some low bits of their number. If these bits were
-# equal in all shards, nearly every look-up would have to translate its address anew. This distance moves each
-# shard on by two small pages and two huge ones.
+# The maximum entries per shard in a reserved address range: 1.4 billion rows in all. It is deliberately not a
+# power of two. The TLB and the caches are indexed by low address bits, and if those bits were equal in all
+# shards, nearly every lookup would miss the TLB. This stride offsets each shard by two small pages and two
+# huge pages.
 _STRIDE_RESERVED = (1 << 25) + (1 << 19) + (1 << 10)
-# The shards of a small index lie close together. In the reserved range each would take a page, and a page of
-# page tables.
+# The shards of a small index are packed together. In the reserved range, each shard would use its own page
+# and its own page table.
 _STRIDE_SMALL = 128
-_HUGE_CAPACITY = 1 << 20  # entries of a shard (8 MiB) from which huge pages pay
+_HUGE_CAPACITY = 1 << 20  # the shard size (8 MiB) from which huge pages are worthwhile
 
-# Columns of an index's `shards` array. Row SHARDS has the figures of the whole index.
+# Columns of an index's `shards` array. The extra row SHARDS describes the whole index.
 CAPACITY = 0
 COUNT = 1
 STRIDE = 0  # in row SHARDS
 FULL = 1  # in row SHARDS: 1 when a shard is due to grow
 
-_BROKEN = 2  # in place of 1: an entry that must be there wasn't
+_BROKEN = 2  # in the column FULL: the core didn't find an entry that must exist
 
 
 class Index:
     """The arrays of an index, for the core: `table` uint64[], `shards` int64[SHARDS + 1, 2].
 
-    `expected` is a guess of the number of entries, evenly spread, which spares growing.
+    `expected` is an estimate of the number of entries, used to size the index up front.
     """
 
     def __init__(self, expected: int = 0) -> None:
-        # Leave room for shards that get more than the even share.
+        # Leave headroom for shards that get more entries than average.
         capacity = max(_CAPACITY_FIRST, int(expected / SHARDS / 0.45) + _CAPACITY_FIRST if expected else 0)
         self.shards: npt.NDArray[np.int64] = np.zeros((SHARDS + 1, 2), dtype=np.int64)
         self.shards[:SHARDS, CAPACITY] = capacity
@@ -66,12 +66,12 @@ class Index:
         self._advised = 0
         if capacity > _CAPACITY_LARGE:
             self.advise()
-            # The core reads an entry before it writes there. A page that is read first faults twice, and
-            # interrupts other threads.
+            # Touch the pages by writing. The core reads an entry before writing it, and a page that is read
+            # first faults twice, which interrupts other threads.
             self.table.reshape(SHARDS, -1)[:, :capacity] = 0
 
     def _make_table(self, capacity: int) -> None:
-        """Make an empty table in which each shard has room for at least so many entries."""
+        """Allocate an empty table in which each shard can hold at least `capacity` entries."""
         stride = _STRIDE_SMALL if capacity <= _STRIDE_SMALL else 2 * capacity
         reserved = _STRIDE_RESERVED if _STRIDE_SMALL < capacity <= _STRIDE_RESERVED else 0
         self._arena = Arena(np.uint64, reserve_rows=reserved * SHARDS, initial_rows=stride * SHARDS)
@@ -98,7 +98,7 @@ class Index:
         return bool(self.shards[SHARDS, FULL])
 
     def make_room(self) -> bool:
-        """Grow the shards that are due, after the core has marked the index FULL.
+        """Grow the overloaded shards, if the core has set FULL.
 
         Return whether `table` moved.
         """
@@ -108,7 +108,7 @@ class Index:
         self.shards[SHARDS, FULL] = 0
         moved = False
         for shard, (capacity, count) in enumerate(self.shards[:SHARDS].tolist()):
-            # Small shards fill alike, so they grow together, which interrupts the core less often.
+            # Small shards fill at the same rate. Growing them together interrupts the core less often.
             load = 0.5 if capacity > _CAPACITY_SMALL else 0.45
             if count <= load * capacity:
                 continue
@@ -123,11 +123,11 @@ class Index:
         return moved
 
     def check(self) -> None:
-        """Stop if the core has missed an entry: the state can't be trusted any more."""
+        """Fail if the core has reported a missing entry, because the state is then corrupt."""
         assert self.shards[SHARDS, FULL] != _BROKEN, "each row has an entry, and each shard has room"
 
     def _widen(self, capacity: int) -> None:
-        """Move all shards apart, so that each has room for so many entries."""
+        """Move the shards to a new table in which each can hold `capacity` entries."""
         old = self.table.reshape(SHARDS, -1)
         self._make_table(capacity)
         new = self.table.reshape(SHARDS, -1)
@@ -135,7 +135,7 @@ class Index:
             new[shard, :used] = old[shard, :used]
 
     def advise(self) -> None:
-        """Ask for huge pages if shards are large. The call is cheap; repeat it now and then."""
+        """Request huge pages if the shards are large. The call is cheap, so repeat it regularly."""
         largest = int(self.shards[:SHARDS, CAPACITY].max())
         if largest < _HUGE_CAPACITY or largest < self._advised:
             return

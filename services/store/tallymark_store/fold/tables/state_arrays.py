@@ -14,16 +14,16 @@ class StateArrays(ArrayGroup):
     """The state that events change, except for the dimensions: the core's `tm_fold`.
 
     Attributes:
-        cells: int64[n, CELL_WORDS].
+        cells: rows of `layouts.Cell`.
         table: the cells' index; `shards` describes its shards.
-        members: int64[n, MEMBER_WORDS].
+        members: rows of `layouts.Member`, the entries of sets.
         member_table: the members' index; `member_shards` describes its shards.
         rows: int64[n, 2], the totals at which thresholds fire next.
-        alerts: int64[n, ALERT_WORDS].
+        alerts: rows of `layouts.Alert`.
         counters: `layouts.Counters`.
-        files: int64[n, FILE_FIELDS], see `units`.
-        floors: int64[n, FLOORS_WORDS], see `cell_floors`.
-        seed: of the hashes.
+        files: a row for each cell file; see `cell_files`.
+        floors: rows of `layouts.Floors`; see `cell_floors`.
+        seed: the hash seed.
     """
 
     cells: Ints

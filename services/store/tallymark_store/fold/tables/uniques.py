@@ -1,4 +1,4 @@
-"""The sets of COUNT_UNIQUE metrics: one table that maps (period cell, value) to the operation that counts.
+"""The sets of COUNT_UNIQUE metrics: one table from (period cell, value) to the latest operation.
 
 If a value has several operations in one period, the latest wins, as ordered by `event_order`. ADD (and NONE)
 make the value a member; REMOVE doesn't. Late and reordered operations therefore produce the same set. A
@@ -13,8 +13,8 @@ An entry is 40 bytes (five 64-bit words). Entries are stored in one dense array:
 A numeric value is stored as is (for UINT64, the same bits). A string is stored as BLAKE2b-128 over the
 metric's uid and the tagged text.
 
-A freed entry (its set was spilled to a file, see `units`) has the owner FREE_MEMBER, and word 1 is one plus
-the next freed entry.
+A freed entry (its set was spilled to a file, see `cell_groups`) has the owner FREE_MEMBER, and word 1 is one
+plus the next freed entry.
 """
 
 from tallymark_core.layouts import Member
