@@ -32,9 +32,9 @@ def environment() -> dict[str, str]:
 def small_buffers() -> Iterator[None]:
     """Shrink the buffers within the block."""
     with (
-        mock.patch.object(spiller, "PIECE_RECORDS", RECORDS),
-        mock.patch.multiple(cell_files, UNIT_RECORDS_MAX=RECORDS, _WRITTEN_RECORDS=RECORDS),
-        mock.patch.object(cold_groups, "UNIT_RECORDS_MAX", RECORDS),
+        mock.patch.object(spiller, "BATCH_RECORDS", RECORDS),
+        mock.patch.multiple(cell_files, GROUP_RECORDS_MAX=RECORDS, _WRITTEN_RECORDS=RECORDS),
+        mock.patch.object(cold_groups, "GROUP_RECORDS_MAX", RECORDS),
         mock.patch.object(spilled_copies, "_COPIED_RECORDS", 2 * RECORDS),
     ):
         yield

@@ -29,7 +29,7 @@ from tallymark_protocol.model import (
     UniqueType,
 )
 from tallymark_store.fold import Fold, cold_groups
-from tallymark_store.fold.files.cell_files import Piece, SpilledFile, pack_in_memory
+from tallymark_store.fold.files.cell_files import SpillBatch, SpilledFile, pack_in_memory
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.wal.format import pack_batch_prefix
@@ -149,11 +149,11 @@ def _snapshot(fold: Fold) -> bytes:
 def _unit_file(fold: Fold) -> bytes:
     """Move all cells to a file. Return its blocks."""
     *_, sizes = cold_groups.set_sizes(fold)
-    piece = Piece(np.array([HIGHEST] * 3), fold.state.cell_rows)
+    piece = SpillBatch(np.array([HIGHEST] * 3), fold.state.cell_rows)
     assert cold_groups.collect(fold, piece, 0, fold.state.cell_rows, sizes) == fold.state.cell_rows
     for _ in cold_groups.collect_sets(fold, piece):
         pass
-    data = pack_in_memory(0, piece.sorted_records(), piece.record_count, piece.unit_count)
+    data = pack_in_memory(0, piece.sorted_records(), piece.record_count, piece.group_count)
     blocks = -(-SpilledFile("f", data, 0).records // 42)
     return bytes(data[BLOCK_BYTES : BLOCK_BYTES * (1 + blocks)])
 

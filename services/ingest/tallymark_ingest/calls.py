@@ -98,8 +98,6 @@ from tallymark_protocol.messages import (
     LoadInfo,
     LoadRevert,
     LoadsResult,
-    MarksGet,
-    MarksResult,
     Message,
     MetricBegins,
     MetricCreate,
@@ -123,6 +121,8 @@ from tallymark_protocol.messages import (
     QueryTotals,
     RefusalsResult,
     RetentionGet,
+    ReviewFlagsGet,
+    ReviewFlagsResult,
     ShareGet,
     SharesCheck,
     SourcesKnown,
@@ -565,10 +565,12 @@ class GatewayCalls:
         """
         for partition in range(self._partitioning.partition_count):
             try:
-                marks = await self._ask_leader(partition, StoreBills(partition, MarksGet(None)), MarksResult)
+                marks = await self._ask_leader(
+                    partition, StoreBills(partition, ReviewFlagsGet(None)), ReviewFlagsResult
+                )
             except TallymarkError:  # a deletion needs no partition, and an older store has no bills
                 continue
-            if marks.marks or marks.of_all is not None:
+            if marks.flags or marks.of_all is not None:
                 left_s = max(less_margin(call_deadline() - asyncio.get_running_loop().time()), 0.001)
                 await internal.query(
                     await self.runner.connected(), BillsReview(partition=partition), BillsPage, left_s

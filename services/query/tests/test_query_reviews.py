@@ -16,9 +16,9 @@ from tallymark_protocol.messages import (
     BillsAdjust,
     BillsChanged,
     BillsRead,
-    Mark,
-    MarksGet,
-    MarksResult,
+    ReviewFlag,
+    ReviewFlagsGet,
+    ReviewFlagsResult,
     StoreBills,
     TotalChange,
 )
@@ -76,12 +76,12 @@ class Cluster:
         await self._travel()
         return Page(stored, bills, [], [])
 
-    async def ask(self, _partition: int, asked: StoreBills, _kind: type) -> MarksResult | BillsChanged:
+    async def ask(self, _partition: int, asked: StoreBills, _kind: type) -> ReviewFlagsResult | BillsChanged:
         await self._travel()
         call, refused = asked.call, []
-        if isinstance(call, MarksGet):
-            marks = {TRIAL: Mark(0, 0)} if self.is_marked and call.after < TRIAL else {}
-            return MarksResult(marks, None, MONTHS, self._end)
+        if isinstance(call, ReviewFlagsGet):
+            flags = {TRIAL: ReviewFlag(0, 0)} if self.is_marked and call.after < TRIAL else {}
+            return ReviewFlagsResult(flags, None, MONTHS, self._end)
         if isinstance(call, BillsAdjust):
             refused = [one for one in call.accounts if self._reviewed[one] >= call.as_of or self.refuses_all]
             for line in call.adjustments if not refused else ():
@@ -95,7 +95,7 @@ class Cluster:
 
 @pytest.fixture(autouse=True)
 def _differences(monkeypatch):
-    async def adjustments(_review, _page, _marks, bills):
+    async def adjustments(_review, _page, _flags, bills):
         change = TotalChange(PAYER, "calls", 0, 1, None, None, 1, is_sealed=True)
         return [
             AdjustmentLine("", change, "", False, 0, uid=one.month) for one in bills if one.state == "closed"

@@ -7,7 +7,7 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from tallymark_ingest.operations import join_credits
-from tallymark_protocol.messages import ChangeKind, Mark
+from tallymark_protocol.messages import ChangeKind, ReviewFlag
 from tallymark_query.bills import differences, joined_lines, reviews, senders
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections.metrics import Concerned
@@ -47,14 +47,14 @@ def _show_closed_bills_as_they_are_now() -> list[Patch]:
 
 
 def _settle_nothing_by_closing() -> list[Patch]:
-    original = Bills._take_page
+    original = Bills._apply_page
     return [
-        (Bills, "_take_page", lambda self, change, *more: original(self, replace(change, settled=[]), *more))
+        (Bills, "_apply_page", lambda self, change, *more: original(self, replace(change, settled=[]), *more))
     ]
 
 
 def _bill_what_a_sender_reports() -> list[Patch]:
-    async def settled(_: Any, line: Any, _mark: Mark, _bill: Any) -> Any:
+    async def settled(_: Any, line: Any, _flag: ReviewFlag, _bill: Any) -> Any:
         return [line] * differences.is_due(line)
 
     return [(senders.SentParts, "settled", settled)]
@@ -135,8 +135,10 @@ _PLANS = Options(count=4, faults=False, metrics=("sum",))
 _GRANTS = Options(count=4, faults=False, sender=False, plans=False, metrics=("sum",))
 
 ALL = [
-    Mutation("overlook_late_events", "BILL-3", _SMALL, lambda: [(fold, "mark_batch", lambda *_, **__: None)]),
-    Mutation("overlook_loads", "BILL-3", _SMALL, lambda: [(fold, "mark_switch", lambda *_: None)]),
+    Mutation(
+        "overlook_late_events", "BILL-3", _SMALL, lambda: [(fold, "flag_late_events", lambda *_, **__: None)]
+    ),
+    Mutation("overlook_loads", "BILL-3", _SMALL, lambda: [(fold, "flag_load_switch", lambda *_: None)]),
     Mutation("forget_earlier_adjustments", "BILL-3", _SMALL, _forget_earlier_adjustments),
     Mutation("change_closed_bills", "BILL-2", _SMALL, _show_closed_bills_as_they_are_now),
     Mutation("settle_nothing_by_closing", "BILL-4", _SMALL, _settle_nothing_by_closing),

@@ -35,7 +35,7 @@ def _put_back_what_others_cover() -> list[Patch]:
     original = plans.Planner.reverted
 
     def reverted(self: Any, correction: Any, *more: Any) -> Any:
-        self._corrections = Corrections({(0, ""): correction}, self._corrections.out)
+        self._corrections = Corrections({(0, ""): correction}, self._corrections.excluded)
         return original(self, correction, *more)
 
     return [(plans.Planner, "reverted", reverted)]
@@ -63,7 +63,7 @@ def _change_sealed_totals() -> list[Patch]:
 
 def _forget_corrections_at_a_checkpoint() -> list[Patch]:
     original = Corrections.decoded
-    return [(Corrections, "decoded", lambda data: replace(original(data), out=NO_OFFSETS))]
+    return [(Corrections, "decoded", lambda data: replace(original(data), excluded=NO_OFFSETS))]
 
 
 def _lose_amended_events_at_a_failover() -> list[Patch]:

@@ -284,7 +284,7 @@ class Process:
                 self.dropped += parts.archiver.counters.events_dropped
                 if parts.archiver.uploader is not None:
                     self.uploaded += parts.archiver.uploader.sent_bytes
-            self.spilled += parts.spilling.spilled_units + parts.spilling.spilled_alerts
+            self.spilled += parts.spilling.spilled_groups + parts.spilling.spilled_alerts
             # Partitions reserve much address space, which a run with many lives would use up. They go with
             # the next life: the call in which the process dies may still look at them on its way out.
             self._buried += parts.store.partitions.values()

@@ -183,7 +183,7 @@ class StoredBills(Message, frozen=True):
     terms_ns: int = 2**63 - 1  # the plan lines of bills that end later go to the payer of a joined account
 
 
-class Mark(Message, frozen=True):
+class ReviewFlag(Message, frozen=True):
     """That something has reached into the closed lines of an account."""
 
     since_ns: int  # bills that end later may have changed
@@ -193,21 +193,21 @@ class Mark(Message, frozen=True):
     is_revert: bool = False
 
 
-class MarksGet(Message, frozen=True, tag="marks_get"):
-    """Ask whose adjustments may be out of date. The answer is a MarksResult."""
+class ReviewFlagsGet(Message, frozen=True, tag="marks_get"):
+    """Ask whose adjustments may be out of date. The answer is a ReviewFlagsResult."""
 
     accounts: list[int] | None  # None: a page of all
     after: int = -1
 
 
-class MarksResult(Message, frozen=True):
+class ReviewFlagsResult(Message, frozen=True):
     """The marks of a partition."""
 
-    marks: dict[int, Mark]  # by account
-    of_all: Mark | None  # that a load has caused; where accounts are named, their own marks include it
+    flags: dict[int, ReviewFlag]  # by account
+    of_all: ReviewFlag | None  # that a load has caused; where accounts are named, their own marks include it
     months: list[int]  # with closed bills
     as_of: int
-    ends: dict[int, int] = {}  # of some of `marks`: lines that start later haven't changed
+    ends: dict[int, int] = {}  # of some of `flags`: lines that start later haven't changed
 
 
 class OpenSince(Message, frozen=True, tag="open_since"):
@@ -270,7 +270,7 @@ class BillsAdjust(Message, frozen=True, tag="bills_adjust"):
     adjustments: list[AdjustmentLine]
 
 
-class MarksClear(Message, frozen=True, tag="marks_clear"):
+class ReviewFlagsClear(Message, frozen=True, tag="marks_clear"):
     """Forget marks from below an offset. The answer is a BillsChanged."""
 
     as_of: int
@@ -287,14 +287,14 @@ class BillsChanged(Message, frozen=True):
     log_ns: int = 0  # the append time of the log's last record
 
 
-BillsChange = BillsWatch | ClosingEnd | BillsAdjust | MarksClear
+BillsChange = BillsWatch | ClosingEnd | BillsAdjust | ReviewFlagsClear
 
 
 class StoreBills(Message, frozen=True, tag="store_bills"):
     """A call about bills for the leader of a partition."""
 
     partition: int
-    call: BillsRead | MarksGet | OpenSince | BillsStore | BillsChange
+    call: BillsRead | ReviewFlagsGet | OpenSince | BillsStore | BillsChange
     consistency: Consistency = Consistency.LEADER
 
 

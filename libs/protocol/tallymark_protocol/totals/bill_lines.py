@@ -12,8 +12,8 @@ from tallymark_protocol.messages import (
     BillInfo,
     FeatureLine,
     LineSource,
-    Mark,
     QueryBills,
+    ReviewFlag,
     Row,
     Stats,
     UsageLine,
@@ -84,10 +84,10 @@ def is_empty(bill: BillInfo) -> bool:
     return not (bill.usage or bill.features or bill.adjustments) and all(one.is_default for one in bill.plans)
 
 
-def joint_mark(one: Mark, other: Mark) -> Mark:
+def joint_flag(one: ReviewFlag, other: ReviewFlag) -> ReviewFlag:
     """Return the mark that stands for two."""
     is_same = (one.correction, one.is_revert) == (other.correction, other.is_revert)
-    return Mark(
+    return ReviewFlag(
         min(one.since_ns, other.since_ns),
         min(one.changed_ns, other.changed_ns),
         one.is_sealed or other.is_sealed,

@@ -27,11 +27,11 @@ from tallymark_protocol.messages import (
     BillsChange,
     BillsChanged,
     BillsRead,
-    Mark,
-    MarksClear,
-    MarksGet,
-    MarksResult,
     QueryBills,
+    ReviewFlag,
+    ReviewFlagsClear,
+    ReviewFlagsGet,
+    ReviewFlagsResult,
     StoreBills,
     View,
 )
@@ -40,7 +40,7 @@ from tallymark_protocol.periods.bill_periods import month_number, month_spec
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import Joins
-from tallymark_protocol.totals.bill_lines import joint_mark
+from tallymark_protocol.totals.bill_lines import joint_flag
 from tallymark_query.bills.call_parts import parts_of_adjustments
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.bills.differences import due_adjustments
@@ -81,8 +81,8 @@ class Reviews:
         for account in sorted({one for payer in accounts for one in (payer, *joins.joined_into(payer))}):
             by_partition.setdefault(self._reader.home(account), []).append(account)
         for partition, own in by_partition.items():
-            found = await self._marks(partition, MarksGet(own))
-            await _Review(self._around, self._reader, operation).of_marks(partition, found)
+            found = await self._flags(partition, ReviewFlagsGet(own))
+            await _Review(self._around, self._reader, operation).of_flags(partition, found)
 
     async def of_partition(self, partition: int, operation: str = "") -> None:
         """Make the adjustments that a partition's marks call for. The work goes on if the caller gives up."""
@@ -108,17 +108,17 @@ class Reviews:
         after = -1
         while True:
             with with_deadline(_READ_S):
-                found = await self._marks(partition, MarksGet(None, after))
+                found = await self._flags(partition, ReviewFlagsGet(None, after))
             review = _Review(self._around, self._reader, operation, seconds=_READ_S)
-            if not found.marks:
+            if not found.flags:
                 break
-            await review.of_marks(partition, found)
-            after = max(found.marks)
+            await review.of_flags(partition, found)
+            after = max(found.flags)
         if found.of_all is not None:
             await review.of_all(partition, found)
 
-    async def _marks(self, partition: int, call: MarksGet) -> MarksResult:
-        return await self._around.asking.ask(partition, StoreBills(partition, call), MarksResult)
+    async def _flags(self, partition: int, call: ReviewFlagsGet) -> ReviewFlagsResult:
+        return await self._around.asking.ask(partition, StoreBills(partition, call), ReviewFlagsResult)
 
 
 class _Review:
@@ -142,71 +142,73 @@ class _Review:
         self._left: set[int] = set()  # accounts whose bills can't be reviewed at present
         self._recorded: set[int] = set()  # joined accounts that this review has named in a `BillsAdjust`
 
-    async def of_marks(self, partition: int, found: MarksResult) -> None:
+    async def of_flags(self, partition: int, found: ReviewFlagsResult) -> None:
         """Review the bills in which some marked accounts count."""
-        if not found.marks:
+        if not found.flags:
             return
         with with_deadline(self._seconds):
             joins = self._joins = await self._around.final_joins()
-        targets: dict[int, dict[int, Mark]] = {}  # by partition and account
-        ends: dict[int, int] = {}  # by account, as in MarksResult
-        for account, mark in found.marks.items():
+        targets: dict[int, dict[int, ReviewFlag]] = {}  # by partition and account
+        ends: dict[int, int] = {}  # by account, as in ReviewFlagsResult
+        for account, flag in found.flags.items():
             for payer in (account, *joins.payers(account)):
                 own = targets.setdefault(self._reader.home(payer), {})
-                own[payer] = joint_mark(own[payer], mark) if payer in own else mark
+                own[payer] = joint_flag(own[payer], flag) if payer in own else flag
                 ends[payer] = max(ends.get(payer, 0), found.ends.get(account, TIME_END_NS))
-        for number, marks in sorted(targets.items()):
+        for number, flags in sorted(targets.items()):
             closed = (
                 found.months
                 if number == partition
-                else (await self._ask(number, MarksGet([]), MarksResult)).months
+                else (await self._ask(number, ReviewFlagsGet([]), ReviewFlagsResult)).months
             )
-            for month, accounts in sorted(self._months(marks, ends, closed).items()):
+            for month, accounts in sorted(self._months(flags, ends, closed).items()):
                 while accounts:
                     after = await self._compare(
-                        number, BillsRead(QueryBills(month_spec(month)), View.REVIEW, accounts), marks
+                        number, BillsRead(QueryBills(month_spec(month)), View.REVIEW, accounts), flags
                     )
                     accounts = [one for one in accounts if after is not None and one > after]
-        done = [one for one in found.marks if self._left.isdisjoint((one, *joins.payers(one)))]
+        done = [one for one in found.flags if self._left.isdisjoint((one, *joins.payers(one)))]
         if done:
-            await self._change(partition, MarksClear(found.as_of, done))
+            await self._change(partition, ReviewFlagsClear(found.as_of, done))
 
     def _months(
-        self, marks: Mapping[int, Mark], ends: Mapping[int, int], closed: Sequence[int]
+        self, flags: Mapping[int, ReviewFlag], ends: Mapping[int, int], closed: Sequence[int]
     ) -> dict[int, list[int]]:
         """Return by month the accounts whose bills a mark may concern."""
         found: dict[int, list[int]] = {}
         next_month = month_number(self._around.clock.now_ns()) + 1
-        for account, mark in sorted(marks.items()):
-            first, last = _first_month(mark), month_number(ends[account] + _BILLED_NS)
+        for account, flag in sorted(flags.items()):
+            first, last = _first_month(flag), month_number(ends[account] + _BILLED_NS)
             for month in (
                 range(first, min(last, next_month) + 1)
-                if mark.is_sealed
+                if flag.is_sealed
                 else [one for one in closed if first <= one <= last]
             ):
                 found.setdefault(month, []).append(account)
         return found
 
-    async def of_all(self, partition: int, found: MarksResult) -> None:
+    async def of_all(self, partition: int, found: ReviewFlagsResult) -> None:
         """Review all closed bills of a partition from the time of its mark on, and those of others in which its accounts count."""
-        mark = found.of_all
-        assert mark is not None, "a load has marked all accounts"
+        flag = found.of_all
+        assert flag is not None, "a load has marked all accounts"
         with with_deadline(self._seconds):
             joins = self._joins = await self._around.final_joins()
-        joined = {account: mark for account in joins.accounts if self._reader.home(account) == partition}
-        await self.of_marks(partition, msgspec.structs.replace(found, marks=joined, ends={}))
-        for month in [one for one in found.months if one >= _first_month(mark)]:
+        joined = {account: flag for account in joins.accounts if self._reader.home(account) == partition}
+        await self.of_flags(partition, msgspec.structs.replace(found, flags=joined, ends={}))
+        for month in [one for one in found.months if one >= _first_month(flag)]:
             after: int | None = -1
             while after is not None:
                 after = await self._compare(
-                    partition, BillsRead(QueryBills(month_spec(month)), View.REVIEW, None, after), mark
+                    partition, BillsRead(QueryBills(month_spec(month)), View.REVIEW, None, after), flag
                 )
-        await self._change(partition, MarksClear(found.as_of, None, sorted(self._left)))
+        await self._change(partition, ReviewFlagsClear(found.as_of, None, sorted(self._left)))
 
-    async def _compare(self, partition: int, read: BillsRead, marks: Mark | Mapping[int, Mark]) -> int | None:
+    async def _compare(
+        self, partition: int, read: BillsRead, flags: ReviewFlag | Mapping[int, ReviewFlag]
+    ) -> int | None:
         """Read bills, and store their adjustments. Return after which account the next page begins."""
         for _ in range(_ATTEMPTS_MAX):
-            page, lines = await self._read(partition, read, marks)
+            page, lines = await self._read(partition, read, flags)
             # The store of a payer doesn't see the marks of joined accounts go, so it needs a record even
             # without adjustments. One is enough, stored or refused: from then on, the store refuses all
             # reviews that have read before this one.
@@ -219,7 +221,7 @@ class _Review:
         raise UnavailableError("other nodes keep reviewing the same bills: call again")
 
     async def _read(
-        self, partition: int, read: BillsRead, marks: Mark | Mapping[int, Mark]
+        self, partition: int, read: BillsRead, flags: ReviewFlag | Mapping[int, ReviewFlag]
     ) -> tuple[Page, list[AdjustmentLine]]:
         """Return bills, and the adjustments that they lack."""
         with with_deadline(self._seconds):
@@ -232,12 +234,12 @@ class _Review:
             }
             self._left |= {account for account in read.accounts or () if is_busy(account)}
             lines = await self._adjustments(
-                page, marks, [bill for bill in page.bills if not is_busy(bill.account_id)]
+                page, flags, [bill for bill in page.bills if not is_busy(bill.account_id)]
             )
         return page, lines
 
     async def _adjustments(
-        self, page: Page, marks: Mark | Mapping[int, Mark], bills: list[BillInfo]
+        self, page: Page, flags: ReviewFlag | Mapping[int, ReviewFlag], bills: list[BillInfo]
     ) -> list[AdjustmentLine]:
         sources, erased = {source.uid: source for source in page.stored.sources}, set(page.stored.erased)
         around, found = self._around, []
@@ -263,22 +265,22 @@ class _Review:
             terms_ns=page.stored.terms_ns,
         )
         for bill, line in due:
-            mark = marks if isinstance(marks, Mark) else marks[bill.account_id]
-            caused = msgspec.structs.replace(line, correction=mark.correction, is_revert=mark.is_revert)
-            found += divided(await parts.settled(caused, mark, bill))
+            flag = flags if isinstance(flags, ReviewFlag) else flags[bill.account_id]
+            caused = msgspec.structs.replace(line, correction=flag.correction, is_revert=flag.is_revert)
+            found += divided(await parts.settled(caused, flag, bill))
         return found
 
     async def _change(self, partition: int, call: BillsChange) -> BillsChanged:
         return await self._ask(partition, call, BillsChanged)
 
-    async def _ask(self, partition: int, call: BillsChange | MarksGet, kind: type[T]) -> T:
+    async def _ask(self, partition: int, call: BillsChange | ReviewFlagsGet, kind: type[T]) -> T:
         with with_deadline(self._seconds):
             return await self._around.asking.ask(partition, StoreBills(partition, call), kind)
 
 
-def _first_month(mark: Mark) -> int:
+def _first_month(flag: ReviewFlag) -> int:
     """Return the first month whose bills a mark may concern.
 
     A bill is named by the clocks of its own zone.
     """
-    return month_number(mark.since_ns - MARGIN_NS)
+    return month_number(flag.since_ns - MARGIN_NS)

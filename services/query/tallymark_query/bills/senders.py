@@ -20,9 +20,9 @@ from tallymark_protocol.messages import (
     Consistency,
     EventRecord,
     EventsResult,
-    Mark,
-    MarksGet,
-    MarksResult,
+    ReviewFlag,
+    ReviewFlagsGet,
+    ReviewFlagsResult,
     Settlement,
     StoreBills,
     StoreEvents,
@@ -84,13 +84,13 @@ class SentParts:
         self._now_ns = now_ns
         self._terms_ns = terms_ns
 
-    async def settled(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
+    async def settled(self, line: AdjustmentLine, flag: ReviewFlag, bill: BillInfo) -> list[AdjustmentLine]:
         """Return an adjustment of a bill as open, as settled by a sender, or in two parts; nothing if nothing is due."""
         if difference_of(line.change) or line.withheld:
-            return await self._parts(line, await self._with_other_causes(line, mark), bill)
-        return await self._moved_parts(line, mark, bill) or [line] * is_due(line)
+            return await self._parts(line, await self._with_other_causes(line, flag), bill)
+        return await self._moved_parts(line, flag, bill) or [line] * is_due(line)
 
-    async def _with_other_causes(self, line: AdjustmentLine, mark: Mark) -> Mark:
+    async def _with_other_causes(self, line: AdjustmentLine, flag: ReviewFlag) -> ReviewFlag:
         """Return a mark whose `changed_ns` covers all changes in a line, where that decides what a sender reports.
 
         A review starts from the marks of one partition. The line was read later, and may count accounts of
@@ -98,18 +98,22 @@ class SentParts:
         review's adjustments.
         """
         sender, payer = self._sender_of(line), line.change.account_id
-        if sender is None or not line.change.start_ns < self._oldest_ns(sender) <= mark.changed_ns:
-            return mark
+        if sender is None or not line.change.start_ns < self._oldest_ns(sender) <= flag.changed_ns:
+            return flag
         by_partition: dict[int, list[int]] = {}
         for account in sorted({payer, *self._joins.joined_into(payer)}):
             by_partition.setdefault(partition_of(account, self._partition_count), []).append(account)
-        times = [mark.changed_ns]
+        times = [flag.changed_ns]
         for partition, accounts in by_partition.items():
-            found = await self._asking.ask(partition, StoreBills(partition, MarksGet(accounts)), MarksResult)
-            times += [one.changed_ns for one in found.marks.values()]
-        return msgspec.structs.replace(mark, changed_ns=min(times))
+            found = await self._asking.ask(
+                partition, StoreBills(partition, ReviewFlagsGet(accounts)), ReviewFlagsResult
+            )
+            times += [one.changed_ns for one in found.flags.values()]
+        return msgspec.structs.replace(flag, changed_ns=min(times))
 
-    async def _moved_parts(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
+    async def _moved_parts(
+        self, line: AdjustmentLine, flag: ReviewFlag, bill: BillInfo
+    ) -> list[AdjustmentLine]:
         """Return two opposite parts of an unchanged total, if usage has moved between reportable hours and older ones."""
         sender, change = self._sender_of(line), line.change
         if sender is None or not bill.closed_ns or not _adds_events(sender):
@@ -117,7 +121,7 @@ class SentParts:
         oldest_ns = self._oldest_ns(sender)
         if change.start_ns < sender.record.start_ns < oldest_ns:
             return []  # neither the report log nor the events tell what was reported since the closing
-        parts = await self._parts(line, mark, bill)
+        parts = await self._parts(line, flag, bill)
         if len(parts) == 1:
             return []
         # The report log also lacks usage that was never reported, such as that of an account without a
@@ -133,15 +137,15 @@ class SentParts:
     def _oldest_ns(self, sender: Sender) -> int:
         return max(sender.record.start_ns, oldest_reportable(self._now_ns, sender.metric.zone))
 
-    async def _parts(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
+    async def _parts(self, line: AdjustmentLine, flag: ReviewFlag, bill: BillInfo) -> list[AdjustmentLine]:
         details, change = line.details, line.change
         assert details is not None, "a review has made the adjustment"
         sender = self._sender_of(line)
-        if sender is None or (mark.is_sealed and not details.source.is_feature):
+        if sender is None or (flag.is_sealed and not details.source.is_feature):
             return [line]  # no total of an hour has changed
         sent = msgspec.structs.replace(line, settlement=Settlement("sender", sender.id))
         oldest_ns = self._oldest_ns(sender)
-        if oldest_ns <= max(mark.changed_ns, change.start_ns):
+        if oldest_ns <= max(flag.changed_ns, change.start_ns):
             return [sent]
         if oldest_ns >= change.end_ns:
             return [line]

@@ -150,7 +150,7 @@ def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -
 def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
     """Return the end of an account's last stored bill or adjusted line, if that may be after an instant."""
     fold = partition.fold
-    if from_ns >= fold.bills.marks.until_ns:
+    if from_ns >= fold.bills.flags.until_ns:
         return 0
     ends = [one.change.end_ns for one in fold.adjustments.of(account) if one.details is not None]
     return max([fold.bills.closed.stored_until(account), *ends])

@@ -41,7 +41,7 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
-from tallymark_store.fold.metrics.parts import counting
+from tallymark_store.fold.metrics.parts import loads_checksum
 from tallymark_store.fold.reads.active_accounts import Accounts, active_accounts
 from tallymark_store.partition.named_records import with_names
 from tallymark_store.partition.partition import Partition
@@ -247,7 +247,7 @@ class PartitionReads:
             slot = schemas.slot_of(call.metric_code)
             # A move counts as a change, too: a list that went on behind it would have accounts twice.
             moves = len(partition.fold.rules.predecessors)
-            counted = counting(schemas.record(slot).parts) + moves if slot >= 0 else 0
+            counted = loads_checksum(schemas.record(slot).parts) + moves if slot >= 0 else 0
             return reads.begin_all_accounts(common, lacking, self.now_ns(partition))
 
         schemas = partition.fold.schemas

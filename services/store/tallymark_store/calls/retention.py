@@ -157,10 +157,10 @@ def _holds_of(partition: Partition) -> Iterator[Hold]:
             f"the adjustment {oldest.id} of {month} is open: close the next bill, or run `tallymark bills "
             "settle`",
         )
-    marks = fold.bills.marks
+    flags = fold.bills.flags
     due = [
-        one.mark.since_ns
-        for one in (marks.of_all, *map(marks.accounts.__getitem__, marks.due_accounts))
+        one.flag.since_ns
+        for one in (flags.of_all, *map(flags.accounts.__getitem__, flags.due_accounts))
         if one.is_due
     ]
     if due:
@@ -180,5 +180,5 @@ def _check_loads(partition: Partition, call: LoadsCheck) -> None:
     fold = partition.fold
     for slot in map(fold.schemas.slot_of, call.versions):
         if slot >= 0:
-            since_ns = earliest_of_load(fold.bills.marks, fold.schemas, fold.rules, slot)
+            since_ns = earliest_of_load(fold.bills.flags, fold.schemas, fold.rules, slot)
             partition.judged.rules.announced.check_change(since_ns, f"the load {call.name!r}")

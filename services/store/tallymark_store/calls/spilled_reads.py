@@ -8,7 +8,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.messages import StoreAlerts, StoreRealtime, StoreTotals
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.files.wanted_groups import units_between
+from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.queries.answers import FILED_ALERTS_SCANNED_MAX
@@ -31,7 +31,7 @@ def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, chec
         at_ns = now_ns if call.at_ns is None else call.at_ns
         addresses = state.arrays.native.address, schemas.arrays.native.address
         for one in slots if 0 <= at_ns < TIME_END_NS else ():
-            fold.unit_lister.check_period(check, state.spilled, (*addresses, one, account, at_ns))
+            fold.group_lister.check_period(check, state.spilled, (*addresses, one, account, at_ns))
     elif call.buckets:
         first, end = (min(max(ns, 0), TIME_END_NS) for ns in (call.buckets[0][0], call.buckets[-1][1]))
         if aggregation(schemas, slot).is_over_time:
@@ -39,7 +39,7 @@ def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, chec
         starts = [(0, first, end), (1, first, end)]
         if fold.billings.count:
             starts.append((1, first + OWN_MONTH, end + OWN_MONTH))
-        check(units_between(state.spilled, slots, [account], starts))
+        check(groups_between(state.spilled, slots, [account], starts))
 
 
 def alerts_loader(fold: Fold, call: StoreAlerts) -> Callable[[], None] | None:

@@ -119,7 +119,7 @@ def _of_totals(fold: Fold) -> dict[str, int]:
 
 def _of_bills(fold: Fold) -> dict[str, int]:
     bills, corrections = fold.bills, fold.corrections
-    marks = len(bills.marks.accounts) + len(bills.levels.accounts) + len(bills.awaited)
+    marks = len(bills.flags.accounts) + len(bills.levels.accounts) + len(bills.awaited)
     return {
         "closed_bills": sum(len(page.data) + len(page.texts) + _PAGE_BYTES for page in bills.closed.pages)
         + sum(entries.nbytes for entries in bills.closed.entries.values())
@@ -128,7 +128,7 @@ def _of_bills(fold: Fold) -> dict[str, int]:
         + _ENTRY_BYTES * sum(map(len, bills.closed.closings.values())),
         "corrections": _ADJUSTMENT_BYTES * len(corrections.adjustments)
         + _CORRECTION_BYTES * len(corrections.by_name)
-        + 2 * corrections.out.nbytes
+        + 2 * corrections.excluded.nbytes
         + _ENTRY_BYTES
         * (len(corrections.refunded) + len(bills.details) + len(bills.settled) + len(bills.differences)),
         "marks": _ENTRY_BYTES * marks + _ENTRY_BYTES * len(fold.amounts_end),

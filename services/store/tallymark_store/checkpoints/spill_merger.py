@@ -103,7 +103,7 @@ class SpillMerger:
 
     async def _join_cells(self, partition: Partition, old: Sequence[SpilledFile]) -> None:
         state, records = partition.fold.state, merged_records(partition.partition, old)
-        counts = sum(file.records for file in old), sum(file.units for file in old)
+        counts = sum(file.records for file in old), sum(file.groups for file in old)
         is_warm = any(file.is_warm for file in old)
         async with self._writer.cells(partition, records, *counts, is_warm=is_warm) as file:
             state.replace_files(old, file)

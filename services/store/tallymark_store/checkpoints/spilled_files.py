@@ -41,7 +41,7 @@ def write_cells(
     partition: int,
     records: Iterator[Ints],
     record_count: int,
-    unit_count: int,
+    group_count: int,
     room: DiskReserve = NO_RESERVE,
 ) -> SpilledFile:
     """Write and sync a file of units, and open it.
@@ -52,15 +52,15 @@ def write_cells(
         partition: whose cells.
         records: of the units, in parts.
         record_count: at most so many records come.
-        unit_count: at most so many units.
+        group_count: at most so many units.
         room: of the disk that is left to others.
 
     Raises:
         DiskError: the disk refuses; nothing of the file stays.
         DamagedError: a file that the records are read from is damaged; nothing of the new file stays.
     """
-    room.check(disk, name, cell_files.file_bytes_max(record_count, unit_count))
-    buffers = cell_files.encode(partition, records, record_count, unit_count)
+    room.check(disk, name, cell_files.file_bytes_max(record_count, group_count))
+    buffers = cell_files.encode(partition, records, record_count, group_count)
     return _write(disk, name, partition, buffers, open_cells, room)
 
 

@@ -41,7 +41,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import Fold, cold_groups, rules
 from tallymark_store.fold.files import cell_months
 from tallymark_store.fold.files.alert_files import in_pieces
-from tallymark_store.fold.files.cell_files import PIECE_RECORDS, Piece
+from tallymark_store.fold.files.cell_files import BATCH_RECORDS, SpillBatch
 from tallymark_store.fold.tables.thresholds import ALERT_BYTES
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
@@ -85,7 +85,7 @@ class Spilling:
 
     Attributes:
         merger: merges the files.
-        spilled_units: since the start.
+        spilled_groups: since the start.
         spilled_alerts: since the start.
     """
 
@@ -103,7 +103,7 @@ class Spilling:
         aging: Aging | None = None,
         reserve_bytes: int = 0,
     ) -> None:
-        self.spilled_units = self.spilled_alerts = 0
+        self.spilled_groups = self.spilled_alerts = 0
         self._writer = SpillWriter(
             partitions, disk, pins, token=token, reserve_bytes=reserve_bytes, offload=offload
         )
@@ -125,7 +125,7 @@ class Spilling:
     async def run(self, pace: PollInterval) -> None:
         """Keep within the budget for ever."""
         while True:
-            await pace.pause(POLL_S, self.spilled_units + self.spilled_alerts + self.merger.count)
+            await pace.pause(POLL_S, self.spilled_groups + self.spilled_alerts + self.merger.count)
             has_failed = False
             for step in (self.relieve, self.relieve_alerts, self._shed_old, self._merge):
                 try:  # a failure stops no other step
@@ -285,47 +285,47 @@ class Spilling:
             await self._pause(partition)
         row = 0
         while row < fold.state.cell_rows:
-            piece = Piece(cut, fold.state.cell_rows, PIECE_RECORDS)
+            batch = SpillBatch(cut, fold.state.cell_rows, BATCH_RECORDS)
             while row < fold.state.cell_rows:
                 end = min(row + SLICE_ROWS, fold.state.cell_rows)
-                row = cold_groups.collect(fold, piece, row, end, set_sizes)
+                row = cold_groups.collect(fold, batch, row, end, set_sizes)
                 await self._pause(partition)
                 if row < end:
                     break  # the piece is full
-            if not piece.unit_count:
+            if not batch.group_count:
                 continue
-            months = await self._offload(piece.months)
+            months = await self._offload(batch.months)
             if len(fold.state.spilled.files) + len(months) > self._files_max(
                 partition, checkpoint.CELL_FILES_MAX
             ):
                 self._is_short = True  # the next turn goes on, if files could be merged
                 return
-            for _ in cold_groups.collect_sets(fold, piece):
+            for _ in cold_groups.collect_sets(fold, batch):
                 await self._pause(partition)
-            for units in months:
-                what = piece.sorted_records(units), int(units[:, Unit.LENGTH].sum()), len(units)
+            for groups in months:
+                what = batch.sorted_records(groups), int(groups[:, Unit.LENGTH].sum()), len(groups)
                 async with self._writer.cells(partition, *what, is_warm=is_warm) as file:
                     if fold.state.floors is not floors:
                         return  # the file may have units that retention has deleted meanwhile
                     fold.state.add_file(file)
-            await self._evict(partition, piece)
+            await self._evict(partition, batch)
 
     async def _pause(self, partition: Partition) -> None:
         """Let the loop run. Raises UnavailableError where the copy was discarded meanwhile."""
         await asyncio.sleep(0)
         self._writer.check(partition)
 
-    async def _evict(self, partition: Partition, piece: Piece) -> None:
+    async def _evict(self, partition: Partition, batch: SpillBatch) -> None:
         fold = partition.fold
         # Rankings wait until the whole piece has left memory: if each came in between, memory would shrink
         # slice by slice.
         async with partition.totals_lock.exclusive():
             first = 0
-            while first < piece.unit_count:
+            while first < batch.group_count:
                 await partition.totals_lock.wait()  # for an erasure's scan
                 self._writer.check(partition)
-                end = piece.end_of_slice(first, SLICE_RECORDS)
-                self.spilled_units += cold_groups.evict(fold, piece, first, end)
+                end = batch.end_of_slice(first, SLICE_RECORDS)
+                self.spilled_groups += cold_groups.evict(fold, batch, first, end)
                 first = end
                 await asyncio.sleep(0)
         self._writer.check(partition)

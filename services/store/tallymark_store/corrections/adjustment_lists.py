@@ -12,7 +12,7 @@ from tallymark_protocol.messages import AdjustmentLine, AdjustmentList
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number
 from tallymark_store.corrections.month_accounts import recorded_accounts
 from tallymark_store.engine.ports import Offload
-from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS, place_of
+from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS, id_order
 from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
@@ -56,17 +56,17 @@ class AdjustmentLists:
         found, recorded = self._in_memory(offset, count), 0
         for month in self._months() if is_counted or not call.only_open else ():
             if month >= FIRST_MONTH + first_month - 1 and recorded <= count:
-                lines = [one for one in await self._created_in(month) if offset <= place_of(one.id)[0] < end]
+                lines = [one for one in await self._created_in(month) if offset <= id_order(one.id)[0] < end]
                 found |= {one.id: one for one in lines}
                 recorded += len(lines)
-        lines = [found[name] for name in sorted(found, key=place_of)]
+        lines = [found[name] for name in sorted(found, key=id_order)]
         if len(lines) <= count:
             lines, cursor = lines[skipped:], 0
         elif is_counted:
             lines, cursor = lines[skipped:count], count
         else:
-            last, month = place_of(lines[count - 1].id)[0], month_number(lines[count - 1].created_ns)
-            lines = [one for one in lines if place_of(one.id)[0] <= last]
+            last, month = id_order(lines[count - 1].id)[0], month_number(lines[count - 1].created_ns)
+            lines = [one for one in lines if id_order(one.id)[0] <= last]
             cursor = (month - FIRST_MONTH + 1) * _OFFSETS + last + 1
         return [shown(self._partition, one) for one in lines], cursor
 
@@ -94,7 +94,7 @@ class AdjustmentLists:
         known, last = self._fold.corrections.adjustments, -1
         found: dict[str, AdjustmentLine] = {}
         for name in known if self._account is None else self._adjustments.by_account.get(self._account, ()):
-            if known[name][0] == self._uid and (own := place_of(name)[0]) >= offset:
+            if known[name][0] == self._uid and (own := id_order(name)[0]) >= offset:
                 if len(found) > count and own != last:
                     break
                 line, last = self._adjustments.in_memory(name), own

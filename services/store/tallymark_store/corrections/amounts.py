@@ -113,7 +113,7 @@ async def unsealed_amounts(
     timeline = Timeline(record.schema, record.zone, call.buckets, reader.now_ns, cuts=cuts, months=months)
     counting = _Counting(reader, slot, timeline, call.buckets, parts, asked)
     touched = [reader.metrics.period_of(slot, account, max(start, 0)) for start, _ in timeline.pieces]
-    as_stored = Standing(reader.partition.fold.corrections.out, [])
+    as_stored = Standing(reader.partition.fold.corrections.excluded, [])
     before, after = [await counting.totals([account], touched, one) for one in (as_stored, standing)]
     known = {row.bucket: _total_in(row) for row in stored}
     found = []

@@ -80,6 +80,6 @@ def final_lines(fold: Fold, accounts: Iterable[int] | None, sealing_ns: int) -> 
             if closed is not None:
                 ranges = line_ranges(months, closed, partial(month_of, zone=record.zone), record.zone)
                 end_ns = max([end_ns, *(line.end_ns for line in ranges)])
-            if one.mark.since_ns < end_ns:
+            if one.flag.since_ns < end_ns:
                 found.add((account, one.uid, end_ns))
     return LinesFinal(sorted(found)) if found else None

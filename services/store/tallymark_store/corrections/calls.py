@@ -217,7 +217,7 @@ def _page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]
 
 def _is_due(partition: Partition, account: int | None) -> bool:
     """Return whether a review may find further adjustments of an account, or of any."""
-    marks, ledger = partition.fold.bills.marks, partition.judged.ledger
+    marks, ledger = partition.fold.bills.flags, partition.judged.ledger
     if (awaited := partition.fold.bills.awaited) and (account is None or account in awaited):
         return True
     if account is None:

@@ -31,7 +31,7 @@ class Concerned:
         slots: of the corrected metric, then of the second ones.
         uids: of further slots, which have events that a correction has covered.
         sealing_ns: the time by which periods are sealed.
-        months_of: returns the months of an account, as `Billings.snapshot` does.
+        months_of: returns the months of an account, as `BillingDays.snapshot` does.
     """
 
     def __init__(

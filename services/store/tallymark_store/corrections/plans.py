@@ -28,7 +28,7 @@ from tallymark_store.fold.billing.corrections import (
     Correction,
     Corrections,
     are_among,
-    wanted_out,
+    excluded_offsets,
     without,
 )
 from tallymark_store.fold.rules import LogRules
@@ -107,7 +107,7 @@ class Planner:
         self._metrics = metrics
         self._corrections = corrections
         self._rules = rules
-        self._wanted, self._covered = wanted_out(corrections), _covered_by(corrections)
+        self._wanted, self._covered = excluded_offsets(corrections), _covered_by(corrections)
         self._values = _values_of(corrections)
         self.standing = _standing(self._wanted, self._covered, self._values)
         self._same: list[int] = []  # offsets of amended events whose sets stay as they are
@@ -256,7 +256,7 @@ class Planner:
             states = zip(
                 change.events,
                 _are_among(change.events, wanted),
-                _are_among(change.events, self._corrections.out),
+                _are_among(change.events, self._corrections.excluded),
                 strict=True,
             )
             for held, is_wanted_out, is_out in states:
@@ -286,7 +286,7 @@ class Planner:
             change.events.append(held)
         others = [one for one in self._corrections if one is not correction]
         kept = _offsets([correction.kept_out.tolist(), *(change.kept_out for change in changes.values())])
-        wanted = sorted_distinct(wanted_out(others), kept)
+        wanted = sorted_distinct(excluded_offsets(others), kept)
         self._flip(changes.values(), wanted)
         return CorrectionPlan(
             changes,
@@ -332,7 +332,7 @@ def check_amended(terms: CorrectionTerms, events: Sequence[Held]) -> None:
 
 def standing_of(corrections: Corrections) -> Standing:
     """Return how events count by some corrections."""
-    return _standing(wanted_out(corrections), _covered_by(corrections), _values_of(corrections))
+    return _standing(excluded_offsets(corrections), _covered_by(corrections), _values_of(corrections))
 
 
 class Charging:

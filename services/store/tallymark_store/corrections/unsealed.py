@@ -32,7 +32,7 @@ async def unsealed(
     uids = {stored.metric_uid, *(fold.schemas.record(one.slot).uid for one in fold.schemas.parts_of(slot))}
     if not any(account in one.accounts and not uids.isdisjoint(one.uids) for one in fold.corrections):
         return stored
-    standing = await offload(standing_of, fold.corrections.as_now())
+    standing = await offload(standing_of, fold.corrections.fixed_copy())
     metrics = Concerned(fold.schemas, [slot], [], 0, fold.billings.snapshot(account))
     reader = Reader(reads, partition, metrics, stored.as_of, offload)
     if metrics.aggregation(slot).is_over_time:

@@ -37,7 +37,7 @@ from tallymark_store.corrections.event_costs import (
 from tallymark_store.corrections.plans import Standing, standing_of
 from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, posted_amount, whole_days
 from tallymark_store.corrections.work import Tools
-from tallymark_store.fold.files.wanted_groups import units_between
+from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.ledger.features.versions import OWN, UNMEASURED, UsageSlot
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.storage.tables import Rows, Tables
@@ -67,7 +67,7 @@ class Measurement:
         self._times = dict(times)
         self._end = partition.log_end
         self._versions = ledger.versions
-        self._corrections = partition.fold.corrections.as_now()
+        self._corrections = partition.fold.corrections.fixed_copy()
         self._slots = ledger.usage_slots(schemas, place)
         self._voids = {
             one.slot: own
@@ -116,7 +116,7 @@ class Measurement:
         slots = [slot for slot in (*self._slots, *self._tracking_slots) if slot >= 0]
         for account, period in self._times.items() if len(self._times) <= _ALONE_MAX else ():
             days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns
-            units = units_between(self._partition.fold.state.spilled, slots, [account], [days])
+            units = groups_between(self._partition.fold.state.spilled, slots, [account], [days])
             if not units.are_loaded():
                 await self._tools.offload(units.load)
 
@@ -183,7 +183,7 @@ class Measurement:
             self._place in partition.judged.ledger.versions.beginnings
             and partition.index.log_start <= self._end
             and not standing.values
-            and np.array_equal(standing.skipped, partition.fold.corrections.out)
+            and np.array_equal(standing.skipped, partition.fold.corrections.excluded)
         )
 
     async def _values(

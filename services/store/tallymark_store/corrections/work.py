@@ -189,7 +189,7 @@ class Work:
     async def _planner(self, reader: Reader, terms: CorrectionTerms) -> Planner:
         fold = self._partition.fold
         planner: Planner = await reader.offload(
-            Planner, terms, reader.metrics, fold.corrections.as_now(), fold.rules
+            Planner, terms, reader.metrics, fold.corrections.fixed_copy(), fold.rules
         )
         return planner
 
@@ -290,7 +290,7 @@ class Work:
     def _as_billed(self, change: TotalChange) -> TotalChange:
         """Return a change that says whether it is an adjustment, also of a closed bill."""
         fold, account = self._partition.fold, change.account_id
-        if change.is_sealed or change.end_ns > fold.bills.marks.until_ns:
+        if change.is_sealed or change.end_ns > fold.bills.flags.until_ns:
             return change
         months = fold.billings.months_of(account)
         # The calendar month of a zone may end after that of its bill.
@@ -360,7 +360,7 @@ class Work:
         partition = self._partition
         taken = [held for change in plan.changes.values() for held in change.taken_out]
         back = [held for change in plan.changes.values() for held in change.put_back]
-        skipped = without(merged(partition.fold.corrections.out, _offsets(taken)), _offsets(back))
+        skipped = without(merged(partition.fold.corrections.excluded, _offsets(taken)), _offsets(back))
         recounts = await recounts_of(reader, taken + back, skipped)
         counted, batches = reader.end, list(_batches(plan.changes))
         charging = Charging(

@@ -58,6 +58,6 @@ class Estimates:
                 await self._folding.wait_applied(partition)
         if partition.fold.state.spilled.files:
             try:
-                self._check_pages(self.of(partition, place).wanted_units(accounts, self._clock.now_ns()))
+                self._check_pages(self.of(partition, place).wanted_groups(accounts, self._clock.now_ns()))
             except WouldWaitError as error:
                 await self._offload(error.wait)

@@ -1,9 +1,9 @@
 """Spills cold cells and sets from memory to files.
 
 `checkpoints.spiller` runs these steps: `coldest` or `cell_months.Ages` picks the cutoff, `collect` and
-`collect_sets` copy the cell groups below the cutoff into a `Piece`, a thread writes one file for each month,
-`FoldState.add_file` registers the files, and `evict` removes the groups that didn't change in the meantime.
-The core reloads a group when an event needs it: see `FoldState.bring_back`.
+`collect_sets` copy the cell groups below the cutoff into a `SpillBatch`, a thread writes one file for each
+month, `FoldState.add_file` registers the files, and `evict` removes the groups that didn't change in the
+meantime. The core reloads a group when an event needs it: see `FoldState.reload_group`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Counters, Cut
 from tallymark_core.library import core
-from tallymark_store.fold.files.cell_files import UNIT_RECORDS_MAX, Piece
+from tallymark_store.fold.files.cell_files import GROUP_RECORDS_MAX, SpillBatch
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.state import HELD
 from tallymark_store.fold.tables.cells import FREE
@@ -35,7 +35,7 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
     Cells of ended days and periods go before cells of running ones, and the least recently changed go first.
     """
     live = int(fold.state.counters[Counters.CELLS] - fold.state.counters[Counters.FREE_CELLS])
-    cut = _nothing(log_time_ns)
+    cut = _empty_cutoff(log_time_ns)
     sample = np.arange(0, fold.state.cell_rows, max(1, fold.state.cell_rows // _SAMPLE), dtype=np.int64)
     if not live or not len(sample):
         return cut
@@ -60,14 +60,14 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
     return cut
 
 
-def all_that_is_over(log_time_ns: int) -> Ints:
+def cutoff_for_ended(log_time_ns: int) -> Ints:
     """Return the cutoff that spills every day and period that has ended."""
-    cut = _nothing(log_time_ns)
+    cut = _empty_cutoff(log_time_ns)
     cut[Cut.OVER] = _HIGHEST
     return cut
 
 
-def _nothing(log_time_ns: int) -> Ints:
+def _empty_cutoff(log_time_ns: int) -> Ints:
     cut = np.zeros(Cut.WORDS, dtype=np.int64)
     cut[Cut.LOG_TIME] = log_time_ns
     return cut
@@ -83,42 +83,44 @@ def set_sizes(fold: Fold) -> Iterator[npt.NDArray[np.int32]]:
         yield sizes
 
 
-def collect(fold: Fold, piece: Piece, first: int, end: int, sizes: npt.NDArray[np.int32] = _NO_SIZES) -> int:
+def collect(
+    fold: Fold, batch: SpillBatch, first: int, end: int, sizes: npt.NDArray[np.int32] = _NO_SIZES
+) -> int:
     """Copy the cold cell groups that begin in rows [first, end) into a spill batch.
 
     Return the row at which to continue, which is below `end` if the batch is full. `end` is limited to
     `cell_rows`. Groups with sets are included if `set_sizes` has counted them in `sizes`: call `collect_sets`
     afterwards to copy their entries.
     """
-    sizes = sizes[: len(piece.set_units)]
-    counts = np.array([piece.record_count, piece.unit_count], dtype=np.int64)
+    sizes = sizes[: len(batch.set_groups)]
+    counts = np.array([batch.record_count, batch.group_count], dtype=np.int64)
     row = core.collect_units(
-        fold.state.arrays.native, fold.schemas.arrays.native, first, min(end, fold.state.cell_rows), piece.cut, piece.records,
-        len(piece.records), piece.units, len(piece.units), UNIT_RECORDS_MAX, sizes, len(sizes), piece.set_units,
+        fold.state.arrays.native, fold.schemas.arrays.native, first, min(end, fold.state.cell_rows), batch.cut, batch.records,
+        len(batch.records), batch.groups, len(batch.groups), GROUP_RECORDS_MAX, sizes, len(sizes), batch.set_groups,
         counts,
     )  # fmt: skip
-    piece.record_count, piece.unit_count = counts.tolist()
+    batch.record_count, batch.group_count = counts.tolist()
     return row
 
 
-def collect_sets(fold: Fold, piece: Piece) -> Iterator[None]:
+def collect_sets(fold: Fold, batch: SpillBatch) -> Iterator[None]:
     """Copy the entries of a spill batch's sets, yielding after each step."""
-    if not piece.set_units.any():
+    if not batch.set_groups.any():
         return
     for first in range(0, fold.state.member_rows, _ENTRIES_AT_ONCE):
         core.copy_set_entries(
-            fold.state.arrays.native, first, min(first + _ENTRIES_AT_ONCE, fold.state.member_rows), piece.set_units,
-            len(piece.set_units), piece.units, piece.records, piece.entry_rows,
+            fold.state.arrays.native, first, min(first + _ENTRIES_AT_ONCE, fold.state.member_rows), batch.set_groups,
+            len(batch.set_groups), batch.groups, batch.records, batch.entry_rows,
         )  # fmt: skip
         yield
 
 
-def evict(fold: Fold, piece: Piece, first: int, end: int) -> int:
+def evict(fold: Fold, batch: SpillBatch, first: int, end: int) -> int:
     """Evict groups [first, end) of a written spill batch, unless they changed. Return how many."""
     assert not fold.state.held, HELD
     evicted = core.evict_units(
-        fold.state.arrays.native, fold.schemas.arrays.native, piece.units, first, min(end, piece.unit_count), piece.records,
-        piece.entry_rows,
+        fold.state.arrays.native, fold.schemas.arrays.native, batch.groups, first, min(end, batch.group_count), batch.records,
+        batch.entry_rows,
     )  # fmt: skip
     fold.state.cell_index.check()
     fold.state.member_index.check()

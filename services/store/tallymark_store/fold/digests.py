@@ -36,17 +36,13 @@ def digest_of(fold: Fold) -> int:
         total += _part_digest(fold, copy)
     for slot in range(fold.schemas.count):
         state = encode_record(fold.schemas.record(slot)) + repr(fold.schemas.declared(slot)).encode()
-        total += int.from_bytes(hashlib.blake2b(state, digest_size=8).digest(), "little")
+        total += _hash(state)
     for encoded in filter(None, (fold.corrections.encoded(), fold.bills.encoded())):
-        total += int.from_bytes(hashlib.blake2b(encoded, digest_size=8).digest(), "little")
+        total += _hash(encoded)
     if len(fold.state.floors):
-        total += int.from_bytes(
-            hashlib.blake2b(fold.state.floors.tobytes(), digest_size=8).digest(), "little"
-        )
+        total += _hash(fold.state.floors.tobytes())
     if fold.erased.end:
-        total += int.from_bytes(
-            hashlib.blake2b(fold.erased.table().tobytes(), digest_size=8).digest(), "little"
-        )
+        total += _hash(fold.erased.table().tobytes())
     return total & (2**64 - 1)
 
 
@@ -60,4 +56,8 @@ def rules_digest_of(fold: Fold) -> int:
     `digest_of` leaves these out, because any start of a store may begin a new history.
     """
     state = encode_rules(fold.rules) + repr(fold.alerts.positions.starts).encode()
-    return int.from_bytes(hashlib.blake2b(state, digest_size=8).digest(), "little")
+    return _hash(state)
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")

@@ -54,8 +54,8 @@ class Erased:
         """Return `offset_of` for many accounts."""
         if not self.end:
             return np.full(len(accounts), -1, np.int64)
-        places = np.minimum(self.accounts.searchsorted(accounts), len(self.accounts) - 1)
-        return np.where(self.accounts[places] == accounts, self.offsets[places], -1)
+        indexes = np.minimum(self.accounts.searchsorted(accounts), len(self.accounts) - 1)
+        return np.where(self.accounts[indexes] == accounts, self.offsets[indexes], -1)
 
     def covers(self, accounts: Words, offsets: Ints) -> npt.NDArray[np.bool_]:
         """Return which events are erased, given their accounts and offsets."""
@@ -67,8 +67,8 @@ class Erased:
         An account keeps the offset of its first erasure.
         """
         new = np.setdiff1d(np.array(list(accounts), np.uint64), self.accounts)
-        places = self.accounts.searchsorted(new)
-        return Erased(np.insert(self.accounts, places, new), np.insert(self.offsets, places, offset))
+        indexes = self.accounts.searchsorted(new)
+        return Erased(np.insert(self.accounts, indexes, new), np.insert(self.offsets, indexes, offset))
 
     def table(self) -> Ints:
         """Encode the set for a checkpoint, as rows of account and offset."""

@@ -138,7 +138,7 @@ def _kept_combos(fold: Fold, erased: Erased) -> Ints:
     The result is complete only for metrics with free dimensions.
     """
     slots = sorted_distinct(np.flatnonzero(fold.dimensions.arrays.dimensions[:, Dimension.ANY]) // WIDTH)
-    days_in_files = (spilled_copies(fold, 2 * slot) for slot in slots.tolist())
+    days_in_files = (spilled_copies(fold, cell_groups.day_kind(slot)) for slot in slots.tolist())
     has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
     for state in itertools.chain([fold.state.arrays], *days_in_files):
         count = int(state.counters[Counters.CELLS])

@@ -23,7 +23,7 @@ from tallymark_protocol.chunks.payload import (
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.definitions.metrics import MetricRecord, encode_record
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.messages import AdjustmentLine, Mark
+from tallymark_protocol.messages import AdjustmentLine, ReviewFlag
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import retention
 from tallymark_store.fold.alerts.alert_positions import AlertPositions
@@ -33,15 +33,20 @@ from tallymark_store.fold.billing.adjustments import Adjustments
 from tallymark_store.fold.billing.bills import Bills
 from tallymark_store.fold.billing.correction_steps import CorrectionChange, Settle, Step, unpacked
 from tallymark_store.fold.billing.corrections import Corrections
-from tallymark_store.fold.billing.late_events import carries_over, load_slots, mark_batch, mark_switch
+from tallymark_store.fold.billing.late_events import (
+    carries_over,
+    flag_late_events,
+    flag_load_switch,
+    load_slots,
+)
 from tallymark_store.fold.billing.stale_levels import LevelsRestored, LevelsWatch
 from tallymark_store.fold.cell_floors import drop_cells
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.files.alert_files import AlertFiles
 from tallymark_store.fold.files.cell_files import SpilledFiles
-from tallymark_store.fold.files.wanted_groups import UnitLister
-from tallymark_store.fold.level_cells import keep_levels
-from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.files.wanted_groups import GroupLister
+from tallymark_store.fold.level_cells import enable_level_cells
+from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.month_records import MonthRecords
@@ -131,14 +136,14 @@ class Fold:
         self.erasure_result: Dimensions | DamagedError | None = None
         self.amounts_end = content.amounts_end
         self.state.counters[Counters.CHANGES_FROM] = content.changes_from_ns
-        self.billings = Billings(hash_seed)
-        self.unit_lister = UnitLister()
+        self.billings = BillingDays(hash_seed)
+        self.group_lister = GroupLister()
         self.bills = content.bills or Bills()
         self.month_records = MonthRecords(erased=content.erased)
         self._loads = load_slots(self.schemas)
         self._with_levels = self.bills.levels.slots(self.schemas)
         self.rules = content.rules
-        keep_levels(self, self.rules)
+        enable_level_cells(self, self.rules)
         # A cache from a payload's property sets to their combinations: the core's `tm_memo`.
         self._memo: Ints = np.full((_MEMO_MIN, 2), -1, dtype=np.int64)
 
@@ -178,8 +183,8 @@ class Fold:
         if is_part(record.schema.code) or record.parts:
             self._loads = load_slots(self.schemas)
         if before != record.parts and not record.deleted:
-            mark_switch(
-                self.bills.marks, self.schemas, (before, record.parts), self.rules.bills_offset, offset
+            flag_load_switch(
+                self.bills.flags, self.schemas, (before, record.parts), self.rules.bills_offset, offset
             )
         if self.bills.levels.metrics:
             self._with_levels = self.bills.levels.slots(self.schemas)
@@ -203,9 +208,9 @@ class Fold:
         if version < V12_PLANS_AND_BILLS <= self.rules.version:
             for _, one in self.corrections.adjustments.values():
                 if one.settlement is None:
-                    mark = Mark(max(one.change.start_ns, 0), TIME_END_NS, is_sealed=True)
-                    self.bills.marks.mark(one.change.account_id, mark, offset)
-        keep_levels(self, self.rules)
+                    flag = ReviewFlag(max(one.change.start_ns, 0), TIME_END_NS, is_sealed=True)
+                    self.bills.flags.flag(one.change.account_id, flag, offset)
+        enable_level_cells(self, self.rules)
         if isinstance(change, BeginHistory):
             self.alerts.positions.begin(change.name, change.began_ns, self.alerts.count)
         if isinstance(change, DeleteMonths):
@@ -229,20 +234,22 @@ class Fold:
             self.adjustments.settle(dict.fromkeys(change.ids), change.settlement, append_ns)
         elif isinstance(change, Step):
             self._replace(unpacked(change.cells, Cell.WORDS), unpacked(change.members, CountedMember.WORDS))
-            self.corrections.take_step(change, append_ns)
+            self.corrections.apply_step(change, append_ns)
             made = [
                 AdjustmentLine("", one, change.terms.name, change.is_revert, 0, uid=uid)
                 for uid, one in change.adjustments
             ]
             self.adjustments.add(made, (self.partition, offset), append_ns)
-            self.bills.take_step(change, offset, self._changed_until(change))
+            self.bills.apply_step(change, offset, self._changed_until(change))
             if change.times and not {change.uid, *change.uids}.isdisjoint(self.bills.levels.metrics):
-                self.bills.levels.mark(change.accounts, change.times[0], offset)
+                self.bills.levels.note_change(change.accounts, change.times[0], offset)
         elif isinstance(change, LevelsWatch | LevelsRestored):
-            self.bills.levels.take(change)
+            self.bills.levels.apply(change)
             self._with_levels = self.bills.levels.slots(self.schemas)
         else:
-            self.bills.take(change, self.adjustments, self.month_records, (self.partition, offset), append_ns)
+            self.bills.apply(
+                change, self.adjustments, self.month_records, (self.partition, offset), append_ns
+            )
         self.applied = offset + 1
 
     def _changed_until(self, step: Step) -> int:
@@ -268,7 +275,7 @@ class Fold:
             )
             self.state.enlarge_indexes()
             if self.state.counters[Counters.NEED]:
-                self.state.bring_back(self.dimensions.combo_count)
+                self.state.reload_group(self.dimensions.combo_count)
         if len(members):
             core.replace_members(members, len(members), self.state.arrays.native)
 
@@ -291,7 +298,7 @@ class Fold:
             )  # fmt: skip
             self.state.enlarge_indexes()
             if self.state.counters[Counters.NEED]:
-                self.state.bring_back(self.dimensions.combo_count)
+                self.state.reload_group(self.dimensions.combo_count)
         self.applied = offset + 1
 
     def advance(self, offset: int) -> None:
@@ -330,7 +337,7 @@ class Fold:
                 f"the event batch at offset {base_offset} names a metric that isn't in the log"
             )
         if check is not None and self.state.spilled.files:
-            self._check_units(check, core.list_event_reads, data, columns, verdicts, append_ns, metric_slots)
+            self._check_groups(check, core.list_event_reads, data, columns, verdicts, append_ns, metric_slots)
         sets, property_bytes = _properties_in(columns, len(metric_slots))
         self._make_room(n, per_event, widest, sets, property_bytes)
         position = 0
@@ -345,27 +352,29 @@ class Fold:
             if position == n:
                 break
             if self.state.counters[Counters.NEED]:
-                self.state.bring_back(self.dimensions.combo_count)
+                self.state.reload_group(self.dimensions.combo_count)
                 self._make_room(n, per_event, widest, sets, property_bytes)
         if self._concerns_bills(metric_slots):
-            self._mark_batch((data, columns, verdicts), base_offset, append_ns)
+            self._flag_late_events((data, columns, verdicts), base_offset, append_ns)
         if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
-            self.bills.levels.mark_batch(
+            self.bills.levels.note_batch(
                 self._with_levels, self.schemas, (data, columns), base_offset, append_ns
             )
         self.applied = base_offset + n
 
-    def _mark_batch(self, batch: tuple[Bytes, Ints, Bytes | None], offset: int, append_ns: int) -> None:
+    def _flag_late_events(self, batch: tuple[Bytes, Ints, Bytes | None], offset: int, append_ns: int) -> None:
         has_ends = self._rules.version >= V13_MONTH_RECORDS
-        mark_batch(self.bills.marks, self.schemas, self._loads, batch, offset, append_ns, has_ends=has_ends)
+        flag_late_events(
+            self.bills.flags, self.schemas, self._loads, batch, offset, append_ns, has_ends=has_ends
+        )
 
-    def _check_units(self, check: PageCheck, want: Callable[..., int], *arguments: object) -> None:
+    def _check_groups(self, check: PageCheck, want: Callable[..., int], *arguments: object) -> None:
         natives = self.schemas.arrays.native, self.state.arrays.native, self.billings.native
-        self.unit_lister.check(check, self.state.spilled, want, *arguments, *natives)
+        self.group_lister.check(check, self.state.spilled, want, *arguments, *natives)
 
     def _concerns_bills(self, slots: Ints) -> bool:
         """Return whether events since the last call may affect closed bills or belong to a load."""
-        until_ns = self.bills.marks.until_ns
+        until_ns = self.bills.flags.until_ns
         if until_ns and self.state.counters.item(Counters.EARLIEST) < until_ns:
             self.state.counters[Counters.EARLIEST] = TIME_END_NS
             return True
@@ -375,7 +384,7 @@ class Fold:
             and self._rules.version >= V12_PLANS_AND_BILLS
         )
 
-    def apply_run(self, data: Bytes, columns: Ints, places: Ints, check: PageCheck | None = None) -> None:
+    def apply_run(self, data: Bytes, columns: Ints, batches: Ints, check: PageCheck | None = None) -> None:
         """Apply consecutive event batches that lie in one buffer, each as `apply` would.
 
         Args:
@@ -388,7 +397,7 @@ class Fold:
             RemoteProtocolError, WouldWaitError: as `apply`; then no event of the run is applied.
         """
         assert not self.state.held, HELD
-        assert places[0, Batch.BASE_OFFSET] >= self.applied, "records are applied in log order, once"
+        assert batches[0, Batch.BASE_OFFSET] >= self.applied, "records are applied in log order, once"
         tables: list[Ints] = []
         total = per_event = widest = sets = property_bytes = 0
         known = self.schemas
@@ -406,26 +415,29 @@ class Fold:
                 per_event, widest = max(per_event, most), max(widest, width)
             slots_from.append((total - len(slots), total))
             if has_unknown:
-                place = places[number]
-                marks = data[place[Batch.VERDICTS] : place[Batch.VERDICTS_END]]
-                if core.names_unknown_metric(data, columns[number], marks if len(marks) else None, slots):
+                batch_row = batches[number]
+                verdicts = data[batch_row[Batch.VERDICTS] : batch_row[Batch.VERDICTS_END]]
+                if core.names_unknown_metric(
+                    data, columns[number], verdicts if len(verdicts) else None, slots
+                ):
                     raise RemoteProtocolError(
-                        f"the event batch at offset {place[Batch.BASE_OFFSET]} names a metric that isn't in "
+                        f"the event batch at offset {batch_row[Batch.BASE_OFFSET]} names a metric that isn't "
+                        "in "
                         "the log"
                     )
             if width:
                 more_sets, more_bytes = _properties_in(columns[number], len(slots))
                 sets, property_bytes = max(sets, more_sets), property_bytes + more_bytes
-        places[:, Batch.SLOTS : Batch.SLOTS_END + 1] = slots_from
+        batches[:, Batch.SLOTS : Batch.SLOTS_END + 1] = slots_from
         metric_slots = np.concatenate(tables)
         if check is not None and self.state.spilled.files:
-            self._check_units(check, core.list_run_reads, data, places, len(places), columns, metric_slots)
+            self._check_groups(check, core.list_run_reads, data, batches, len(batches), columns, metric_slots)
         self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
-        count = len(places)
+        count = len(batches)
         position = np.zeros(2, dtype=np.int64)  # the indexes of the next batch and of its next event
         while True:
             core.fold_run(
-                data, places, count, columns, position, metric_slots, widest > 0, known.arrays.native,
+                data, batches, count, columns, position, metric_slots, widest > 0, known.arrays.native,
                 self.dimensions.arrays.native, self.state.arrays.native, self.billings.native, self._memo, len(self._memo),
             )  # fmt: skip
             self.state.enlarge_indexes()
@@ -434,19 +446,23 @@ class Fold:
             if position[0] == count:
                 break
             if self.state.counters[Counters.NEED]:
-                self.state.bring_back(self.dimensions.combo_count)
+                self.state.reload_group(self.dimensions.combo_count)
                 self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
         if self._concerns_bills(metric_slots):
-            for place, own in zip(places.tolist(), columns, strict=True):
-                marks = data[place[Batch.VERDICTS] : place[Batch.VERDICTS_END]]
-                batch = data, own, marks if len(marks) else None
-                self._mark_batch(batch, place[Batch.BASE_OFFSET], place[Batch.APPEND_NS])
+            for batch_row, own in zip(batches.tolist(), columns, strict=True):
+                verdicts = data[batch_row[Batch.VERDICTS] : batch_row[Batch.VERDICTS_END]]
+                batch = data, own, verdicts if len(verdicts) else None
+                self._flag_late_events(batch, batch_row[Batch.BASE_OFFSET], batch_row[Batch.APPEND_NS])
         if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
-            for place, own in zip(places.tolist(), columns, strict=True):
-                self.bills.levels.mark_batch(
-                    self._with_levels, known, (data, own), place[Batch.BASE_OFFSET], place[Batch.APPEND_NS]
+            for batch_row, own in zip(batches.tolist(), columns, strict=True):
+                self.bills.levels.note_batch(
+                    self._with_levels,
+                    known,
+                    (data, own),
+                    batch_row[Batch.BASE_OFFSET],
+                    batch_row[Batch.APPEND_NS],
                 )
-        self.applied = int(places[-1, Batch.BASE_OFFSET] + columns[-1, C_EVENTS])
+        self.applied = int(batches[-1, Batch.BASE_OFFSET] + columns[-1, C_EVENTS])
 
     def _make_room(self, n: int, per_event: int, widest: int, sets: int, property_bytes: int) -> None:
         """Reserve capacity for everything that `n` events can add, because the core can't grow arrays.
@@ -456,7 +472,10 @@ class Fold:
         sets can add.
         """
         # An event may also create a cell for the account's billing month, and a level cell.
-        self.state.make_room(n * (1 + bool(self.billings.count) + self.schemas.carries_over), per_event)
+        rows = 2 * n if self.billings.count else n
+        if self.schemas.carries_over:
+            rows += n
+        self.state.make_room(rows, per_event)
         if widest:
             self.dimensions.ensure(
                 n, widest * n, min(property_bytes, widest * n * limits.PROPERTY_VALUE_BYTES_MAX)

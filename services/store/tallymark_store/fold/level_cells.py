@@ -16,6 +16,7 @@ import numpy as np
 from tallymark_core.layouts import Counters
 from tallymark_core.library import core
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.files.cell_groups import day_kind, period_kind
 from tallymark_store.fold.rules import V13_LEVEL_CELLS, LogRules
 from tallymark_store.fold.spilled_copies import FoldCells, spilled_copies
 from tallymark_store.fold.tables.state_arrays import Ints
@@ -34,7 +35,7 @@ def levels_until_ns(fold: FoldCells) -> int:
     return int(fold.state.counters[Counters.LEVELS_UNTIL])
 
 
-def keep_levels(fold: FoldCells, rules: LogRules) -> None:
+def enable_level_cells(fold: FoldCells, rules: LogRules) -> None:
     """Enable level cells if the log's rules version has them, and build them from the existing cells.
 
     Raises DamagedError.
@@ -46,8 +47,8 @@ def keep_levels(fold: FoldCells, rules: LogRules) -> None:
         return
     _add(fold, None, state.cell_rows)
     # Most cells are day cells, which are needed only for metrics with dimensions.
-    days = [2 * slot for slot in slots if fold.schemas.record(slot).schema.filters]
-    for kind in sorted([*days, *(2 * slot + 1 for slot in slots)]):
+    days = [day_kind(slot) for slot in slots if fold.schemas.record(slot).schema.filters]
+    for kind in sorted([*days, *(period_kind(slot) for slot in slots)]):
         for copy in spilled_copies(fold, kind):
             _add(fold, copy.cells, int(copy.counters[Counters.CELLS]))
 

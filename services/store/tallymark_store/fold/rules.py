@@ -60,6 +60,7 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 
+# Each constant is the first version with the named behaviour. One version can have several names.
 V2_HISTORIES: Final = 2  # histories, and ordering by order time (`event_order`)
 V3_ACCOUNT_NAMES: Final = 3
 V4_FEATURES: Final = 4
@@ -197,22 +198,23 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             )
         if change.version <= self.version:
             return self
-        return msgspec.structs.replace(
-            self,
-            version=change.version,
-            ordered_from=min(self.ordered_from, offset + 1),
-            ordered_since=min(self.ordered_since, append_ns),
-            bills_offset=offset
-            if FIRST.version < self.version < V12_PLANS_AND_BILLS <= change.version
-            else self.bills_offset,
-            bills_ns=min(self.bills_ns, append_ns if change.version >= V12_PLANS_AND_BILLS else NEVER),
-            terms_ns=(append_ns if self.version >= V4_FEATURES else 0)
-            if self.version < V13_TERMS <= change.version
-            else self.terms_ns,
-            uncounted_from=min(
-                self.uncounted_from, offset + 1 if change.version >= V13_UNCOUNTED_ENTRIES else NEVER
-            ),
-        )
+        return self._raised_to(change.version, offset, append_ns)
+
+    def _raised_to(self, version: int, offset: int, append_ns: int) -> LogRules:
+        """Return the rules of a higher version, noting where each newly reached version begins."""
+        changes = {
+            "ordered_from": min(self.ordered_from, offset + 1),
+            "ordered_since": min(self.ordered_since, append_ns),
+        }
+        if version >= V12_PLANS_AND_BILLS:
+            changes["bills_ns"] = min(self.bills_ns, append_ns)
+        if FIRST.version < self.version < V12_PLANS_AND_BILLS <= version:
+            changes["bills_offset"] = offset
+        if self.version < V13_TERMS <= version:
+            changes["terms_ns"] = append_ns if self.version >= V4_FEATURES else 0
+        if version >= V13_UNCOUNTED_ENTRIES:
+            changes["uncounted_from"] = min(self.uncounted_from, offset + 1)
+        return msgspec.structs.replace(self, version=version, **changes)
 
     def sealing_ns(self, append_ns: int) -> int:
         """Return the time that decides whether a period is sealed, for an event appended at `append_ns`."""

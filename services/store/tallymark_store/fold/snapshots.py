@@ -86,24 +86,24 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         [Counters.SPILLED, Counters.SPILLED_MEMBERS]
     ].tolist()
     filed = spilled_cells, spilled_members, fold.alerts.files.end
-    rules: dict[str, npt.NDArray[Any] | bytes] = {}
+    optional: dict[str, npt.NDArray[Any] | bytes] = {}
     if fold.rules != FIRST:
-        rules["fold_rules"] = encode_rules(fold.rules)
-        rules["alert_positions"] = msgspec.msgpack.encode(fold.alerts.positions.starts)
+        optional["fold_rules"] = encode_rules(fold.rules)
+        optional["alert_positions"] = msgspec.msgpack.encode(fold.alerts.positions.starts)
     if corrections := fold.corrections.encoded():
-        rules["corrections"] = corrections
+        optional["corrections"] = corrections
     if bills := fold.bills.encoded():
-        rules["bills"] = bills
+        optional["bills"] = bills
     if fold.alerts.first:
-        rules["first_alert"] = msgspec.msgpack.encode(fold.alerts.first)
+        optional["first_alert"] = msgspec.msgpack.encode(fold.alerts.first)
     if len(fold.state.floors):
-        rules["cell_floors"] = msgspec.msgpack.encode((fold.state.floors.tolist(), fold.state.has_dropped))
+        optional["cell_floors"] = msgspec.msgpack.encode((fold.state.floors.tolist(), fold.state.has_dropped))
     if fold.erased.end:
-        rules["erased"] = fold.erased.table()
+        optional["erased"] = fold.erased.table()
     if fold.changes_from_ns < TIME_END_NS:
-        rules["amounts"] = msgspec.msgpack.encode((sorted(fold.amounts_end.items()), fold.changes_from_ns))
+        optional["amounts"] = msgspec.msgpack.encode((sorted(fold.amounts_end.items()), fold.changes_from_ns))
     return {
-        **rules,
+        **optional,
         "fold_meta": meta_of(fold.partition, fold.applied, fold.rules, filed, is_whole=is_whole),
         "fold_schemas": msgspec.msgpack.encode(fold.schema_records),
         "cells": cells,
@@ -175,7 +175,7 @@ def restore_fold(
         amounts_end, changes_from_ns = _amounts_in(parts)
         floors, has_dropped = _floors_in(parts, schemas.count)
         dimensions = Dimensions.restore(parts, seed=hash_seed)
-        if not dimensions.sound:
+        if not dimensions.is_consistent:
             raise ValueError("a combination refers to a missing value")
     except (
         KeyError,

@@ -13,7 +13,7 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_runtime.disk import mappings
 from tallymark_store.fold.files import cell_groups
-from tallymark_store.fold.files.cell_files import UNIT_RECORDS_MAX
+from tallymark_store.fold.files.cell_files import GROUP_RECORDS_MAX
 from tallymark_store.fold.files.cell_months import UNSORTED
 from tallymark_store.fold.metrics.dimensions import Dimensions
 from tallymark_store.fold.metrics.schemas import SchemaTable
@@ -21,7 +21,7 @@ from tallymark_store.fold.state import FoldState
 from tallymark_store.fold.tables.state_arrays import StateArrays
 
 ALL = -1  # the `kind` that selects every cell group
-_COPIED_RECORDS = 2 * UNIT_RECORDS_MAX  # the most records that a scan copies per batch
+_COPIED_RECORDS = 2 * GROUP_RECORDS_MAX  # the most records that a scan copies per batch
 _HIGHEST = 2**63 - 1
 
 
@@ -38,7 +38,7 @@ def spilled_copies(
 ) -> Iterator[StateArrays]:
     """Yield batches of copies of the cell groups that are only in files and start in [first, end).
 
-    `kind` is `2 * slot + is_period`, or `ALL`. Each batch is valid only until the next iteration.
+    `kind` is a `day_kind`, a `period_kind` or `ALL`. Each batch is valid only until the next iteration.
 
     Raises:
         DamagedError: a file is damaged.
@@ -80,7 +80,7 @@ def _copy_state(fold: FoldCells, cells: int) -> StateArrays:
     rows = np.empty((limits.THRESHOLD_POSITIONS_MAX * cells, 2), dtype=np.int64)
     return fold.state.arrays.replace(
         cells=np.zeros((cells, Cell.WORDS), dtype=np.int64),
-        members=np.empty((cell_groups.MEMBERS_A_RECORD * cells, Member.WORDS), dtype=np.int64),
+        members=np.empty((cell_groups.MEMBERS_PER_RECORD * cells, Member.WORDS), dtype=np.int64),
         rows=rows,
         counters=np.zeros(Counters.WORDS, dtype=np.int64),
     )

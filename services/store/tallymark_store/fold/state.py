@@ -20,9 +20,9 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.fold.files import cell_groups
 from tallymark_store.fold.files.cell_files import SpilledFile, SpilledFiles
 from tallymark_store.fold.tables.cells import CELL_BYTES
-from tallymark_store.fold.tables.freed_rows import link_freed_rows
 from tallymark_store.fold.tables.growing_arrays import Arena, StoredTable, transient_rows
 from tallymark_store.fold.tables.hash_index import Index
+from tallymark_store.fold.tables.legacy_freed_rows import link_freed_rows
 from tallymark_store.fold.tables.state_arrays import StateArrays
 from tallymark_store.fold.tables.uniques import MEMBER_BYTES
 
@@ -32,7 +32,7 @@ _CELLS_RESERVED = 1 << 30
 _MEMBERS_RESERVED = 1 << 31
 _ROWS_RESERVED = 1 << 28
 _ALERTS_RESERVED = 1 << 27
-_ROOM_AHEAD = 1 << 16  # extra rows to reserve whenever capacity runs out
+_SPARE_ROWS = 1 << 16  # extra rows to reserve whenever capacity runs out
 _INDEX_BYTES = 24  # index bytes per cell: one or two entries at a load factor of nearly one half
 HELD = "the totals must not change while a thread reads them"
 NO_FLOORS: Ints = np.zeros((0, Floors.WORDS), dtype=np.int64)
@@ -82,7 +82,7 @@ class FoldState:
         self.alerts = Arena(np.int64, columns=Alert.WORDS, reserve_rows=_ALERTS_RESERVED)
         self.counters: Ints = np.zeros(Counters.WORDS, dtype=np.int64)
         self._arenas = self.cells, self.members, self.rows, self.alerts
-        self._room: tuple[int, ...] = (0, 0, 0, 0)  # the reserved rows of the four arenas
+        self._capacity: tuple[int, ...] = (0, 0, 0, 0)  # the reserved rows of the four arenas
         # The seed randomizes the hash tables, so that callers can't choose accounts that collide.
         self._seed = seed
         self.cell_index = Index()
@@ -156,10 +156,10 @@ class FoldState:
                 needed[2] + limits.THRESHOLD_POSITIONS_MAX * events,
                 needed[3],
             )
-        if any(map(gt, needed, self._room)):
+        if any(map(gt, needed, self._capacity)):
             # Reserve extra rows, so that most batches skip this branch. Reserving doesn't touch the memory.
-            self._room = tuple(count + _ROOM_AHEAD for count in needed)
-            moves = [arena.ensure(count) for arena, count in zip(self._arenas, self._room, strict=True)]
+            self._capacity = tuple(count + _SPARE_ROWS for count in needed)
+            moves = [arena.ensure(count) for arena, count in zip(self._arenas, self._capacity, strict=True)]
             if any(moves):
                 self.arrays = self._arrays()
             self.cell_index.advise()
@@ -172,7 +172,7 @@ class FoldState:
 
     # ------------------------------------------------------------ files
 
-    def bring_back(self, combinations: int) -> None:
+    def reload_group(self, combinations: int) -> None:
         """Reload the spilled cell group that the core stopped for.
 
         `combinations` is the number of interned combinations, for validation.
@@ -188,7 +188,7 @@ class FoldState:
             raise self.spilled.damaged(number)
         has_moved = self.cells.ensure(self.cell_rows + length)
         has_moved |= self.rows.ensure(int(self.counters[Counters.ROWS]) + limits.THRESHOLD_POSITIONS_MAX)
-        has_moved |= self.members.ensure(self.member_rows + cell_groups.MEMBERS_A_RECORD * length)
+        has_moved |= self.members.ensure(self.member_rows + cell_groups.MEMBERS_PER_RECORD * length)
         if has_moved:
             self.arrays = self._arrays()
         done = 0

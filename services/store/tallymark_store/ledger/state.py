@@ -15,7 +15,7 @@ from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.billing.correction_steps import Charges, Step
-from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.fold.rules import NEVER, V12_PLANS_AND_BILLS, V13_EXACT_CAPS, VERSION, LogRules
 from tallymark_store.ledger.caps.counter import Caps
@@ -104,7 +104,7 @@ class Ledger:
         self.urgent: dict[tuple[int, int], None] = {}
         self.reservations = Reservations()
         self.outlasting = OutlastingReservations(self)
-        self.billings = Billings(salt)
+        self.billings = BillingDays(salt)
         self.subscriptions = Subscriptions()
         self.account_caps = AccountCaps()
         self.caps: Caps | None = None
@@ -659,7 +659,7 @@ class Ledger:
 
     def roll_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
-        self.billings.take_back(applied)
+        self.billings.roll_back(applied)
         self.subscriptions.roll_back(applied)
         self.account_caps.roll_back(applied)
         if self.caps is not None:

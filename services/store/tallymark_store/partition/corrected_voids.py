@@ -33,5 +33,5 @@ def refuse_corrected(
         voided_place(parse_properties(read_event(payload, columns, row).properties)) for row in rows.tolist()
     ]
     offsets = np.array([-1 if place is None else min(place.offset, 2**63 - 1) for place in places], np.int64)
-    for out in (partition.fold.corrections.out, *partition.judged.taken_out.values()):
+    for out in (partition.fold.corrections.excluded, *partition.judged.taken_out.values()):
         verdicts[rows[are_among(offsets, out)]] = Reason.REFUSED_TOGETHER

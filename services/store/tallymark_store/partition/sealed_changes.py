@@ -21,7 +21,7 @@ from tallymark_core.library import core
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS, COLUMNS, OK
 from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
-from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -38,7 +38,7 @@ class Moved(NamedTuple):
 
 def moved(
     schemas: SchemaTable,
-    billings: Billings,
+    billings: BillingDays,
     payload: Bytes,
     columns: Ints,
     slots: Ints,

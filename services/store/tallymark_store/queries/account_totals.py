@@ -220,7 +220,7 @@ class AccountTotals:
             uniques_max=self._uniques_max,
             archived=question.archived,
             rules=self._fold.rules,
-            skipped=self._fold.corrections.out,
+            skipped=self._fold.corrections.excluded,
             erased=self._fold.erased,
         )
 

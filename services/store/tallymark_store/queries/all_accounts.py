@@ -25,7 +25,7 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT
 from tallymark_store.fold.metrics.schemas import SlotPart
-from tallymark_store.fold.reads.day_cells import NO_SELECTION, everywhere, period_cells, scan_days
+from tallymark_store.fold.reads.day_cells import NO_SELECTION, memory_and_spilled, period_cells, scan_days
 from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.tables.state_arrays import StateArrays
@@ -121,7 +121,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
                 uniques_max=uniques_max,
                 archived=question.archived,
                 rules=fold.rules,
-                skipped=fold.corrections.out,
+                skipped=fold.corrections.excluded,
                 erased=fold.erased,
             )
         self._periods = Sums(agg_type)
@@ -311,7 +311,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
     def _combinations(self, slot: int, first: int, end: int) -> IntArray:
         """Return the combinations of dimension values that the cells of some days have."""
         found = [np.zeros(0, np.int64)]
-        for state in everywhere(self._fold, 2 * slot, first, end):
+        for state in memory_and_spilled(self._fold, 2 * slot, first, end):
             rows = scan_days(self._fold, state, slot, first, end, NO_SELECTION)
             found.append(sorted_distinct(state.cells[rows[rows >= 0], Cell.KEY] >> 32))
         return np.concatenate(found)

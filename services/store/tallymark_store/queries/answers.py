@@ -50,7 +50,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
 from tallymark_store.fold.alerts.alert_records import AlertChoice
-from tallymark_store.fold.billing.corrections import wanted_out
+from tallymark_store.fold.billing.corrections import excluded_offsets
 from tallymark_store.fold.level_cells import LEVEL_START
 from tallymark_store.fold.metrics.schemas import SlotPart
 from tallymark_store.fold.reads.account_totals import period_stats
@@ -397,9 +397,9 @@ class Reads:
                 event_ids=request.event_ids,
             )
         shown = None if metric is not None else CountedEvents(self._fold.schemas, request.metric_code).shown
-        as_of, corrections = self._fold.applied, self._fold.corrections.as_now()
+        as_of, corrections = self._fold.applied, self._fold.corrections.fixed_copy()
         if request.unsealed:
-            corrections.out = wanted_out(corrections)
+            corrections.excluded = excluded_offsets(corrections)
 
         def answer() -> EventsResult:
             found = as_members(scan.events) if request.as_members else without_erased(erased, scan.events)

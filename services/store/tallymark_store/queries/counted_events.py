@@ -42,13 +42,13 @@ class CountedEvents:
 
 def as_corrected(events: list[EventRecord], corrections: Corrections, *, keeps: bool) -> list[EventRecord]:
     """Return events without those that corrections have taken out; with `keeps`, such events stay, and name their correction."""
-    if not len(corrections.out):
+    if not len(corrections.excluded):
         return events
     offsets = np.array([event.offset for event in events], np.int64)
     if not keeps:
         return [
             event
-            for event, is_out in zip(events, are_among(offsets, corrections.out).tolist(), strict=True)
+            for event, is_out in zip(events, are_among(offsets, corrections.excluded).tolist(), strict=True)
             if not is_out
         ]
     causes = corrections.causes(offsets)

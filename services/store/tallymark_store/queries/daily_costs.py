@@ -17,7 +17,7 @@ from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import ZoneTable
 from tallymark_store.fold import Fold, SchemaTable
-from tallymark_store.fold.files.wanted_groups import WantedUnits, units_between
+from tallymark_store.fold.files.wanted_groups import WantedGroups, groups_between
 from tallymark_store.fold.reads.account_totals import Ints, merged_days
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.features.versions import OWN, Rate, UsageSlot
@@ -86,10 +86,10 @@ class DailyCosts:
         filters = (self._fold.schemas.record(one.number).schema.filters for one in self._slots)
         return all(any(dimension.key == key for dimension in some) for some in filters)
 
-    def wanted_units(self, accounts: Sequence[int], times: Period) -> WantedUnits:
+    def wanted_groups(self, accounts: Sequence[int], times: Period) -> WantedGroups:
         """Return the spilled cells that `of` reads for some accounts, so that a thread can load them first."""
         days = 0, times.start_ns - _DAY_NS_MAX, times.end_ns
-        return units_between(self._fold.state.spilled, [one.number for one in self._slots], accounts, [days])
+        return groups_between(self._fold.state.spilled, [one.number for one in self._slots], accounts, [days])
 
     def of(self, account: int, times: Period, per: str | None = None) -> Costs:
         """Return an account's costs on the days that overlap a range, by the values of a dimension if one is named.

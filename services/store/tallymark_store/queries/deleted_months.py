@@ -48,7 +48,7 @@ def plan_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestError | N
         return None
     schema = schemas.record(slot).schema
     days_ns, periods_ns = horizons.days_ns(schema), horizons.periods_ns(schema)
-    if earliest_of_load(fold.bills.marks, schemas, fold.rules, slot) >= days_ns:
+    if earliest_of_load(fold.bills.flags, schemas, fold.rules, slot) >= days_ns:
         return None
     kept_ns = periods_ns if schema.aggregation.counts_distinct else schemas.day_of(slot, days_ns)[0]
     is_period = plan[:, BucketPlan.IS_PERIOD] != 0

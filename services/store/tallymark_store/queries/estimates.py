@@ -22,7 +22,7 @@ from tallymark_protocol.messages import PaceEstimate
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold.files.wanted_groups import WantedUnits, units_between
+from tallymark_store.fold.files.wanted_groups import WantedGroups, groups_between
 from tallymark_store.ledger.grants.balances import Balance
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, included_by
 from tallymark_store.ledger.storage.arrays import Ints
@@ -76,11 +76,11 @@ class Estimator:
         """Return whether a partition has the features and metrics with which this object was made."""
         return partition is self._partition and self._state == self._state_of(partition)
 
-    def wanted_units(self, accounts: list[int], now_ns: int) -> WantedUnits:
+    def wanted_groups(self, accounts: list[int], now_ns: int) -> WantedGroups:
         """Return the spilled cells of some accounts' recent days, so that a thread can load them first."""
         slots = self.sources[:, layouts.CostSource.SLOT].tolist()
         days = 0, max(now_ns - _REACH_NS, 0), now_ns
-        return units_between(self._partition.fold.state.spilled, slots, accounts, [days])
+        return groups_between(self._partition.fold.state.spilled, slots, accounts, [days])
 
     def day_end(self, now_ns: int) -> int:
         """Return when the running day of one of the feature's metrics ends, and begins to count for the pace."""

@@ -59,7 +59,7 @@ class SharedScans:
         self._source = source
         self._archive = archive
         self._uniques_max = uniques_max
-        self._skipped, self._erased, self._rules = fold.corrections.out, fold.erased, fold.rules
+        self._skipped, self._erased, self._rules = fold.corrections.excluded, fold.erased, fold.rules
         self._questions: dict[object, Question] = {}  # by scan, like the next field
         self._parts: defaultdict[object, list[ScanPart]] = defaultdict(list)
         self._counts: Counter[object] = Counter()  # of each account's equal questions
@@ -69,7 +69,7 @@ class SharedScans:
         """Whether further queries can share the scans: no correction or erasure has come between."""
         fold = self._fold
         return (
-            fold.corrections.out is self._skipped
+            fold.corrections.excluded is self._skipped
             and fold.erased is self._erased
             and fold.rules is self._rules
         )

@@ -62,7 +62,7 @@ class AccountState:
         """Return the parts that a successor has otherwise than the partition; None for a part that it lacks."""
         erased = self._fold.erased.table()[self._places["erased"] == place]
         corrections = self._corrections_of(place)
-        bills = self._fold.bills.share(
+        bills = self._fold.bills.subset(
             lambda accounts: self._successors.of(accounts) == place, corrections.adjustments
         )
         return {
@@ -155,7 +155,7 @@ class AccountState:
                 for key, one in old.by_name.items()
                 if (account := one.terms.choice.account_id) is None or self._is_of(place, account)
             },
-            old.out[self._has(place, old.out)],
+            old.excluded[self._has(place, old.excluded)],
             {
                 name: found
                 for name, found in old.adjustments.items()

@@ -32,7 +32,7 @@ from tallymark_store.fold.files.cell_files import merged_records
 from tallymark_store.fold.files.cell_months import KEY_COUNT, keys_of_records
 from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, Dimensions
 from tallymark_store.fold.tables.cells import FREE, NO_COMBO, PERIOD
-from tallymark_store.fold.tables.freed_rows import close_threshold_gaps
+from tallymark_store.fold.tables.legacy_freed_rows import close_threshold_gaps
 from tallymark_store.partition.prepared import Ints
 from tallymark_store.split.successors import Successors
 

@@ -381,7 +381,9 @@ class PartitionCheck:
                 )
                 return
             dropped = dropped_of_kept(manifest.dropped, running.fold)
-            gone = Gone(running.fold.schemas, dropped, running.applied, len(running.fold.corrections.out))
+            gone = Gone(
+                running.fold.schemas, dropped, running.applied, len(running.fold.corrections.excluded)
+            )
             passes = max(1, -(-period_cell_count(running.fold) // _PASS_CELLS))
             for part in range(passes):
                 report.progress(f"partition {number}: recounting from the archive, {part + 1} of {passes}")
@@ -390,7 +392,7 @@ class PartitionCheck:
                     running.applied,
                     (part, passes),
                     running.fold.rules,
-                    running.fold.corrections.out,
+                    running.fold.corrections.excluded,
                 )
                 for file in manifest.files:
                     if file.start_offset < running.applied:

@@ -14,7 +14,7 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spiller import Spilling
-from tallymark_store.fold.cold_groups import all_that_is_over
+from tallymark_store.fold.cold_groups import cutoff_for_ended
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -89,7 +89,7 @@ class _Counted:
 def spill_what_is_over(partition: Partition, disk: Disk) -> None:
     """Move the cells of all periods and days that have ended to files, in the partition's folder below `disk`. Raises DiskError."""
     spilling = Scratch(disk, cell_bytes=0, alert_bytes=0).spilling({partition.partition: partition}, Pins())
-    _finish(spilling.spill_below(partition, all_that_is_over(partition.judged.last_append_ns)))
+    _finish(spilling.spill_below(partition, cutoff_for_ended(partition.judged.last_append_ns)))
 
 
 def _finish(work: Coroutine[Any, Any, None]) -> None:

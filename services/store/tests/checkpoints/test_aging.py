@@ -24,11 +24,11 @@ from tallymark_store.fold import Fold, cold_groups
 from tallymark_store.fold.cell_floors import drop_cells
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.files import cell_months
-from tallymark_store.fold.files.cell_files import Piece
+from tallymark_store.fold.files.cell_files import SpillBatch
 from tallymark_store.fold.files.cell_months import Ages
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.reads.account_totals import day_rows, period_stats
-from tallymark_store.fold.reads.day_cells import everywhere
+from tallymark_store.fold.reads.day_cells import memory_and_spilled
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition.folder import folder
 from tallymark_store.replicas import loans
@@ -99,12 +99,12 @@ class Years(SpilledDriver):
         """Move all cells to one file, as earlier releases did."""
         fold = self.fold
         *_, sizes = cold_groups.set_sizes(fold)
-        piece = Piece(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows, 1)
+        piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows, 1)
         cold_groups.collect(fold, piece, 0, fold.state.cell_rows, sizes)
         list(cold_groups.collect_sets(fold, piece))
-        what = piece.sorted_records(), piece.record_count, piece.unit_count
+        what = piece.sorted_records(), piece.record_count, piece.group_count
         fold.state.add_file(write_cells(self.checkpoints(0), checkpoint.cells_name(0, self.sent), 0, *what))
-        cold_groups.evict(fold, piece, 0, piece.unit_count)
+        cold_groups.evict(fold, piece, 0, piece.group_count)
 
     def starts_in_memory(self, slot: int, *, of_periods: bool) -> set[int]:
         cells = snapshot_of(self.fold)["cells"]
@@ -179,7 +179,7 @@ def test_a_scan_reads_only_the_files_of_its_range() -> None:
     (asked,) = spilled.overlapping(0, start_of(2) + DAY, start_of(2) + 20 * DAY)
     for file in [*spilled.files[:asked], *spilled.files[asked + 1 :]]:
         years.checkpoints(0).flip_bit(file.name, 4_100)
-    assert len(list(everywhere(years.fold, 2 * SUM, start_of(2), start_of(3)))) == 2
+    assert len(list(memory_and_spilled(years.fold, 2 * SUM, start_of(2), start_of(3)))) == 2
     assert day_rows(years.fold, 1, SUM, start_of(2), start_of(3)).rows
     with pytest.raises(DamagedError):
         day_rows(years.fold, 1, SUM, start_of(1), start_of(3))

@@ -644,7 +644,7 @@ async def alone(cluster: Cluster) -> Cluster:
     await cluster.start()
     await fill(cluster, 0, batches=3)
     node = cluster.nodes["a"]
-    await cluster.until(lambda: node.spilling.spilled_units)  # type: ignore[union-attr]
+    await cluster.until(lambda: node.spilling.spilled_groups)  # type: ignore[union-attr]
     return cluster
 
 
@@ -752,7 +752,7 @@ async def test_a_cluster_spills_and_agrees(cluster: Cluster) -> None:
     await cluster.start()
     sequence = await fill(cluster, 0, batches=3)
     await cluster.until(
-        lambda: all(node.spilling.spilled_units for node in cluster.nodes.values())  # type: ignore[union-attr]
+        lambda: all(node.spilling.spilled_groups for node in cluster.nodes.values())  # type: ignore[union-attr]
     )
     await settled(cluster)
     await recycle(cluster)

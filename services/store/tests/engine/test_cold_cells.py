@@ -21,7 +21,7 @@ from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.files.alert_files import AlertFile
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, BLOCK_RECORDS
 from tallymark_store.fold.files.cell_months import Ages
-from tallymark_store.fold.files.wanted_groups import WantedUnits
+from tallymark_store.fold.files.wanted_groups import WantedGroups
 from tallymark_store.fold.reads.account_totals import day_rows, period_stats
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition.account_names import NamesChange
@@ -44,7 +44,7 @@ def years() -> Years:
     return years
 
 
-def damage_others(years: Years, wanted: list[WantedUnits]) -> int:
+def damage_others(years: Years, wanted: list[WantedGroups]) -> int:
     """Damage, or mend again, each block of cells that no list has. Return their number."""
     listed = {
         (view.ctypes.data, block)
@@ -76,7 +76,7 @@ def test_a_fold_reads_only_the_blocks_that_it_has_listed(years: Years, records: 
     partition, wanted = years.partitions[0], []
     partition.high_watermark, before = partition.log_end, digest_of(years.fold)
 
-    def refuse(units: WantedUnits) -> None:
+    def refuse(units: WantedGroups) -> None:
         wanted.append(units)
         raise WouldWaitError(units.load)
 
@@ -99,7 +99,7 @@ def test_events_of_the_present_list_nothing(years: Years) -> None:
 
 def test_a_read_reads_only_the_blocks_that_it_has_listed(years: Years) -> None:
     for account in range(0, 75, 7):
-        wanted: list[WantedUnits] = []
+        wanted: list[WantedGroups] = []
         check_cells(
             years.fold, StoreTotals(0, "sum", account, [(start_of(0), start_of(1))]), 0, wanted.append
         )
@@ -132,7 +132,7 @@ async def test_appends_go_on_while_the_fold_waits_for_its_cells(monkeypatch: pyt
     may_go_on = threading.Event()
 
     def check(pages: object) -> None:
-        if isinstance(pages, WantedUnits) and len(pages):
+        if isinstance(pages, WantedGroups) and len(pages):
             raise WouldWaitError(lambda: may_go_on.wait(30))
 
     cluster = Cluster(lease_ttl_s=3.0, ages=Ages(interval_ns=10**7))

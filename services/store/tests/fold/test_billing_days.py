@@ -8,7 +8,7 @@ from tallymark_core.library import core
 from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, HOUR_NS
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.periods.zones import transitions
-from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.metrics.billing_days import BillingDays
 
 BASE_NS = to_ns("2026-01-01T00:00:00Z")
 ZONES = ["UTC", "Pacific/Auckland", "America/Santiago", "Asia/Kolkata", "Pacific/Kiritimati", "Etc/GMT+12"]
@@ -25,7 +25,7 @@ settings = st.tuples(st.integers(1, 2), instants, days, clocks, st.sampled_from(
 
 @given(st.lists(settings, min_size=1, max_size=5), st.lists(instants, max_size=8))
 def test_the_core_has_the_months_of_python(records, times):
-    billings, bounds = Billings(7), np.zeros(2, np.int64)
+    billings, bounds = BillingDays(7), np.zeros(2, np.int64)
     for offset, (account, from_ns, day, clock_ns, zone) in enumerate(records):
         billings.add(offset, account, from_ns, day, billings.zone_for_record(transitions(zone)), 0, clock_ns)
         months = billings.months_of(account)

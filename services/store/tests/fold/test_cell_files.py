@@ -16,11 +16,11 @@ from tallymark_protocol.periods.boundaries import day_starts
 from tallymark_store.fold import Fold, cold_groups
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.files import cell_files as spilled_module
-from tallymark_store.fold.files.cell_files import Piece, SpilledFile, encode, merged_records
+from tallymark_store.fold.files.cell_files import SpillBatch, SpilledFile, encode, merged_records
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, BLOCK_RECORDS
 from tallymark_store.fold.files.file_headers import SpilledFileError
 from tallymark_store.fold.reads.account_totals import day_rows, period_stats
-from tallymark_store.fold.reads.day_cells import everywhere, scan_days
+from tallymark_store.fold.reads.day_cells import memory_and_spilled, scan_days
 from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.fold.spilled_copies import spilled_copies
@@ -40,9 +40,9 @@ def pack_in_memory(*what):
     return data
 
 
-def make_file(fold: Fold, piece: Piece, name: str = "f") -> SpilledFile:
+def make_file(fold: Fold, piece: SpillBatch, name: str = "f") -> SpilledFile:
     """Return the file of a piece, in memory."""
-    data = pack_in_memory(fold.partition, piece.sorted_records(), piece.record_count, piece.unit_count)
+    data = pack_in_memory(fold.partition, piece.sorted_records(), piece.record_count, piece.group_count)
     return SpilledFile(name, data, fold.partition)
 
 
@@ -52,13 +52,13 @@ def spill(fold: Fold, fraction: float = 1.0, log_time_ns: int = 0, piece_records
     *_, set_sizes = cold_groups.set_sizes(fold)
     row = evicted = 0
     while row < fold.state.cell_rows:
-        piece = Piece(cut, fold.state.cell_rows, piece_records)
+        piece = SpillBatch(cut, fold.state.cell_rows, piece_records)
         row = cold_groups.collect(fold, piece, row, fold.state.cell_rows, set_sizes)
         for _ in cold_groups.collect_sets(fold, piece):
             pass
-        if piece.unit_count:
+        if piece.group_count:
             fold.state.add_file(make_file(fold, piece, f"f{len(fold.state.spilled.files)}"))
-            evicted += cold_groups.evict(fold, piece, 0, piece.unit_count)
+            evicted += cold_groups.evict(fold, piece, 0, piece.group_count)
     return evicted
 
 
@@ -67,7 +67,7 @@ def merge(fold: Fold, first: int, end: int) -> None:
     old = fold.state.spilled.files[first:end]
     records = sum(file.records for file in old)
     data = pack_in_memory(
-        fold.partition, merged_records(fold.partition, old), records, sum(file.units for file in old)
+        fold.partition, merged_records(fold.partition, old), records, sum(file.groups for file in old)
     )
     fold.state.replace_files(old, SpilledFile("merged", data, fold.partition))
 
@@ -132,7 +132,7 @@ def cells_of_all(fold: Fold, slot: int, first: int, end: int, selection: Any) ->
     """Return the matching day cells of all accounts, in an order of their own."""
     return sorted(
         words
-        for state in everywhere(fold, 2 * slot, first, end)
+        for state in memory_and_spilled(fold, 2 * slot, first, end)
         for words in state.cells[scan_days(fold, state, slot, first, end, selection), : Cell.LINKS].tolist()
     )
 
@@ -217,7 +217,7 @@ def test_a_unit_that_changes_while_it_is_written_stays_in_memory() -> None:
     """Its copy in the file is ignored."""
     log = random_log(560, 300)
     fold, twin = run(Fold(2), log[:-1]), run(Fold(2), log)
-    piece = Piece(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
+    piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
     *_, set_sizes = cold_groups.set_sizes(fold)
     assert cold_groups.collect(fold, piece, 0, fold.state.cell_rows, set_sizes) == fold.state.cell_rows
     list(cold_groups.collect_sets(fold, piece))
@@ -225,9 +225,9 @@ def test_a_unit_that_changes_while_it_is_written_stays_in_memory() -> None:
     run(fold, log[-1:])
     fold.state.add_file(file)
     assert digest_of(fold) == digest_of(twin)
-    assert 0 < cold_groups.evict(fold, piece, 0, piece.unit_count) < piece.unit_count
+    assert 0 < cold_groups.evict(fold, piece, 0, piece.group_count) < piece.group_count
     assert digest_of(fold) == digest_of(twin)
-    assert cold_groups.evict(fold, piece, 0, piece.unit_count) == 0
+    assert cold_groups.evict(fold, piece, 0, piece.group_count) == 0
 
 
 def test_ended_periods_leave_memory_first() -> None:
@@ -262,15 +262,15 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
     """The fold finds any flipped bit when it opens the file, reads the damaged cells, or loads index and
     filter.
     """
-    monkeypatch.setattr(spilled_module, "PIECE_RECORDS", 64)
+    monkeypatch.setattr(spilled_module, "BATCH_RECORDS", 64)
     log = random_log(580, 200)
     twin = run(Fold(2), log)
     fold = run(Fold(2), log)
-    piece = Piece(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
+    piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
     *_, set_sizes = cold_groups.set_sizes(fold)
     cold_groups.collect(fold, piece, 0, fold.state.cell_rows, set_sizes)
     list(cold_groups.collect_sets(fold, piece))
-    good = pack_in_memory(2, piece.sorted_records(), piece.record_count, piece.unit_count)
+    good = pack_in_memory(2, piece.sorted_records(), piece.record_count, piece.group_count)
     rng = random.Random(5)
     meaningless = 0
     for at in [rng.randrange(len(good)) for _ in range(300)]:
@@ -281,7 +281,7 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
             other.state.add_file(SpilledFile("f", bad, 2))
         except SpilledFileError:
             continue
-        assert cold_groups.evict(other, piece, 0, piece.unit_count) == piece.unit_count
+        assert cold_groups.evict(other, piece, 0, piece.group_count) == piece.group_count
         try:
             assert digest_of(other) == digest_of(twin)
             other.state.spilled.files[0].warm_up()
@@ -325,11 +325,11 @@ def test_an_event_for_a_damaged_unit_stops_the_fold() -> None:
     fold = Fold(0)
     fold.put_schema(make_record(1, WIDE), 0)
     offset = many_combinations(fold, 10, 1)
-    piece = Piece(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
+    piece = SpillBatch(cold_groups.coldest(fold, 1.0, 0), fold.state.cell_rows)
     cold_groups.collect(fold, piece, 0, fold.state.cell_rows)
-    data = pack_in_memory(0, piece.sorted_records(), piece.record_count, piece.unit_count)
+    data = pack_in_memory(0, piece.sorted_records(), piece.record_count, piece.group_count)
     fold.state.add_file(SpilledFile("f", data, 0))
-    assert cold_groups.evict(fold, piece, 0, piece.unit_count) == 2
+    assert cold_groups.evict(fold, piece, 0, piece.group_count) == 2
     data[BLOCK_BYTES + 700] ^= 1
     with pytest.raises(DamagedError):
         many_combinations(fold, 10, offset)

@@ -24,7 +24,7 @@ from tallymark_runtime.catalogs.zones import ZoneKeeper
 from tallymark_runtime.cluster.records import metric_key
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.digests import digest_of
-from tallymark_store.fold.metrics.clock_changes import joined
+from tallymark_store.fold.metrics.clock_changes import combined_boundaries
 from tallymark_store.fold.metrics.schemas import day_bounds
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.replication.fitness import Fitness
@@ -416,7 +416,7 @@ def test_a_period_keeps_its_boundary_once_events_may_lie_behind_it(
     new: list[float], from_day: float, expected: list[float]
 ) -> None:
     """The clock change leaves out no period, and doubles or cuts none."""
-    found = joined(starts(0, 30, 60, 90), starts(*new), int(from_day * DAY))
+    found = combined_boundaries(starts(0, 30, 60, 90), starts(*new), int(from_day * DAY))
     assert found.tolist() == starts(*expected).tolist()
 
 

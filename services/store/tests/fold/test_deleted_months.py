@@ -16,7 +16,7 @@ def test_a_deleted_correction_keeps_its_events_out_in_a_checkpoint() -> None:
     fold, old_ns = Fold(0), HORIZONS.start_ns - 1
     terms = CorrectionTerms("calls", EventChoice(0, old_ns), None, "old")
     fold.corrections.by_name[7, "old"] = Correction(7, terms, old_ns, times=(1, old_ns))
-    fold.corrections.out = np.array([3, 5])
+    fold.corrections.excluded = np.array([3, 5])
     fold.put_rules(DeleteMonths(HORIZONS), 9, HORIZONS.sealed_ns)
     restored = Corrections.decoded(fold.corrections.encoded())
-    assert (restored.by_name, restored.out.tolist()) == ({}, [3, 5])
+    assert (restored.by_name, restored.excluded.tolist()) == ({}, [3, 5])

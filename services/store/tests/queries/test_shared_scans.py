@@ -54,7 +54,7 @@ def test_shared_totals_equal_a_recount_though_events_arrive_meanwhile(seed, is_a
 def test_a_query_that_is_planned_after_a_correction_has_a_scan_of_its_own():
     log = random_log(1, records=5)
     reads, shared = log.reads.sharing()
-    log.fold.corrections.out = log.fold.corrections.out.copy()
+    log.fold.corrections.excluded = log.fold.corrections.excluded.copy()
     request = StoreTotals(PARTITION, SCHEMAS[0].code, ACCOUNTS[0], [(BASE + 1, BASE + DAY - 1)])
     assert reads.plan_totals(request).run() == log.reads.totals(request)
     assert (shared.is_current, shared.read().scans) == (False, [])

@@ -20,11 +20,11 @@ from tallymark_protocol.messages import (
     BillsWatch,
     ClosingEnd,
     Consistency,
-    MarksGet,
-    MarksResult,
     Message,
     OpenSince,
     OpenSinceResult,
+    ReviewFlagsGet,
+    ReviewFlagsResult,
     StoreBills,
     StoredBills,
     View,
@@ -53,7 +53,7 @@ from tallymark_store.wal import DamagedError
 
 _PAGE_BILLS: Final = 200  # of a page of closed bills, which the fold takes in at once
 _PAGE_GROUPS: Final = 10_000  # after which such a page takes no further bill
-_MARKS_MAX: Final = 2_000  # of an answer
+_FLAGS_MAX: Final = 2_000  # of an answer
 
 
 class BillCalls:
@@ -105,8 +105,8 @@ class BillCalls:
         try:
             if isinstance(call, BillsRead):
                 found = await self._read(partition, call)
-            elif isinstance(call, MarksGet):
-                found = await self._marks(partition, call)
+            elif isinstance(call, ReviewFlagsGet):
+                found = await self._flags(partition, call)
             elif isinstance(call, OpenSince):
                 await store.wait_applied(partition)
                 found = self._open_since(partition, call.account_id)
@@ -186,18 +186,18 @@ class BillCalls:
             raise UnavailableError("a subscription changed while closed bills were being read: try again")
         return found
 
-    async def _marks(self, partition: Partition, call: MarksGet) -> MarksResult:
+    async def _flags(self, partition: Partition, call: ReviewFlagsGet) -> ReviewFlagsResult:
         await self._catch_up(partition, call.accounts)
         fold, accounts, of_all = partition.fold, call.accounts, None
-        marks, months = fold.bills.marks, fold.bills.closed.months(fold.month_records)
+        flags, months = fold.bills.flags, fold.bills.closed.months(fold.month_records)
         months = [
             month for month in months if month > fold.rules.horizons.daily_month
         ]  # no change reaches others
         if accounts is None:
-            accounts = heapq.nsmallest(_MARKS_MAX, (one for one in marks.due_accounts if one > call.after))
-            of_all = marks.of_all.mark if marks.of_all.is_due else None
-        due = {account: mark for account in accounts if (mark := marks.due(account)) is not None}
-        return MarksResult(due, of_all, months, partition.applied, marks.ends_of(due))
+            accounts = heapq.nsmallest(_FLAGS_MAX, (one for one in flags.due_accounts if one > call.after))
+            of_all = flags.of_all.flag if flags.of_all.is_due else None
+        due = {account: flag for account in accounts if (flag := flags.due(account)) is not None}
+        return ReviewFlagsResult(due, of_all, months, partition.applied, flags.ends_of(due))
 
     def _open_since(self, partition: Partition, account: int) -> OpenSinceResult:
         months, sealing_ns = (
@@ -238,10 +238,10 @@ class BillCalls:
         if isinstance(call, BillsStore):
             refused = self._store_bills(partition, call)
         elif isinstance(call, BillsAdjust):
-            refused = [account for account in call.accounts if bills.marks.was_reviewed(account, call.as_of)]
+            refused = [account for account in call.accounts if bills.flags.was_reviewed(account, call.as_of)]
             append(partition, _allowed(partition, call, set(refused)))
         elif isinstance(call, BillsWatch):
-            if is_new := call.until_ns > bills.marks.until_ns:
+            if is_new := call.until_ns > bills.flags.until_ns:
                 append(partition, call)
         elif isinstance(call, ClosingEnd):
             closings = bills.closed.closings.get(call.month, ())
@@ -270,7 +270,7 @@ class BillCalls:
             if closed.is_listed(bill.account_id, call.month, bill.end_ns)
             or (
                 call.month in closed.closings
-                and closed.empty_since(
+                and closed.covered_at_ns(
                     bill.account_id, bill_at(fold.billings.months_of(bill.account_id), bill.end_ns - 1)
                 )
             )

@@ -49,7 +49,7 @@ from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_clos
 from tallymark_store.calls.bills.usage_lines import UsageLines
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.billing.frozen_plan_lines import frozen_lines
-from tallymark_store.fold.metrics.parts import counting
+from tallymark_store.fold.metrics.parts import loads_checksum
 from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.reads.plan_lines import plan_lines
 from tallymark_store.ledger.reads.plan_usage import PlanUsage
@@ -136,7 +136,7 @@ class BillsPage:
             if done < len(self._accounts) and (self._bytes > _PAGE_BYTES or loop.time() > until_s):
                 has_more = True
                 break
-        accounts, marks = self._accounts[:done], fold.bills.marks
+        accounts, flags = self._accounts[:done], fold.bills.flags
         return StoredBills(
             self._shown_sources(),
             bills,
@@ -144,10 +144,10 @@ class BillsPage:
             unanswered,
             accounts[-1] if has_more else None,
             as_of,
-            [account for account in accounts if marks.due(account)] if marks.is_any_due() else [],
+            [account for account in accounts if flags.due(account)] if flags.is_any_due() else [],
             all(layout.has_ended for layout in self._layouts.common),
             {
-                one.source.uid: counting(fold.schemas.record(one.number).parts)
+                one.source.uid: loads_checksum(fold.schemas.record(one.number).parts)
                 for one in self._subjects
                 if one.number >= 0 and not one.source.is_feature
             },
@@ -155,7 +155,7 @@ class BillsPage:
             if fold.erased.end
             else [],
             read.after < 0
-            and marks.is_any_due()
+            and flags.is_any_due()
             and any(needs_lines(fold, read.view, one) for one in self._layouts.common),
             self._partition.judged.rules.terms_ns,
         )
@@ -189,7 +189,7 @@ class BillsPage:
     ) -> None:
         fold, read = self._fold, self._read
         months, layouts = self._months[account] if account in self._months else self._months_of(account)
-        if read.view is View.REVIEW and self._is_before_mark(account, layouts):
+        if read.view is View.REVIEW and self._is_before_flag(account, layouts):
             return
         await self._stored.load(account, [layout.bill for layout in layouts])
         own = self._adjustments_of(account, months, layouts)
@@ -231,17 +231,17 @@ class BillsPage:
             adjustments += own
             self._bytes += len(encode(own))
 
-    def _is_before_mark(self, account: int, layouts: list[Layout]) -> bool:
+    def _is_before_flag(self, account: int, layouts: list[Layout]) -> bool:
         """Return whether all lines of some bills end before the change that an account is reviewed for.
 
         A query node doesn't know the account's zone, so it also asks for the month before a change in a
         month's first days.
         """
-        mark = self._fold.bills.marks.due(account)
-        if mark is None or mark.is_sealed or account in self._joined:
+        flag = self._fold.bills.flags.due(account)
+        if flag is None or flag.is_sealed or account in self._joined:
             return False
-        return all(layout.bill.end_ns <= mark.since_ns for layout in layouts) and all(
-            slot.end_ns <= mark.since_ns for layout in layouts for slot in (*layout.usage, *layout.features)
+        return all(layout.bill.end_ns <= flag.since_ns for layout in layouts) and all(
+            slot.end_ns <= flag.since_ns for layout in layouts for slot in (*layout.usage, *layout.features)
         )
 
     def _with_plans(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
@@ -398,7 +398,7 @@ class BillsPage:
         period, closed, read = layout.bill, self._closed, self._read
         stored = self._stored.bill(account, period)
         if stored is None:
-            closed_ns = closed.empty_since(account, period) if period.month in closed.closings else 0
+            closed_ns = closed.covered_at_ns(account, period) if period.month in closed.closings else 0
             return (
                 BillInfo(
                     account, period.month, period.start_ns, period.end_ns, "closed", [], [], name, closed_ns

@@ -18,7 +18,7 @@ from tallymark_protocol.totals.bill_lines import has_usage, keys_for, total_of_g
 from tallymark_store.calls.bills.cell_lines import LineCells
 from tallymark_store.calls.bills.layouts import Slot, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.fold.files.wanted_groups import units_between
+from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.answers import Reads
@@ -208,7 +208,7 @@ class UsageLines:
                 {slot for cells in slots for slot, _ in cells.slots},
             )
             self._loaded[starts] = some[-1], min(2 * count, _LOADED_MAX)
-            units = units_between(self._fold.state.spilled, numbers, some, starts)
+            units = groups_between(self._fold.state.spilled, numbers, some, starts)
             if not units.are_loaded():
                 await self._reads.offload(units.load)
 

@@ -148,7 +148,7 @@ class _Step:
         ended = EndedMonths(self._ledger, partition.fold.month_records)
         await ended.load(self._offload, ended.shed_months(times), accounts[0], accounts[-1])
         for costs in list(self._costs.values()):
-            if not (units := costs.wanted_units(accounts, times)).are_loaded():
+            if not (units := costs.wanted_groups(accounts, times)).are_loaded():
                 await self._offload(units.load)
         await self._store.wait_applied(partition)
 

@@ -32,7 +32,7 @@ from tallymark_store.fold.tables.thresholds import ALERT_BYTES
 Ints = npt.NDArray[np.int64]
 
 # Kinds of a feature's alerts, as the core stores them in place of a threshold index.
-_BELOW, _CAP, _PACE = 2, 3, 4
+_BELOW_ALERT, _CAP_ALERT, _PACE_ALERT = 2, 3, 4
 
 
 class AlertChoice:
@@ -203,19 +203,19 @@ class AlertRecords:
         Raises:
             DamagedError: a file is damaged.
         """
-        places: Ints = np.asarray(numbers, dtype=np.int64)
+        wanted: Ints = np.asarray(numbers, dtype=np.int64)
         base = self.files.end
         found: list[AlertRecord] = []
-        if len(places) and places[0] < base:
-            spilled = places[places < base]
+        if len(wanted) and wanted[0] < base:
+            spilled = wanted[wanted < base]
             for first, table in self.parts(int(spilled[0]), int(spilled[-1]) + 1):
                 here = spilled[(spilled >= first) & (spilled < first + len(table))]
                 try:
                     found += self._alerts_of(here, table[here - first])
                 except IndexError:
                     raise damage(self.files.partition, "one of its files of alert records") from None
-            places = places[len(spilled) :]
-        return found + self._alerts_of(places, self._table[places - base])
+            wanted = wanted[len(spilled) :]
+        return found + self._alerts_of(wanted, self._table[wanted - base])
 
     def _alerts_of(self, numbers: Ints, rows: Ints) -> list[AlertRecord]:
         # In little-endian order, the bytes of two adjacent words are the encoding of a 128-bit number.
@@ -247,15 +247,15 @@ class AlertRecords:
         record = self._schemas.record(slot)
         first_multiple = data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8]
         last_multiple = data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8]
-        standing, label, runs_out_ns = None, 0, 0
+        balance, label, runs_out_ns = None, 0, 0
         if kind_of(record.schema.code) is MetricKind.ALERTS:
-            threshold, standing = _mark_of(row)
+            threshold, balance = _feature_threshold_of(row)
             first_multiple = last_multiple = int128.to_bytes(1)
-            if index == _PACE:
+            if index == _PACE_ALERT:
                 runs_out_ns = row[Alert.FIRST_MULTIPLE_LO]
-            if index == _CAP:
+            if index == _CAP_ALERT:
                 amount, label = row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
-                standing = amount, max(amount - row[Alert.VALUE_LO], 0)
+                balance = amount, max(amount - row[Alert.VALUE_LO], 0)
         else:
             threshold = record.schema.thresholds[index]
         offset = row[Alert.OFFSET]
@@ -274,30 +274,28 @@ class AlertRecords:
             event_offset=offset,
             partition=self.files.partition,
             position=self.positions.position(number),
-            standing=standing,
+            standing=balance,
             cap_label=label,
             runs_out_ns=runs_out_ns,
         )
 
 
-def _mark_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
+def _feature_threshold_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
     """Decode a feature's alert record: its threshold, and the amounts that are included and left.
 
     The core writes the row in `record_feature_alert`.
     """
-    mark = row[Alert.FIRST_MULTIPLE_LO]
+    setting = row[Alert.FIRST_MULTIPLE_LO]
     included, left = (
         UNLIMITED if amount == limits.VALUE_MAX else amount
         for amount in row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
     )
-    if row[Alert.METRIC] >> 32 == _PACE:
+    if row[Alert.METRIC] >> 32 == _PACE_ALERT:
         return AlertThreshold(code=PACE_CODE, value=included), (included, left)
-    if row[Alert.METRIC] >> 32 == _BELOW:
-        return AlertThreshold(code=BELOW_CODE, value=mark), (included, left)
-    return AlertThreshold(code=f"{mark}%", value=min(-(-mark * included // 100), limits.VALUE_MAX)), (
-        included,
-        left,
-    )
+    if row[Alert.METRIC] >> 32 == _BELOW_ALERT:
+        return AlertThreshold(code=BELOW_CODE, value=setting), (included, left)
+    value = min(-(-setting * included // 100), limits.VALUE_MAX)  # the percentage, rounded up
+    return AlertThreshold(code=f"{setting}%", value=value), (included, left)
 
 
 def _both(one: npt.NDArray[np.bool_] | None, other: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:

@@ -201,7 +201,7 @@ class Adjustments:
         found = {name: self.in_memory(name) for name in self.by_account.get(account, ())}
         for month in months:
             found |= {line.id: line for line in self.recorded(month, account)}
-        return sorted(filter(None, found.values()), key=lambda line: place_of(line.id))
+        return sorted(filter(None, found.values()), key=lambda line: id_order(line.id))
 
     def recorded(self, month: int, account: int) -> list[AdjustmentLine]:
         """Return an account's settled adjustments of one month. Call `MonthRecords.load` first."""
@@ -225,7 +225,7 @@ class Adjustments:
         return msgspec.structs.replace(line, correction=next(names, ""))
 
 
-def place_of(name: str) -> tuple[int, int]:
+def id_order(name: str) -> tuple[int, int]:
     """Return the sort key of an adjustment's id: its log record's offset, and its index in that record."""
     _, offset, number = name.split("-")
     return int(offset), int(number)

@@ -63,12 +63,12 @@ def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Cal
         usage, features = bill.usage, bill.features
         if free or any(line.shares for line in usage):
             own = texts.setdefault(bill.account_id, [])
-            places = {text: str(place) for place, text in enumerate(own)}
+            indexes = {text: str(index) for index, text in enumerate(own)}
             usage = [
-                _stored_line(line, free.get(line.uid), places) if line.groups or line.shares else line
+                _stored_line(line, free.get(line.uid), indexes) if line.groups or line.shares else line
                 for line in usage
             ]
-            own[:] = places
+            own[:] = indexes
         if any(line.shares for line in features):
             features = [_without_names(line) for line in features]
         plans = bill.plans if bill.keeps_plans else []
@@ -84,9 +84,9 @@ def page_of(sources: list[LineSource], bills: Sequence[BillInfo], is_erased: Cal
     return Page(zlib.compress(_encode((sources, stored)), 1), _packed(texts))
 
 
-def _stored_line(line: UsageLine, free: list[bool] | None, places: dict[str, str]) -> UsageLine:
+def _stored_line(line: UsageLine, free: list[bool] | None, indexes: dict[str, str]) -> UsageLine:
     if free and line.groups:
-        groups = with_values(line.groups, free, lambda text: places.setdefault(text, str(len(places))))
+        groups = with_values(line.groups, free, lambda text: indexes.setdefault(text, str(len(indexes))))
         line = msgspec.structs.replace(line, groups=groups)
     named: UsageLine = _without_names(line)
     return named
@@ -102,18 +102,18 @@ def _without_names(line: Any) -> Any:
 
 def with_values(rows: Iterable[Any], free: list[bool], replace: Callable[[str], str]) -> list[Any]:
     """Return copies of the rows, with `replace` applied to each value of a free dimension in `group`."""
-    places, known, found = (
-        [place for place, is_free in enumerate(free) if is_free],
+    indexes, known, found = (
+        [index for index, is_free in enumerate(free) if is_free],
         dict[str, GroupValue](),
         [],
     )
     for row in rows:
         group = row.group.copy()
-        for place in places:
-            if not (value := group[place]).kind:
+        for index in indexes:
+            if not (value := group[index]).kind:
                 if (other := known.get(value.value)) is None:
                     other = known[value.value] = GroupValue(0, replace(value.value))
-                group[place] = other
+                group[index] = other
         found.append(msgspec.structs.replace(row, group=group))
     return found
 
@@ -180,8 +180,8 @@ class BillDecoder:
 def _with_texts(
     lines: list[UsageLine], free: Mapping[int, list[bool]], texts: list[str] | None
 ) -> list[UsageLine]:
-    def text_of(place: str) -> str:
-        return f"{ERASED_TEXT}.{place}" if texts is None else texts[int(place)]
+    def text_of(index: str) -> str:
+        return f"{ERASED_TEXT}.{index}" if texts is None else texts[int(index)]
 
     def groups_of(line: UsageLine) -> list[Row]:
         return with_values(line.groups or (), free[line.uid], text_of)

@@ -15,8 +15,8 @@ from tallymark_protocol.messages import (
     BillsChange,
     BillsWatch,
     ClosingEnd,
-    Mark,
     PlanLine,
+    ReviewFlag,
     Settlement,
 )
 from tallymark_protocol.periods.bill_periods import month_bounds, month_name
@@ -24,10 +24,11 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.billing.adjustments import Adjustments
 from tallymark_store.fold.billing.bill_pages import encoded_bills
-from tallymark_store.fold.billing.closed_bills import ENTRY, ClosedBills
+from tallymark_store.fold.billing.closed_bills import ClosedBills
 from tallymark_store.fold.billing.correction_steps import ClosedPage, LinesFinal, ShedBills, Step
-from tallymark_store.fold.billing.review_flags import Marks
-from tallymark_store.fold.billing.stale_levels import LevelMarks
+from tallymark_store.fold.billing.legacy_pages import ENTRY
+from tallymark_store.fold.billing.review_flags import ReviewFlags
+from tallymark_store.fold.billing.stale_levels import StaleLevels
 from tallymark_store.fold.month_records import MonthRecords
 
 T = TypeVar("T")
@@ -35,7 +36,7 @@ T = TypeVar("T")
 _LONGEST_NS: Final = 35 * DAY_NS  # the maximum length of a bill's line
 
 
-class Awaited(msgspec.Struct, frozen=True, array_like=True):
+class PostponedAdjustment(msgspec.Struct, frozen=True, array_like=True):
     """A correction of sealed events whose adjustment is postponed until their line is closed or sealed.
 
     Until then, later events can still change the correction's effect on the line.
@@ -43,7 +44,7 @@ class Awaited(msgspec.Struct, frozen=True, array_like=True):
 
     uid: int  # of the metric
     last_ns: int  # the time of the last corrected event
-    mark: Mark  # to be set later; it starts at the first corrected event whose line is still open
+    flag: ReviewFlag  # to be set later; it starts at the first corrected event whose line is still open
 
 
 class Bills(msgspec.Struct):
@@ -53,15 +54,15 @@ class Bills(msgspec.Struct):
     """
 
     closed: ClosedBills = msgspec.field(default_factory=ClosedBills)
-    marks: Marks = msgspec.field(default_factory=Marks)
+    flags: ReviewFlags = msgspec.field(default_factory=ReviewFlags, name="marks")
     details: dict[str, AdjustmentDetails] = {}  # by adjustment id; only for adjustments made by reviews
     settled: dict[str, tuple[int, int]] = {}  # by adjustment id: the account and end of the settling bill
-    levels: LevelMarks = msgspec.field(default_factory=LevelMarks)
+    levels: StaleLevels = msgspec.field(default_factory=StaleLevels)
     # From rules version 13 on:
     differences: dict[str, list[PlanLine]] = {}  # by adjustment id: the adjustment's plan lines
-    awaited: dict[int, list[Awaited]] = {}  # by account
+    awaited: dict[int, list[PostponedAdjustment]] = {}  # by account
 
-    def take(
+    def apply(
         self,
         change: BillsChange | ClosedPage | LinesFinal | ShedBills,
         adjustments: Adjustments,
@@ -70,45 +71,47 @@ class Bills(msgspec.Struct):
         append_ns: int,
     ) -> None:
         """Apply a log record about bills. `place` is the record's partition and offset."""
-        marks, offset = self.marks, place[1]
+        flags, offset = self.flags, place[1]
         if isinstance(change, BillsWatch):
-            marks.until_ns = max(marks.until_ns, change.until_ns)
+            flags.until_ns = max(flags.until_ns, change.until_ns)
         elif isinstance(change, ClosedPage):
-            self._take_page(change, adjustments, records, append_ns)
-            self._mark_again(change, [account for account, _ in change.bills], change.as_of, offset)
+            self._apply_page(change, adjustments, records, append_ns)
+            self._flag_again(change, [account for account, _ in change.bills], change.as_of, offset)
         elif isinstance(change, ClosingEnd):
-            self._mark_again(change, list(marks.accounts), change.began, offset)
+            self._flag_again(change, list(flags.accounts), change.began, offset)
             if adjustments.has_records:
-                marks.forget(change.began)
+                flags.forget(change.began)
                 change = msgspec.structs.replace(change, joined=[])
             self.closed.add_closing(change, append_ns)
         elif isinstance(change, BillsAdjust):
-            marks.note_review(change.accounts, offset)
+            flags.note_review(change.accounts, offset)
             for made in change.adjustments if adjustments.has_records else ():
-                marks.note_adjustment(made.change.account_id, change.as_of, offset)
+                flags.note_adjustment(made.change.account_id, change.as_of, offset)
             adjustments.add(change.adjustments, place, append_ns)
         elif isinstance(change, LinesFinal):
             for line in change.lines:
-                self._take_final_line(*line, offset)
+                self._apply_final_line(*line, offset)
         elif isinstance(change, ShedBills):
             self.closed.shed(change.pages, records)
             adjustments.shed(change.adjustments)
         else:
-            marks.clear(change, offset)
+            flags.clear(change, offset)
 
-    def _take_final_line(self, account: int, uid: int, end_ns: int, offset: int) -> None:
+    def _apply_final_line(self, account: int, uid: int, end_ns: int, offset: int) -> None:
         left = []
         for one in self.awaited.pop(account, ()):
-            if one.uid != uid or one.mark.since_ns >= end_ns:
+            if one.uid != uid or one.flag.since_ns >= end_ns:
                 left.append(one)
                 continue
-            self.marks.mark(account, one.mark, offset)
+            self.flags.flag(account, one.flag, offset)
             if one.last_ns >= end_ns:
-                left.append(Awaited(uid, one.last_ns, msgspec.structs.replace(one.mark, since_ns=end_ns)))
+                left.append(
+                    PostponedAdjustment(uid, one.last_ns, msgspec.structs.replace(one.flag, since_ns=end_ns))
+                )
         if left:
             self.awaited[account] = left
 
-    def _take_page(
+    def _apply_page(
         self, change: ClosedPage, adjustments: Adjustments, records: MonthRecords, append_ns: int
     ) -> None:
         page = msgspec.structs.replace(change.page, closed_ns=append_ns)
@@ -121,7 +124,7 @@ class Bills(msgspec.Struct):
             bills.setdefault(name, (account, end_ns))
         adjustments.settle(bills, Settlement("bill", month_name(change.month)), append_ns)
 
-    def _mark_again(
+    def _flag_again(
         self, change: ClosedPage | ClosingEnd, accounts: list[int], as_of: int, offset: int
     ) -> None:
         """Flag the accounts whose usage may have changed after their bills were read for closing.
@@ -129,36 +132,38 @@ class Bills(msgspec.Struct):
         Joined accounts are always flagged, because this partition can't see whether their usage changed.
         """
         since_ns = max(month_bounds(change.month).start_ns - _LONGEST_NS, 0)
-        self.marks.mark_again([None, *accounts], as_of, since_ns, offset)
+        self.flags.flag_again([None, *accounts], as_of, since_ns, offset)
         for account in change.joined:
-            self.marks.mark(account, Mark(since_ns, TIME_END_NS), offset, is_effect=True)
+            self.flags.flag(account, ReviewFlag(since_ns, TIME_END_NS), offset, is_effect=True)
 
-    def take_step(self, step: Step, offset: int, until_ns: int) -> None:
+    def apply_step(self, step: Step, offset: int, until_ns: int) -> None:
         """Flag the accounts of a correction's step for review, if the step affects closed lines.
 
-        For `until_ns`, see `Marks.mark`.
+        For `until_ns`, see `ReviewFlags.flag`.
         """
         for account, uid, first_ns, last_ns in step.awaited:
-            mark = Mark(first_ns, first_ns, True, step.terms.name, step.is_revert)
-            self.awaited.setdefault(account, []).append(Awaited(uid, last_ns, mark))
+            flag = ReviewFlag(first_ns, first_ns, True, step.terms.name, step.is_revert)
+            self.awaited.setdefault(account, []).append(PostponedAdjustment(uid, last_ns, flag))
         if step.times is None:
             return
         since_ns, deferred = step.times[0], set(step.deferred)
-        for account in sorted(deferred.union(step.accounts) if since_ns < self.marks.until_ns else deferred):
-            mark = Mark(since_ns, since_ns, account in deferred, step.terms.name, step.is_revert)
-            self.marks.mark(account, mark, offset, until_ns=until_ns)
+        for account in sorted(deferred.union(step.accounts) if since_ns < self.flags.until_ns else deferred):
+            flag = ReviewFlag(since_ns, since_ns, account in deferred, step.terms.name, step.is_revert)
+            self.flags.flag(account, flag, offset, until_ns=until_ns)
 
     def erase(self, accounts: Collection[int]) -> None:
         """Remove the texts that could identify these erased accounts."""
         self.closed.erase(accounts)
-        self.marks.erase(accounts)
+        self.flags.erase(accounts)
         for account in self.awaited.keys() & accounts:
             self.awaited[account] = [
-                Awaited(one.uid, one.last_ns, Mark(one.mark.since_ns, one.mark.changed_ns, is_sealed=True))
+                PostponedAdjustment(
+                    one.uid, one.last_ns, ReviewFlag(one.flag.since_ns, one.flag.changed_ns, is_sealed=True)
+                )
                 for one in self.awaited[account]
             ]
 
-    def share(
+    def subset(
         self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]], ids: Collection[str]
     ) -> Bills:
         """Return the state of a subset of the accounts, for a move to more partitions.
@@ -175,11 +180,11 @@ class Bills(msgspec.Struct):
 
         levels = self.levels
         return Bills(
-            self.closed.share(is_own, own(self.closed.ends)),
-            msgspec.structs.replace(self.marks, accounts=own(self.marks.accounts), ends=own(self.marks.ends)),
+            self.closed.subset(is_own, own(self.closed.ends)),
+            msgspec.structs.replace(self.flags, accounts=own(self.flags.accounts), ends=own(self.flags.ends)),
             named(self.details),
             named(self.settled),
-            LevelMarks(levels.metrics, own(levels.accounts), levels.loads, levels.latest_ns),
+            StaleLevels(levels.metrics, own(levels.accounts), levels.loads, levels.latest_ns),
             named(self.differences),
             own(self.awaited),
         )
@@ -187,11 +192,11 @@ class Bills(msgspec.Struct):
     def encoded(self) -> bytes:
         """Encode the state for checkpoints and digests. An empty state encodes as no bytes."""
         others = self.details, self.levels.metrics, self.awaited, self.closed.ends
-        if self.marks == Marks() and not any(others):
+        if self.flags == ReviewFlags() and not any(others):
             return b""
         fields = _fields(self, ("differences", "awaited"))
         fields["closed"] = _fields(self.closed, ("spans", "ends"))
-        fields["marks"] = _fields(self.marks, ("ends", "forgotten"))
+        fields["marks"] = _fields(self.flags, ("ends", "forgotten"))
         return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)
 
     @classmethod
@@ -205,8 +210,8 @@ def _fields(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
 
     A replica of an older release, which lacks these fields, then computes the same digest.
     """
-    fields = msgspec.structs.asdict(state)
-    return {name: value for name, value in fields.items() if value or name not in later}
+    fields = zip(state.__struct_encode_fields__, msgspec.structs.astuple(state), strict=True)
+    return {name: value for name, value in fields if value or name not in later}
 
 
 def _entries_of(_kind: Any, data: bytes) -> npt.NDArray[Any]:

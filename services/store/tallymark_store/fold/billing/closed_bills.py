@@ -4,16 +4,12 @@ The bills themselves are month records. A **closing** is one run that closes a m
 final record (`ClosingEnd`) proves that all bills it covers are closed, so bills without lines or adjustments
 aren't stored at all. Stored bills that no closing covers are tracked as **spans** of time. An account's
 adjacent spans are merged, so closing single accounts month after month takes no more memory.
-
-Before rules version 13 there are no month records. Bills then stay in memory as the log's pages, until the
-leader writes a `ShedBills` record.
 """
 
 from __future__ import annotations
 
-import bisect
-from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -32,15 +28,13 @@ from tallymark_protocol.periods.bill_periods import (
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billing.bill_pages import EncodedBill, Page, encoded_bills, with_texts_of
+from tallymark_store.fold.billing.legacy_pages import NO_ENTRIES, LegacyPages, Rows, account_slice
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 
-Rows = npt.NDArray[Any]  # sorted by account
 Mask = npt.NDArray[np.bool_]
 
-ENTRY: Final = np.dtype([("account", "<u8"), ("end_ns", "<i8"), ("page", "<u4"), ("position", "<u4")])
 _SPAN: Final = np.dtype([("account", "<u8"), ("start_ns", "<i8"), ("end_ns", "<i8"), ("month", "<i8")])
 _SEVERAL_MONTHS: Final = -1  # the month of a span that covers more than one month
-_NO_ENTRIES: Final[Rows] = np.zeros(0, ENTRY)
 
 
 class Closing(msgspec.Struct, frozen=True, array_like=True):
@@ -61,16 +55,14 @@ class Closing(msgspec.Struct, frozen=True, array_like=True):
         return is_over and end.has_calendar >= other.has_calendar and set(end.skipped) <= set(other.skipped)
 
 
-class ClosedBills(msgspec.Struct):
+class ClosedBills(LegacyPages):
     """A fold's index of closed bills. Arrays and pages are replaced, never modified in place."""
 
-    pages: list[Page] = []  # bills closed before rules version 13
-    entries: dict[int, Rows] = {}  # by month: a row of `ENTRY` for each bill in `pages`
-    closings: dict[int, list[Closing]] = {}  # by month
+    closings: dict[int, list[Closing]] = msgspec.field(default_factory=dict)  # by month
     # From rules version 13 on:
     spans: bytes = b""  # rows of `_SPAN`: the bills in month records that no closing covers
     # By account: the latest end of any of its bills or adjusted lines in month records.
-    ends: dict[int, int] = {}
+    ends: dict[int, int] = msgspec.field(default_factory=dict)
 
     # ------------------------------------------------------------ changes
 
@@ -90,7 +82,7 @@ class ClosedBills(msgspec.Struct):
             new = _uncovered(new, closing.end)
         if len(new):
             spans = np.frombuffer(self.spans, _SPAN)
-            near = _between(spans, int(new["account"].min()), int(new["account"].max()))
+            near = account_slice(spans, int(new["account"].min()), int(new["account"].max()))
             merged = _merged(np.concatenate((spans[near], new)))
             self.spans = b"".join((spans[: near.start].data, merged.data, spans[near.stop :].data))
 
@@ -103,13 +95,13 @@ class ClosedBills(msgspec.Struct):
         self.closings[end.month] = [*self.closings.get(end.month, ()), Closing(end, append_ns)]
         self.spans = _uncovered(np.frombuffer(self.spans, _SPAN), end).tobytes()
 
-    def share(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
+    def subset(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
         """Return the index for a subset of the accounts, for a move to more partitions.
 
         `is_own` selects the accounts, and `ends` is the field `ends` for these accounts.
         """
         entries = {month: own[is_own(own["account"].copy())] for month, own in self.entries.items()}
-        everything = np.concatenate([_NO_ENTRIES, *entries.values()])
+        everything = np.concatenate([NO_ENTRIES, *entries.values()])
         accounts, used = set(everything["account"].tolist()), set(everything["page"].tolist())
         pages = [
             with_texts_of(page, accounts.__contains__) if number in used else Page(b"", b"")
@@ -125,14 +117,14 @@ class ClosedBills(msgspec.Struct):
         """Return the months with closed bills, ascending."""
         return sorted({*self.entries, *self.closings, *records.months(RecordKind.BILL)})
 
-    def empty_since(self, account: int, bill: BillPeriod) -> int:
+    def covered_at_ns(self, account: int, bill: BillPeriod) -> int:
         """Return the time at which a closing covered the bill, or 0 if no closing has."""
         closings = self.closings.get(bill.month, ())
         return next((one.closed_ns for one in closings if one.covers(account, bill)), 0)
 
     def is_closed(self, account: int, bill: BillPeriod) -> bool:
         """Return whether a bill is closed."""
-        is_covered = bill.month in self.closings and bool(self.empty_since(account, bill))
+        is_covered = bill.month in self.closings and bool(self.covered_at_ns(account, bill))
         return is_covered or self.is_listed(account, bill.month, bill.end_ns)
 
     def is_listed(self, account: int, month: int, end_ns: int) -> bool:
@@ -148,7 +140,7 @@ class ClosedBills(msgspec.Struct):
 
     def _spans_of(self, account: int) -> list[tuple[int, int, int, int]]:
         spans = np.frombuffer(self.spans, _SPAN)
-        found: list[tuple[int, int, int, int]] = spans[_between(spans, account, account)].tolist()
+        found: list[tuple[int, int, int, int]] = spans[account_slice(spans, account, account)].tolist()
         return found
 
     def periods(self, account: int, months: AccountMonths) -> Iterator[BillPeriod]:
@@ -170,33 +162,6 @@ class ClosedBills(msgspec.Struct):
         in_pages = (self.between(month, account, account)["end_ns"].tolist() for month in self.entries)
         return max([self.ends.get(account, 0), *(end_ns for ends in in_pages for end_ns in map(int, ends))])
 
-    # ------------------------------------------------------------ legacy pages
-
-    def add_page(self, month: int, bills: Sequence[tuple[int, int]], page: Page) -> None:
-        """Keep a page in memory. `bills` has the account and the end of each of its bills."""
-        new = np.array([(*bill, len(self.pages), place) for place, bill in enumerate(bills)], ENTRY)
-        new, known = new[new["account"].argsort(kind="stable")], self.entries.get(month, _NO_ENTRIES)
-        self.entries[month] = np.insert(
-            known, known["account"].searchsorted(new["account"], side="right"), new
-        )
-        self.pages.append(page)
-
-    def between(self, month: int, first: int, last: int) -> Rows:
-        """Return a month's page entries for the accounts `first` to `last`, inclusive."""
-        entries = self.entries.get(month, _NO_ENTRIES)
-        return entries[_between(entries, first, last)]
-
-    def erase(self, accounts: Collection[int]) -> None:
-        """Remove these accounts' values of free dimensions from the pages."""
-        numbers = {
-            number
-            for month in self.entries
-            for account in accounts
-            for number in self.between(month, account, account)["page"].tolist()
-        }
-        for number in numbers:
-            self.pages[number] = with_texts_of(self.pages[number], lambda account: account not in accounts)
-
     def shed(self, count: int, records: MonthRecords) -> None:
         """Move the bills of the last `count` pages to month records."""
         kept = max(len(self.pages) - count, 0)
@@ -211,16 +176,6 @@ class ClosedBills(msgspec.Struct):
             if not len(self.entries[month]):
                 del self.entries[month]
         del self.pages[kept:]
-
-
-def _between(rows: Rows, first: int, last: int) -> slice:
-    """Return the slice of the rows for the accounts `first` to `last`, inclusive.
-
-    This uses `bisect`, because `searchsorted` would copy the column.
-    """
-    key = rows["account"].item
-    low = bisect.bisect_left(range(len(rows)), first, key=key)
-    return slice(low, bisect.bisect_right(range(len(rows)), last, low, key=key))
 
 
 def _uncovered(spans: Rows, end: ClosingEnd) -> Rows:

@@ -82,7 +82,7 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     # Joined accounts with sealed events. A later review creates the adjustments of their joined lines.
     deferred: list[int] = []
     # Sealed events of metrics whose lines span several periods, as account, metric uid, and first and last
-    # event time. See `bills.Awaited`. From rules version 13 on.
+    # event time. See `bills.PostponedAdjustment`. From rules version 13 on.
     awaited: list[tuple[int, int, int, int]] = []
     charged: bytes = b""  # rows of `Charged`
     capped: bytes = b""  # rows of `Capped`
@@ -113,7 +113,7 @@ class ClosedPage(msgspec.Struct, frozen=True, tag="closed", forbid_unknown_field
 
 
 class LinesFinal(msgspec.Struct, frozen=True, tag="lines_final", forbid_unknown_fields=True):
-    """Reports that lines with postponed adjustments (`bills.Awaited`) are now closed or sealed."""
+    """Reports that lines with postponed adjustments (`bills.PostponedAdjustment`) are now closed or sealed."""
 
     lines: list[tuple[int, int, int]]  # account, metric uid, and the end of the last closed or sealed line
 

@@ -1,8 +1,8 @@
 """A partition's corrections, the events that they exclude, and the adjustments to sealed totals.
 
-Cells exclude the events in `Corrections.out`, and scans skip them, so the cost of a read doesn't depend on
-the number of corrections. An event of a sealed period is never added to or removed from `out`: an adjustment
-records the change instead.
+Cells exclude the events in `Corrections.excluded`, and scans skip them, so the cost of a read doesn't depend
+on the number of corrections. An event of a sealed period is never added to or removed from `excluded`: an
+adjustment records the change instead.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Corrections(msgspec.Struct, dict=True):
     """
 
     by_name: dict[tuple[int, str], Correction] = {}  # by metric uid and name, oldest first
-    out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # the sorted offsets of the excluded events
+    excluded: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS, name="out")  # sorted offsets of events
     # Metric uid and adjustment by id, oldest first. `adjustments.Adjustments` maintains this dict.
     adjustments: dict[str, tuple[int, AdjustmentInfo]] = {}
     # The overage and credits refunded for events whose grant windows the ledger no longer has, by account,
@@ -111,16 +111,16 @@ class Corrections(msgspec.Struct, dict=True):
             found.setdefault(one.change.account_id, []).append(name)
         return found
 
-    def as_now(self) -> Corrections:
-        """Return a copy of `by_name` and `out` that stays unchanged during a long read."""
-        return Corrections(dict(self.by_name), self.out)
+    def fixed_copy(self) -> Corrections:
+        """Return a copy of `by_name` and `excluded` that stays unchanged during a long read."""
+        return Corrections(dict(self.by_name), self.excluded)
 
-    def take_step(self, step: Step, append_ns: int) -> None:
+    def apply_step(self, step: Step, append_ns: int) -> None:
         """Apply a correction's step."""
         key = step.uid, step.terms.name
         known = self.by_name.get(key) or Correction(step.uid, step.terms, append_ns)
         self.by_name[key] = known.after(step, append_ns)
-        self.out = without(merged(self.out, unpacked(step.taken_out)), unpacked(step.put_back))
+        self.excluded = without(merged(self.excluded, unpacked(step.taken_out)), unpacked(step.put_back))
         for account, feature, month, amount in step.refunds:
             if left := self.refunded.pop((account, feature, month), 0) + amount:
                 self.refunded[account, feature, month] = left
@@ -169,7 +169,7 @@ class Corrections(msgspec.Struct, dict=True):
 
         The result maps an offset to the correction's name and the offset of the event's replacement, or -1.
         """
-        offsets = offsets[are_among(offsets, self.out)]
+        offsets = offsets[are_among(offsets, self.excluded)]
         if not len(offsets):
             return {}
         # The default: an event of a sealed period stays excluded after its correction is reverted.
@@ -196,7 +196,7 @@ class Corrections(msgspec.Struct, dict=True):
 
     def encoded(self) -> bytes:
         """Encode the state for checkpoints and digests. An empty state encodes as no bytes."""
-        has_state = self.by_name or self.adjustments or self.refunded or len(self.out)
+        has_state = self.by_name or self.adjustments or self.refunded or len(self.excluded)
         return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if has_state else b""
 
     @classmethod
@@ -205,7 +205,7 @@ class Corrections(msgspec.Struct, dict=True):
         return msgspec.msgpack.decode(data, type=cls, dec_hook=_numbers_of) if data else cls()
 
 
-def wanted_out(corrections: Iterable[Correction]) -> Ints:
+def excluded_offsets(corrections: Iterable[Correction]) -> Ints:
     """Return the sorted offsets of all events that these corrections exclude, even in sealed periods."""
     return np.unique(
         np.concatenate([NO_OFFSETS, *(part for one in corrections for part in (one.covered, one.kept_out))])

@@ -11,10 +11,10 @@ from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.definitions.metrics import Part
-from tallymark_protocol.messages import Mark
+from tallymark_protocol.messages import ReviewFlag
 from tallymark_protocol.model import MetricSchema, PeriodType
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold.billing.review_flags import Marks
+from tallymark_store.fold.billing.review_flags import ReviewFlags
 from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, LogRules
 
@@ -36,17 +36,17 @@ def carries_over(schema: MetricSchema) -> bool:
     return schema.aggregation.is_over_time or schema.period_type in {PeriodType.YEAR, PeriodType.LIFETIME}
 
 
-def earliest_of_load(marks: Marks, schemas: SchemaTable, rules: LogRules, slot: int) -> int:
+def earliest_of_load(flags: ReviewFlags, schemas: SchemaTable, rules: LogRules, slot: int) -> int:
     """Return the time of a load's earliest event, or 0 if it is unknown or the slot isn't a load."""
     record = schemas.record(slot)
     is_load = is_part(record.schema.code) and slot not in schemas.voids_slots
     if not is_load or rules.version < V12_PLANS_AND_BILLS or schemas.offsets_of(slot)[0] < rules.bills_offset:
         return 0
-    return marks.loads.get(record.uid, TIME_END_NS)
+    return flags.loads.get(record.uid, TIME_END_NS)
 
 
-def mark_batch(
-    marks: Marks,
+def flag_late_events(
+    flags: ReviewFlags,
     schemas: SchemaTable,
     loads: frozenset[int],
     batch: tuple[Bytes, Ints, Bytes | None],
@@ -58,7 +58,7 @@ def mark_batch(
     """Flag the accounts with late events in a batch, and record each load's earliest event time.
 
     `batch` is the payload, its columns and its verdicts. `has_ends` says whether the log's rules version has
-    `Marks.ends`.
+    `ReviewFlags.ends`.
     """
     data, columns, verdicts = batch
     slots, metrics, times = (
@@ -73,25 +73,27 @@ def mark_batch(
     for number, slot in enumerate(slots):
         if slot in loads and len(own := times[counts & (metrics == number)]):
             uid = schemas.record(slot).uid
-            marks.loads[uid] = min(marks.loads.get(uid, TIME_END_NS), int(own.min()))
-    late = np.flatnonzero(counts & (times < marks.until_ns))
+            flags.loads[uid] = min(flags.loads.get(uid, TIME_END_NS), int(own.min()))
+    late = np.flatnonzero(counts & (times < flags.until_ns))
     if not len(late):
         return
     late = late[times[late].argsort(kind="stable")]
-    accounts, firsts, places = np.unique(
+    accounts, firsts, account_indexes = np.unique(
         account_numbers(data, columns)[late], return_index=True, return_inverse=True
     )
     is_bounded = [has_ends and slot >= 0 and not carries_over(schemas.record(slot).schema) for slot in slots]
     ends = np.zeros(len(accounts), np.int64)
-    np.maximum.at(ends, places, np.where(np.array(is_bounded)[metrics[late]], times[late], TIME_END_NS))
+    np.maximum.at(
+        ends, account_indexes, np.where(np.array(is_bounded)[metrics[late]], times[late], TIME_END_NS)
+    )
     for account, time_ns, until_ns in zip(
         accounts.tolist(), times[late[firsts]].tolist(), ends.tolist(), strict=True
     ):
-        marks.mark(account, Mark(time_ns, time_ns), offset, is_effect=True, until_ns=until_ns)
+        flags.flag(account, ReviewFlag(time_ns, time_ns), offset, is_effect=True, until_ns=until_ns)
 
 
-def mark_switch(
-    marks: Marks,
+def flag_load_switch(
+    flags: ReviewFlags,
     schemas: SchemaTable,
     parts: tuple[Sequence[Part], Sequence[Part]],
     bills_offset: int,
@@ -106,6 +108,6 @@ def mark_switch(
         slot = schemas.slot_of_uid(uid)
         if slot >= 0 and before.get(uid) != after.get(uid):
             is_earlier = schemas.offsets_of(slot)[0] < bills_offset  # loaded before event times were tracked
-            since_ns = 0 if is_earlier else marks.loads.get(uid, TIME_END_NS)
-            if since_ns < marks.until_ns:
-                marks.mark(None, Mark(since_ns, since_ns), offset)
+            since_ns = 0 if is_earlier else flags.loads.get(uid, TIME_END_NS)
+            if since_ns < flags.until_ns:
+                flags.flag(None, ReviewFlag(since_ns, since_ns), offset)

@@ -12,32 +12,32 @@ from functools import cached_property
 
 import msgspec
 
-from tallymark_protocol.messages import Mark, MarksClear
+from tallymark_protocol.messages import ReviewFlag, ReviewFlagsClear
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.totals.bill_lines import joint_mark
+from tallymark_protocol.totals.bill_lines import joint_flag
 
-_NO_MARK = Mark(TIME_END_NS, TIME_END_NS)
+_NO_FLAG = ReviewFlag(TIME_END_NS, TIME_END_NS)
 
 
-class Marked(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class FlagState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of one account's review flag, or of the flag that applies to all accounts."""
 
-    mark: Mark = _NO_MARK
+    flag: ReviewFlag = _NO_FLAG
     is_due: bool = False
-    marked: int = -1  # the offset of the flag's latest cause
-    reviewed: int = -1  # the offset of the latest record that a review wrote
-    seen: int = 0  # a review has seen all causes below this offset
+    cause_offset: int = -1  # the offset of the flag's latest cause
+    review_offset: int = -1  # the offset of the latest record that a review wrote
+    seen_below: int = 0  # a review has seen all causes below this offset
 
 
-_UNMARKED = Marked()
+_UNFLAGGED = FlagState()
 
 
-class Marks(msgspec.Struct, dict=True):
+class ReviewFlags(msgspec.Struct, dict=True):
     """A fold's review flags."""
 
     until_ns: int = 0  # no closed bill extends beyond this time
-    accounts: dict[int, Marked] = {}
-    of_all: Marked = _UNMARKED
+    accounts: dict[int, FlagState] = {}
+    of_all: FlagState = _UNFLAGGED
     loads: dict[int, int] = {}  # by a load's uid: the time of its earliest event
     # From rules version 13 on:
     # By flagged account: lines that start after this time are unchanged. Without an entry, any later line may
@@ -50,10 +50,10 @@ class Marks(msgspec.Struct, dict=True):
         """The accounts that are flagged individually."""
         return {account for account, one in self.accounts.items() if one.is_due}
 
-    def mark(
+    def flag(
         self,
         account: int | None,
-        mark: Mark,
+        flag: ReviewFlag,
         offset: int,
         *,
         is_effect: bool = False,
@@ -69,67 +69,69 @@ class Marks(msgspec.Struct, dict=True):
                 keeps the name of that cause's correction.
             until_ns: lines that start after this time are unaffected. Only from rules version 13 on.
         """
-        known = self.of_all if account is None else self.accounts.get(account, _UNMARKED)
+        known = self.of_all if account is None else self.accounts.get(account, _UNFLAGGED)
         if known.is_due and is_effect:
-            mark = msgspec.structs.replace(
-                mark, correction=known.mark.correction, is_revert=known.mark.is_revert
+            flag = msgspec.structs.replace(
+                flag, correction=known.flag.correction, is_revert=known.flag.is_revert
             )
-        mark = joint_mark(known.mark, mark) if known.is_due else mark
+        flag = joint_flag(known.flag, flag) if known.is_due else flag
         if account is not None:
             until_ns = max(until_ns, self.ends.pop(account, TIME_END_NS) if known.is_due else 0)
             if until_ns < TIME_END_NS:
                 self.ends[account] = until_ns
-        self._put(account, Marked(mark, True, offset, known.reviewed, known.seen))
+        self._put(account, FlagState(flag, True, offset, known.review_offset, known.seen_below))
 
     def extend(self, account: int, until_ns: int, offset: int) -> None:
         """Extend an account's flag, if it is set, to the lines that start up to `until_ns`."""
         if self.ends.get(account, TIME_END_NS) < until_ns:
-            self.mark(account, self.accounts[account].mark, offset, until_ns=until_ns)
+            self.flag(account, self.accounts[account].flag, offset, until_ns=until_ns)
 
-    def _put(self, account: int | None, marked: Marked) -> None:
+    def _put(self, account: int | None, state: FlagState) -> None:
         if account is None:
-            self.of_all = marked
+            self.of_all = state
             return
-        self.accounts[account] = marked
-        if marked.is_due:
+        self.accounts[account] = state
+        if state.is_due:
             self.due_accounts.add(account)
         else:
             self.due_accounts.discard(account)
             self.ends.pop(account, None)
 
-    def mark_again(self, accounts: Iterable[int | None], as_of: int, since_ns: int, offset: int) -> None:
+    def flag_again(self, accounts: Iterable[int | None], as_of: int, since_ns: int, offset: int) -> None:
         """Flag again the accounts that changed after a closing read their bills at offset `as_of`."""
         for account in accounts:
-            known = self.of_all if account is None else self.accounts.get(account, _UNMARKED)
-            if known.marked >= as_of:
-                again = msgspec.structs.replace(known.mark, since_ns=min(since_ns, known.mark.since_ns))
-                self.mark(account, again, offset)
+            known = self.of_all if account is None else self.accounts.get(account, _UNFLAGGED)
+            if known.cause_offset >= as_of:
+                again = msgspec.structs.replace(known.flag, since_ns=min(since_ns, known.flag.since_ns))
+                self.flag(account, again, offset)
         if as_of < self.forgotten:  # another closing has since dropped the entries that would tell
-            self.mark(None, Mark(since_ns, since_ns), offset)
+            self.flag(None, ReviewFlag(since_ns, since_ns), offset)
 
     def forget(self, offset: int) -> None:
         """Drop the entries of unflagged accounts whose last cause and last review are below `offset`."""
-        if not self.of_all.is_due and offset > self.forgotten:  # the flag of all accounts needs each `seen`
+        if (
+            not self.of_all.is_due and offset > self.forgotten
+        ):  # the flag of all accounts needs each `seen_below`
             self.forgotten = offset
             self.accounts = {
                 account: one
                 for account, one in self.accounts.items()
-                if one.is_due or max(one.marked, one.reviewed) >= offset
+                if one.is_due or max(one.cause_offset, one.review_offset) >= offset
             }
 
     def seen_of(self, account: int) -> int:
         """Return an offset below which a review or a closing has seen all causes of an account."""
-        return max(self.accounts.get(account, _UNMARKED).seen, self.forgotten)
+        return max(self.accounts.get(account, _UNFLAGGED).seen_below, self.forgotten)
 
-    def due(self, account: int) -> Mark | None:
+    def due(self, account: int) -> ReviewFlag | None:
         """Return an account's flag combined with the flag of all accounts, or None if neither applies."""
-        own, of_all = self.accounts.get(account, _UNMARKED), self.of_all
+        own, of_all = self.accounts.get(account, _UNFLAGGED), self.of_all
         if self._is_among_all(own):
-            return joint_mark(own.mark, of_all.mark) if own.is_due else of_all.mark
-        return own.mark if own.is_due else None
+            return joint_flag(own.flag, of_all.flag) if own.is_due else of_all.flag
+        return own.flag if own.is_due else None
 
-    def _is_among_all(self, own: Marked) -> bool:
-        return self.of_all.is_due and self.of_all.marked >= own.seen
+    def _is_among_all(self, own: FlagState) -> bool:
+        return self.of_all.is_due and self.of_all.cause_offset >= own.seen_below
 
     def ends_of(self, accounts: Iterable[int]) -> dict[int, int]:
         """Return the entries of `ends` for these accounts, unless the flag of all accounts applies to them."""
@@ -145,14 +147,14 @@ class Marks(msgspec.Struct, dict=True):
 
     def was_reviewed(self, account: int, as_of: int) -> bool:
         """Return whether a review may have written a record about the account at or after offset `as_of`."""
-        reviewed = self.accounts.get(account, _UNMARKED).reviewed
-        return max(reviewed, self.of_all.reviewed, self.forgotten - 1) >= as_of
+        review_offset = self.accounts.get(account, _UNFLAGGED).review_offset
+        return max(review_offset, self.of_all.review_offset, self.forgotten - 1) >= as_of
 
     def note_review(self, accounts: Iterable[int], offset: int) -> None:
         """Record that a review of these accounts wrote the record at `offset`."""
         for account in accounts:
             self.accounts[account] = msgspec.structs.replace(
-                self.accounts.get(account, _UNMARKED), reviewed=offset
+                self.accounts.get(account, _UNFLAGGED), review_offset=offset
             )
 
     def note_adjustment(self, account: int, as_of: int, offset: int) -> None:
@@ -161,24 +163,27 @@ class Marks(msgspec.Struct, dict=True):
         A concurrent review may have seen that cause but not the adjustment, and must not clear the flag. Only
         from rules version 13 on.
         """
-        marked = max(self.accounts.get(account, _UNMARKED).marked, self.of_all.marked)
-        if marked >= as_of and (mark := self.due(account)) is not None:
-            self.mark(account, mark, offset, until_ns=self.ends_of([account]).get(account, TIME_END_NS))
+        cause_offset = max(self.accounts.get(account, _UNFLAGGED).cause_offset, self.of_all.cause_offset)
+        if cause_offset >= as_of and (flag := self.due(account)) is not None:
+            self.flag(account, flag, offset, until_ns=self.ends_of([account]).get(account, TIME_END_NS))
 
-    def clear(self, change: MarksClear, offset: int) -> None:
+    def clear(self, change: ReviewFlagsClear, offset: int) -> None:
         """Apply the record with which a review clears flags. A flag with a newer cause stays set."""
         for kept in change.kept:
-            self.mark(kept, self.of_all.mark, offset)
+            self.flag(kept, self.of_all.flag, offset)
         for account in [None] if change.accounts is None else change.accounts:
-            known = self.of_all if account is None else self.accounts.get(account, _UNMARKED)
-            is_due = known.is_due and known.marked >= change.as_of
+            known = self.of_all if account is None else self.accounts.get(account, _UNFLAGGED)
+            is_due = known.is_due and known.cause_offset >= change.as_of
             self._put(
-                account, Marked(known.mark, is_due, known.marked, offset, max(known.seen, change.as_of))
+                account,
+                FlagState(
+                    known.flag, is_due, known.cause_offset, offset, max(known.seen_below, change.as_of)
+                ),
             )
 
     def erase(self, accounts: Iterable[int]) -> None:
         """Remove the names of corrections from these accounts' flags."""
         for account in accounts:
             if known := self.accounts.get(account):
-                mark = msgspec.structs.replace(known.mark, correction="", is_revert=False)
-                self.accounts[account] = msgspec.structs.replace(known, mark=mark)
+                flag = msgspec.structs.replace(known.flag, correction="", is_revert=False)
+                self.accounts[account] = msgspec.structs.replace(known, flag=flag)

@@ -37,7 +37,7 @@ class LevelsRestored(msgspec.Struct, frozen=True, tag="levels_restored", forbid_
     loads: list[int]
 
 
-class LevelMarks(msgspec.Struct):
+class StaleLevels(msgspec.Struct):
     """A fold's list of the levels that the leader has yet to restore."""
 
     metrics: list[int] = []  # the uids of the metrics for which levels are set
@@ -47,15 +47,15 @@ class LevelMarks(msgspec.Struct):
     loads: dict[int, tuple[int, int]] = {}
     latest_ns: int = 0  # the latest time of any level; a change after this time shifts no level
 
-    def take(self, change: LevelsWatch | LevelsRestored) -> None:
+    def apply(self, change: LevelsWatch | LevelsRestored) -> None:
         """Apply a log record about levels."""
         if isinstance(change, LevelsWatch):
             self.metrics = sorted({*self.metrics, change.uid})
             return
-        for marks, keys in ((self.accounts, change.accounts), (self.loads, change.loads)):
+        for stale, keys in ((self.accounts, change.accounts), (self.loads, change.loads)):
             for key in keys:
-                if key in marks and marks[key][1] < change.as_of:
-                    del marks[key]
+                if key in stale and stale[key][1] < change.as_of:
+                    del stale[key]
 
     def slots(self, schemas: SchemaTable) -> frozenset[int]:
         """Return the slots whose events can shift a level: the watched metrics and their voided events."""
@@ -64,12 +64,12 @@ class LevelMarks(msgspec.Struct):
             own | {one.slot for slot in own for one in schemas.parts_of(slot) if one.part.subtracts}
         )
 
-    def mark(self, accounts: Iterable[int], since_ns: int, offset: int) -> None:
+    def note_change(self, accounts: Iterable[int], since_ns: int, offset: int) -> None:
         """Record that these accounts' levels from `since_ns` on may be stale."""
         for account in accounts:
             self.accounts[account] = min(self.accounts.get(account, (since_ns,))[0], since_ns), offset
 
-    def mark_batch(
+    def note_batch(
         self,
         slots: frozenset[int],
         schemas: SchemaTable,
@@ -94,4 +94,4 @@ class LevelMarks(msgspec.Struct):
         times = np.where(times == lay.TIME_ABSENT, append_ns, times)
         if (is_early := times <= self.latest_ns).any():
             accounts = account_numbers(data, columns)[is_watched][is_early]
-            self.mark(sorted_distinct(accounts).tolist(), int(times.min()), offset)
+            self.note_change(sorted_distinct(accounts).tolist(), int(times.min()), offset)

@@ -37,7 +37,7 @@ Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
 VERSION = 1
-SUMMED_RECORDS = 256
+BLOCK_RECORDS = 256
 READ_RECORDS = 1 << 14  # records per batch of a read
 _HEADER = Header(b"TMKALERT", VERSION, "qqqqIII")
 
@@ -90,8 +90,8 @@ class AlertFile:
         """
         first, stop = start - self.start, end - self.start
         self.load(start, end)  # otherwise the copies below would wait for the disk while holding the GIL
-        for at in range(first // SUMMED_RECORDS, _sum_count(stop)):
-            part = self._records[at * SUMMED_RECORDS * ALERT_BYTES : (at + 1) * SUMMED_RECORDS * ALERT_BYTES]
+        for at in range(first // BLOCK_RECORDS, _sum_count(stop)):
+            part = self._records[at * BLOCK_RECORDS * ALERT_BYTES : (at + 1) * BLOCK_RECORDS * ALERT_BYTES]
             if google_crc32c.value(part.tobytes()) != int(self._sums[at]):
                 raise damage(self._partition, self.name)
         found = self._records[first * ALERT_BYTES : stop * ALERT_BYTES].tobytes()
@@ -99,8 +99,8 @@ class AlertFile:
 
     def load(self, start: int, end: int) -> None:
         """Load the blocks with this file's records in [start, end) into the page cache."""
-        first, stop = max(start - self.start, 0) // SUMMED_RECORDS, _sum_count(max(end - self.start, 0))
-        blocks = self._records[first * SUMMED_RECORDS * ALERT_BYTES : stop * SUMMED_RECORDS * ALERT_BYTES]
+        first, stop = max(start - self.start, 0) // BLOCK_RECORDS, _sum_count(max(end - self.start, 0))
+        blocks = self._records[first * BLOCK_RECORDS * ALERT_BYTES : stop * BLOCK_RECORDS * ALERT_BYTES]
         if not is_loaded(blocks):
             load_pages([blocks])
 
@@ -117,10 +117,10 @@ class AlertFile:
     def damage(self) -> Iterator[int]:
         """Verify every block. Yield the file position of each damaged block, and -1 for each intact block."""
         for at in range(_sum_count(self.end - self.start)):
-            place = at * SUMMED_RECORDS * ALERT_BYTES
-            part = self._records[place : place + SUMMED_RECORDS * ALERT_BYTES]
+            start = at * BLOCK_RECORDS * ALERT_BYTES
+            part = self._records[start : start + BLOCK_RECORDS * ALERT_BYTES]
             is_sound = google_crc32c.value(part.tobytes()) == int(self._sums[at])
-            yield -1 if is_sound else _HEADER.size + place
+            yield -1 if is_sound else _HEADER.size + start
 
 
 class AlertFiles:
@@ -236,7 +236,7 @@ def file_bytes(count: int) -> int:
 
 
 def _sum_count(records: int) -> int:
-    return -(-records // SUMMED_RECORDS)
+    return -(-records // BLOCK_RECORDS)
 
 
 def encode(partition: int, start: int, parts: Iterator[Ints], count: int) -> Iterator[tuple[int, Bytes]]:
@@ -252,13 +252,13 @@ def encode(partition: int, start: int, parts: Iterator[Ints], count: int) -> Ite
             first_ns = int(part[0, Alert.APPEND_NS])
         last_ns = int(part[-1, Alert.APPEND_NS])
         waiting = np.concatenate([waiting, part])
-        whole = len(waiting) // SUMMED_RECORDS * SUMMED_RECORDS
+        whole = len(waiting) // BLOCK_RECORDS * BLOCK_RECORDS
         if done + len(waiting) == count:
             whole = len(waiting)
         data = np.ascontiguousarray(waiting[:whole], dtype="<i8").reshape(-1).view(np.uint8)
-        for at in range(0, whole, SUMMED_RECORDS):
-            piece = data[at * ALERT_BYTES : (at + SUMMED_RECORDS) * ALERT_BYTES]
-            sums[(done + at) // SUMMED_RECORDS] = google_crc32c.value(piece.tobytes())
+        for at in range(0, whole, BLOCK_RECORDS):
+            piece = data[at * ALERT_BYTES : (at + BLOCK_RECORDS) * ALERT_BYTES]
+            sums[(done + at) // BLOCK_RECORDS] = google_crc32c.value(piece.tobytes())
         yield _HEADER.size + done * ALERT_BYTES, data
         done += whole
         waiting = waiting[whole:]

@@ -40,8 +40,8 @@ Bytes = npt.NDArray[np.uint8]
 
 VERSION = 1
 # The largest cell group that can be spilled, in records. That is a set of about 130,000 entries.
-UNIT_RECORDS_MAX = 1 << 16
-PIECE_RECORDS = 1 << 18  # records per spill batch: 24 MiB
+GROUP_RECORDS_MAX = 1 << 16
+BATCH_RECORDS = 1 << 18  # records per spill batch: 24 MiB
 _WRITTEN_RECORDS = 1 << 17  # records packed at a time
 _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
 _FILTER_BITS = 12  # per cell group
@@ -76,7 +76,7 @@ class SpilledFile:
             SpilledFileError: the header is damaged, or belongs to another version or partition.
         """
         head = data if read is None else read(0, _HEADER.size)
-        records, blocks, units, filters, *starts, index_crc, filter_crc = _HEADER.unpack(
+        records, blocks, groups, filters, *starts, index_crc, filter_crc = _HEADER.unpack(
             name, head, partition
         )
         index_at = BLOCK_BYTES * (1 + blocks)
@@ -90,7 +90,7 @@ class SpilledFile:
         self.name = name
         self.data = data
         self.records: int = records
-        self.units: int = units
+        self.groups: int = groups
         self.file_bytes = len(data)
         self.memory_bytes = 0
         self._partition = partition
@@ -115,6 +115,7 @@ class SpilledFile:
         assert UnitFile.LAST_START == UnitFile.FIRST_START + 2
         if self.month != UNSORTED:
             is_period, start, end = cell_months.bounds_of(self.month)
+            # MONTH_KIND is 1 for days and 2 for periods. It stays 0 in an unsorted file.
             self.row[[UnitFile.MONTH_KIND, UnitFile.MONTH_START, UnitFile.MONTH_END]] = (
                 is_period + 1,
                 start,
@@ -180,7 +181,7 @@ class SpilledFile:
         return lowest < end and first <= highest and lowest <= highest
 
     def records_of(self, kind: int) -> tuple[int, int]:
-        """Return the range of the records of a kind, which is `2 * slot + is_period`. Raises DamagedError."""
+        """Return the range of the records of a kind (see `cell_groups`). Raises DamagedError."""
         first, end = core.first_of_kind(self.row, kind), core.first_of_kind(self.row, kind + 1)
         if first < 0 or end < 0:
             raise damage(self._partition, self.name)
@@ -282,10 +283,10 @@ def damage(partition: int, name: str) -> TotalsDamagedError:
     return TotalsDamagedError(f"partition {partition}: {name} is damaged", partition=partition)
 
 
-class Piece:
+class SpillBatch:
     """A batch of cell groups that is being spilled: unsorted copies of their records."""
 
-    def __init__(self, cut: Ints, rows: int, records: int = PIECE_RECORDS) -> None:
+    def __init__(self, cut: Ints, rows: int, records: int = BATCH_RECORDS) -> None:
         """Allocate space for `records` records.
 
         `cut` is the cutoff that selects the cold groups. `rows` is the number of cell rows that may have a
@@ -293,43 +294,47 @@ class Piece:
         """
         assert len(cut) == Cut.WORDS
         self.cut = cut
-        records = max(records, UNIT_RECORDS_MAX)
+        records = max(records, GROUP_RECORDS_MAX)
         self.records: Ints = np.empty((records, Cell.WORDS), dtype=np.int64)
-        self.units: Ints = np.empty((records, Unit.WORDS), dtype=np.int64)
+        self.groups: Ints = np.empty((records, Unit.WORDS), dtype=np.int64)
         # For each record of a set: the in-memory rows of its two entries.
         self.entry_rows: Ints = np.empty((records, 2), dtype=np.int64)
         # By cell row: one plus the index of the cell's group in this batch.
-        self.set_units: Ints = np.zeros(rows, dtype=np.int64)
+        self.set_groups: Ints = np.zeros(rows, dtype=np.int64)
         self.record_count = 0
-        self.unit_count = 0
+        self.group_count = 0
 
     def end_of_slice(self, first: int, records: int) -> int:
         """Return the end of a run of groups that starts at `first` and has about `records` records.
 
         The run has at least one group.
         """
-        starts = self.units[: self.unit_count, Unit.FIRST]
+        starts = self.groups[: self.group_count, Unit.FIRST]
         return max(int(starts.searchsorted(starts[first] + records)), first + 1)
 
     def months(self) -> list[Ints]:
         """Return the cell groups, split by month key."""
-        units = self.units[: self.unit_count]
-        keys = cell_months.keys_of(units[:, Unit.NAME_KIND] & 1, units[:, Unit.NAME_START])
+        groups = self.groups[: self.group_count]
+        keys = cell_months.keys_of(groups[:, Unit.NAME_KIND] & 1, groups[:, Unit.NAME_START])
         order = np.argsort(keys, kind="stable")
-        return np.split(units[order], np.flatnonzero(np.diff(keys[order])) + 1)
+        return np.split(groups[order], np.flatnonzero(np.diff(keys[order])) + 1)
 
-    def sorted_records(self, units: Ints | None = None) -> Iterator[Ints]:
+    def sorted_records(self, groups: Ints | None = None) -> Iterator[Ints]:
         """Yield the records of all groups, or of one element of `months`, in file order and in batches."""
-        if units is None:
-            units = self.units[: self.unit_count]
+        if groups is None:
+            groups = self.groups[: self.group_count]
         order = np.lexsort(
-            (units[:, Unit.NAME_START], units[:, Unit.NAME_ACCOUNT].view(np.uint64), units[:, Unit.NAME_KIND])
+            (
+                groups[:, Unit.NAME_START],
+                groups[:, Unit.NAME_ACCOUNT].view(np.uint64),
+                groups[:, Unit.NAME_KIND],
+            )
         )
-        out = np.empty((max(_WRITTEN_RECORDS, UNIT_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
+        out = np.empty((max(_WRITTEN_RECORDS, GROUP_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
         count = np.empty(1, dtype=np.int64)
         at = 0
-        while at < len(units):
-            at = core.gather_units(units, order, at, len(units), self.records, out, len(out), count)
+        while at < len(groups):
+            at = core.gather_units(groups, order, at, len(groups), self.records, out, len(out), count)
             yield out[: int(count[0])]
 
 
@@ -343,7 +348,7 @@ def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Int
     cursors = np.zeros(len(files), dtype=np.int64)
     lengths = np.full(len(files), -1, dtype=np.int64)
     checked = np.full(len(files), -1, dtype=np.int64)
-    out = np.empty((max(_WRITTEN_RECORDS, UNIT_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
+    out = np.empty((max(_WRITTEN_RECORDS, GROUP_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
     while True:
         count = core.merge_units(table, len(table), cursors, lengths, checked, out, len(out))
         if count < 0:
@@ -356,7 +361,7 @@ def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Int
 
 
 def encode(
-    partition: int, parts: Iterator[Ints], records_max: int, units_max: int
+    partition: int, parts: Iterator[Ints], records_max: int, groups_max: int
 ) -> Iterator[tuple[int, Bytes]]:
     """Yield each buffer of a new file of sorted records, with the buffer's file position.
 
@@ -364,7 +369,7 @@ def encode(
     """
     index: Ints = np.zeros((records_max // BLOCK_RECORDS + 1, 3), dtype=np.int64)
     # The filter's cache lines.
-    lines = np.zeros((max(1, -(-units_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)
+    lines = np.zeros((max(1, -(-groups_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)
     figures: Ints = np.zeros(UnitFileFigures.WORDS, dtype=np.int64)
     figures[UnitFileFigures.LAST_KIND] = -1
     figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 2] = _HIGHEST
@@ -400,6 +405,6 @@ def _raw(words: npt.NDArray[Any]) -> Bytes:
     return words.reshape(-1).view(np.uint8)
 
 
-def file_bytes_max(records: int, units: int) -> int:
+def file_bytes_max(records: int, groups: int) -> int:
     """Return an upper bound for the size of a file with this many records and cell groups."""
-    return (BLOCK_BYTES + 24) * (records // BLOCK_RECORDS + 2) + 64 * (units * _FILTER_BITS // 512 + 1)
+    return (BLOCK_BYTES + 24) * (records // BLOCK_RECORDS + 2) + 64 * (groups * _FILTER_BITS // 512 + 1)

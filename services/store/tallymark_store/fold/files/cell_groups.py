@@ -35,12 +35,22 @@ Ints = npt.NDArray[np.int64]
 
 MEMBERS = 0xFFFFFFFC  # in the combination field: the record holds entries of a set
 THRESHOLDS = 0xFFFFFFFD  # in the combination field: the record holds thresholds
-THRESHOLDS_A_RECORD = 4
-MEMBERS_A_RECORD = 2
+THRESHOLDS_PER_RECORD = 4
+MEMBERS_PER_RECORD = 2
 
 BLOCK_BYTES = 4096
 BLOCK_WORDS = BLOCK_BYTES // 8
 BLOCK_RECORDS = 42
+
+
+def day_kind(slot: int) -> int:
+    """Return the kind of a metric's day groups. A kind is the first sort key of a file."""
+    return 2 * slot
+
+
+def period_kind(slot: int) -> int:
+    """Return the kind of a metric's period groups."""
+    return 2 * slot + 1
 
 
 def combos_of(rows: Ints) -> Ints:

@@ -22,10 +22,10 @@ Ints = npt.NDArray[np.int64]
 
 _WORDS: Final = 5  # the size of the core's `tm_wanted_units`, whose first word is the file's index
 _FEW: Final = 64
-_UNITS_MAX: Final = 1 << 18  # the maximum length of one list
+_GROUPS_MAX: Final = 1 << 18  # the maximum length of one list
 
 
-class WantedUnits:
+class WantedGroups:
     """Ranges of cell groups to prefetch, each for one account in one file.
 
     Any thread may load them, even after the files have been replaced.
@@ -67,7 +67,7 @@ class WantedUnits:
         return pages
 
 
-class UnitLister:
+class GroupLister:
     """Lists the cell groups to prefetch. Usually there are none, which costs one call into the core."""
 
     def __init__(self) -> None:
@@ -84,24 +84,24 @@ class UnitLister:
         if count:
             rows = self._few.array.reshape(-1, _WORDS)[:count].copy()
             if count > _FEW:
-                rows = np.empty((min(count, _UNITS_MAX), _WORDS), np.int64)
+                rows = np.empty((min(count, _GROUPS_MAX), _WORDS), np.int64)
                 want(*arguments, rows, len(rows))
-            check(WantedUnits(spilled, rows))
+            check(WantedGroups(spilled, rows))
 
     def check_period(
         self, check: PageCheck, spilled: SpilledFiles, arguments: tuple[int, int, int, int, int]
     ) -> None:
         """Like `check`, for the core's `want_period`, which takes addresses instead of arrays."""
         if count := core.list_period_reads(*arguments, self._few.address, _FEW):
-            check(WantedUnits(spilled, self._few.array.reshape(-1, _WORDS)[:count].copy()))
+            check(WantedGroups(spilled, self._few.array.reshape(-1, _WORDS)[:count].copy()))
 
 
-def units_between(
+def groups_between(
     spilled: SpilledFiles,
     slots: Iterable[int],
     accounts: Sequence[int],
     starts: Iterable[tuple[int, int, int]],
-) -> WantedUnits:
+) -> WantedGroups:
     """Return the cell groups to prefetch for these metrics and accounts.
 
     Each element of `starts` is `is_period` (0 or 1) and a half-open range of start times.
@@ -117,4 +117,4 @@ def units_between(
         for account in accounts
         for number, is_period, first, end in files
     ]
-    return WantedUnits(spilled, np.array(rows, np.int64).reshape(-1, _WORDS))
+    return WantedGroups(spilled, np.array(rows, np.int64).reshape(-1, _WORDS))

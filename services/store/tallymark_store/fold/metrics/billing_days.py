@@ -22,23 +22,20 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.metrics.legacy_billing_rows import V12_ROW, oldest_format, upgraded
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.fold.tables.growing_arrays import Arena
 from tallymark_store.fold.tables.hash_index import Index
 
 Rows = npt.NDArray[Any]
 
-_BEFORE_BILLS: Final = np.dtype(  # the legacy row format, before rules version 12
-    [("account", "<u8"), ("offset", "<i8"), ("from_ns", "<i8"), ("zone", "<u4"), ("day", "<u4")]
-)
-_BEFORE_TERMS: Final = np.dtype([*_BEFORE_BILLS.descr, ("set_ns", "<i8")])  # the legacy format of version 12
-BILLING: Final = np.dtype([*_BEFORE_TERMS.descr, ("clock_ns", "<i8")])
+BILLING: Final = np.dtype([*V12_ROW.descr, ("clock_ns", "<i8")])
 OWN_MONTH: Final = -(2**63)  # added to the start in a billing month's cell, to tell it from a period's
 _ROWS_RESERVED: Final = 1 << 26
 _NO_ZONES: Final = (np.zeros(0, np.int64), np.zeros(0, np.int64))
 
 
-class Billings:
+class BillingDays:
     """The accounts' billing days and time zones in one replica.
 
     Attributes:
@@ -76,9 +73,9 @@ class Billings:
         count, known = self._accounts
         if count != self.count:
             new = sorted_distinct(self.rows["account"][count:])
-            places = known.searchsorted(new)
-            is_new = places == known.searchsorted(new, "right")
-            self._accounts = self.count, np.insert(known, places[is_new], new[is_new])
+            indexes = known.searchsorted(new)
+            is_new = indexes == known.searchsorted(new, "right")
+            self._accounts = self.count, np.insert(known, indexes[is_new], new[is_new])
         return self._accounts[1]
 
     @property
@@ -131,7 +128,7 @@ class Billings:
             if self.native is not None:
                 self._renew_native()
 
-    def follow(self, ahead: Billings, end_offset: int) -> None:
+    def follow(self, ahead: BillingDays, end_offset: int) -> None:
         """Copy the rows of the records below `end_offset` from the ledger's instance, which is ahead."""
         if self.count < (count := ahead._below(end_offset)):
             self._zones += [
@@ -143,8 +140,8 @@ class Billings:
         """Return a zone for a `SetBilling` record: its index if the log has it already, else the zone."""
         return next(
             (
-                place
-                for place, (_, known) in enumerate(self._zones)
+                index
+                for index, (_, known) in enumerate(self._zones)
                 if known.name == zone.name and known == zone
             ),
             zone,
@@ -210,7 +207,7 @@ class Billings:
             count -= 1
         return count
 
-    def take_back(self, applied: int) -> None:
+    def roll_back(self, applied: int) -> None:
         """Roll back the records at or after offset `applied`."""
         kept = self._below(applied)
         if kept < self.count:
@@ -223,14 +220,9 @@ class Billings:
         """Return the checkpoint parts for the records below `applied`. Without rows there are no parts."""
         rows = self.rows[: self._below(applied)]
         zones = [(offset, zone) for offset, zone in self._zones if offset < applied]
-        if not rows["clock_ns"].any():  # use a legacy format, which older releases can read
-            earlier = _BEFORE_BILLS if (rows["set_ns"] < 0).all() else _BEFORE_TERMS
-            rows = rows[list(earlier.names or ())].astype(earlier)
-        return (
-            {"ledger.billings": rows.copy(), "ledger.zones": msgspec.msgpack.encode(zones)}
-            if len(rows)
-            else {}
-        )
+        if not len(rows):
+            return {}
+        return {"ledger.billings": oldest_format(rows).copy(), "ledger.zones": msgspec.msgpack.encode(zones)}
 
     def load(self, parts: Mapping[str, Any]) -> None:
         """Restore the rows from a checkpoint's parts.
@@ -239,11 +231,7 @@ class Billings:
         """
         if "ledger.billings" not in parts:
             return
-        rows = np.asarray(parts["ledger.billings"])
-        if rows.dtype in {_BEFORE_BILLS, _BEFORE_TERMS}:
-            earlier, rows = rows, np.zeros(len(rows), BILLING)
-            rows["set_ns"] = -1
-            rows[list(earlier.dtype.names or ())] = earlier
+        rows = upgraded(np.asarray(parts["ledger.billings"]), BILLING)
         self._zones = msgspec.msgpack.decode(bytes(parts["ledger.zones"]), type=list[tuple[int, ZoneTable]])
         if (
             rows.dtype != BILLING

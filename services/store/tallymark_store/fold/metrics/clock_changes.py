@@ -25,7 +25,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 Ints = npt.NDArray[np.int64]
 
 
-def joined(known: Ints, new: Ints, from_ns: int) -> Ints:
+def combined_boundaries(known: Ints, new: Ints, from_ns: int) -> Ints:
     """Combine the boundaries of existing cells with the boundaries under a zone's new rules.
 
     Args:

@@ -35,6 +35,7 @@ Ints = npt.NDArray[np.int64]
 MISSING = 0
 OTHER = 1
 VALUES = 2
+_MISSING_VALUE, _OTHER_VALUE = GroupValue(kind=1), GroupValue(kind=2)
 
 WIDTH = limits.DIMENSIONS_MAX
 assert WIDTH <= STEP_MAX  # one event may add a value for each dimension
@@ -122,7 +123,7 @@ class Dimensions:
         )
 
     @property
-    def sound(self) -> bool:
+    def is_consistent(self) -> bool:
         """Return whether every code of every combination refers to an existing value."""
         codes = self._combos.array[: self.combo_count, C_CODES:]
         return bool(
@@ -231,7 +232,7 @@ class Dimensions:
     def group_value(self, code: int) -> GroupValue:
         """Return the dimension value that a code stands for."""
         if code < VALUES:
-            return GroupValue(2 if code == OTHER else 1)
+            return _OTHER_VALUE if code == OTHER else _MISSING_VALUE
         found = self._values_of.get(code)
         if found is None:
             _, start, end, _ = self._values.array[code - VALUES].tolist()

@@ -50,6 +50,10 @@ def switched(
 
 
 def _with_switch(part: Part, old: Part | None, counts: bool, sealing_ns: int | None) -> Part:
+    """Return the part with its `switches`, which alternate between starting and ceasing to count.
+
+    A switch is a sealing time, or `~bound` for a boundary that is the same for all accounts.
+    """
     switches = [] if old is None else old.switches or [~bound for bound in old.spans if bound < TIME_END_NS]
     if sealing_ns is None:
         switches = []
@@ -82,7 +86,7 @@ def _ended(part: Part, open_ns: int) -> Part:
     return msgspec.structs.replace(part, spans=spans)
 
 
-def counting(parts: list[Part]) -> int:
+def loads_checksum(parts: list[Part]) -> int:
     """Return a positive checksum of the uids of a metric's currently applied loads."""
     uids = sorted(part.uid for part in parts if part.spans[-1:] == [TIME_END_NS] and not part.subtracts)
     return 1 + zlib.crc32(b"".join(uid.to_bytes(8, "little") for uid in uids))

@@ -25,6 +25,7 @@ from __future__ import annotations
 import copy
 import functools
 import hashlib
+import operator
 import weakref
 from collections.abc import Hashable
 from typing import Any, NamedTuple
@@ -48,8 +49,9 @@ from tallymark_protocol.periods.boundaries import day_starts, period_starts
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_protocol.rules.joins import is_joinable
-from tallymark_store.fold.metrics.clock_changes import joined
+from tallymark_store.fold.metrics.clock_changes import combined_boundaries
 from tallymark_store.fold.metrics.parts import for_account
+from tallymark_store.fold.tables.cells import signed
 
 Ints = npt.NDArray[np.int64]
 
@@ -68,8 +70,11 @@ ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS = range(3)
 MONTHS_IGNORED, MONTHS_COUNTED, MONTHS_BILLED = range(3)
 
 _END = TIME_END_NS
-_KNOWN_MAX = 1_024  # the maximum number of cached metric tables of payloads
-_KNOWN_BYTES_MAX = 4_096  # the maximum size of a cached metric table
+_immutable_fields = operator.attrgetter(
+    "code", "agg_type", "period_type", "billing_cycle_day", "unique_type", "time_unit", "ends_with_period"
+)
+_CACHED_TABLES_MAX = 1_024  # the maximum number of cached metric tables of payloads
+_CACHED_TABLE_BYTES_MAX = 4_096  # the maximum size of a cached metric table
 # Partitions share their `bounds` arrays: a zone's days take 850 KB, and the partitions of a process mostly
 # need the same tables in the same order.
 _SHARED_BOUNDS: weakref.WeakValueDictionary[Hashable, Ints] = weakref.WeakValueDictionary()
@@ -135,8 +140,8 @@ def _table(
 def _are_intervals(boundaries: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
     """Return whether each range [starts, ends) reaches from one boundary to the next."""
     # The index -1 wraps around to the last boundary, which can't equal the start.
-    place = boundaries[:-1].searchsorted(starts, side="right") - 1
-    found: npt.NDArray[np.bool_] = (boundaries[place] == starts) & (boundaries[place + 1] == ends)
+    index = boundaries[:-1].searchsorted(starts, side="right") - 1
+    found: npt.NDArray[np.bool_] = (boundaries[index] == starts) & (boundaries[index + 1] == ends)
     return found
 
 
@@ -153,7 +158,7 @@ def _role_of(code: str) -> int:
     return ROLE_OVERAGE if kind_of(code) is MetricKind.OVERAGE else ROLE_USAGE
 
 
-def _months_of(schema: MetricSchema) -> int:
+def _months_mode_of(schema: MetricSchema) -> int:
     if not is_joinable(schema.code) and not is_part(schema.code):  # the metric appears on no bill
         return MONTHS_IGNORED
     return MONTHS_BILLED if is_monthly(schema) else MONTHS_COUNTED
@@ -202,7 +207,9 @@ class SchemaTable:
         self._first_offsets: list[int] = []  # by slot: the offset of the record that created the slot
         self._slot_of_uid: dict[int, int] = {}
         self._slot_of_code: dict[str, int] = {}  # live metrics only
-        self._places: list[tuple[int, int, int]] = []  # the location of each table in `bounds`; see `_place`
+        self._locations: list[
+            tuple[int, int, int]
+        ] = []  # the location of each table in `bounds`; see `_add_bounds`
         # The same locations, by period and zone.
         self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}
         self._bounds_key: tuple[Hashable, ...] = ()  # the keys of the tables in `bounds`, in their order
@@ -239,9 +246,9 @@ class SchemaTable:
             self._update(slot, record, offset)
         else:
             return slot
-        self._alerts_each[slot] = len(self._records[slot].schema.thresholds) or int(
-            self.role_of(slot) == ROLE_ALERTS
-        )
+        self._alerts_each[slot] = len(self._records[slot].schema.thresholds)
+        if not self._alerts_each[slot] and self.role_of(slot) == ROLE_ALERTS:
+            self._alerts_each[slot] = 1
         self.may_alert |= self._alerts_each[slot] > 0
         self._voids_uids |= {part.uid for part in record.parts if part.subtracts}
         if record.schema.carries_over and record.schema.grace_seconds is not None:
@@ -260,7 +267,7 @@ class SchemaTable:
     def _add(self, record: MetricRecord, offset: int) -> int:
         schema = record.schema
         slot = self.count
-        calendar, old = self._place_calendar(schema, record.zone), self.arrays
+        calendar, old = self._add_calendar(schema, record.zone), self.arrays
         self.arrays = SchemaArrays(
             _lengthened(old.slots, 1),
             old.bounds,
@@ -275,7 +282,7 @@ class SchemaTable:
         row[Metric.DIMENSIONS] = len(schema.filters)
         row[Metric.GRACE_NS] = -1 if schema.grace_seconds is None else schema.grace_seconds * 10**9
         row[Metric.ROLE] = _role_of(schema.code)
-        row[Metric.MONTHS] = _months_of(schema)
+        row[Metric.MONTHS] = _months_mode_of(schema)
         row[Metric.CARRIES_OVER] = schema.carries_over
         row[Metric.IS_AUDIT_LOG] = schema.code == AUDIT_CODE
         row[Metric.PERIOD_KIND :] = calendar
@@ -295,28 +302,10 @@ class SchemaTable:
     def _update(self, slot: int, record: MetricRecord, offset: int) -> None:
         first = self._records[slot]
         old, new = first.schema, record.schema
-        fixed = (
-            old.code,
-            old.agg_type,
-            old.period_type,
-            old.billing_cycle_day,
-            old.unique_type,
-            old.time_unit,
-            old.ends_with_period,
-        )
-        kept = (
-            new.code,
-            new.agg_type,
-            new.period_type,
-            new.billing_cycle_day,
-            new.unique_type,
-            new.time_unit,
-            new.ends_with_period,
-        )
-        is_sealed_otherwise = old.grace_seconds not in {None, new.grace_seconds}
+        has_other_grace = old.grace_seconds not in {None, new.grace_seconds}
         if (
-            is_sealed_otherwise
-            or fixed != kept
+            has_other_grace
+            or _immutable_fields(old) != _immutable_fields(new)
             or [f.key for f in old.filters] != [f.key for f in new.filters]
         ):
             raise RemoteProtocolError(
@@ -340,18 +329,20 @@ class SchemaTable:
     def _change_clocks(self, slot: int, schema: MetricSchema, zone: ZoneTable, from_ns: int) -> None:
         """Apply a zone's new rules to the days and periods that begin at or after `from_ns`."""
         row = self.arrays.slots[slot]
-        calendar = self._place_calendar(schema, zone)
+        calendar = self._add_calendar(schema, zone)
         cells = calendar.copy()
         for kind, last in ((Metric.PERIOD_KIND, Metric.PERIOD_STEP), (Metric.DAY_KIND, Metric.DAY_STEP)):
             columns = slice(kind - Metric.PERIOD_KIND, last + 1 - Metric.PERIOD_KIND)
             if np.array_equal(row[Metric.PERIOD_KIND :][columns], calendar[columns]):
                 continue
             new = self._boundaries(calendar[columns])
-            boundaries = joined(self._boundaries(row[Metric.PERIOD_KIND :][columns]), new, from_ns)
+            boundaries = combined_boundaries(
+                self._boundaries(row[Metric.PERIOD_KIND :][columns]), new, from_ns
+            )
             if boundaries is not new:
                 cells[columns] = (
                     K_TABLE,
-                    *self._place(boundaries, hashlib.sha256(boundaries.tobytes()).digest()),
+                    *self._add_bounds(boundaries, hashlib.sha256(boundaries.tobytes()).digest()),
                 )
         row[Metric.PERIOD_KIND :] = cells
         self.arrays.cache[slot] = 0
@@ -369,7 +360,7 @@ class SchemaTable:
             return _table(None, UTC.name, tuple(UTC.instants), tuple(UTC.offsets))
         return self.arrays.bounds[first : first + count + 1]
 
-    def _place_calendar(self, schema: MetricSchema, zone: ZoneTable) -> Ints:
+    def _add_calendar(self, schema: MetricSchema, zone: ZoneTable) -> Ints:
         """Add a zone's boundaries to `bounds`, and return a slot's columns from `Metric.PERIOD_KIND` on."""
         row = np.zeros(Metric.WORDS, dtype=np.int64)
         utc = not zone.instants and zone.offsets == [0]
@@ -383,12 +374,12 @@ class SchemaTable:
             row[Metric.PERIOD_KIND] = K_TABLE
             days = schema.period_type == PeriodType.DAY
             period = None if days else (PeriodType(schema.period_type), schema.billing_cycle_day)
-            row[Metric.PERIOD_FIRST : Metric.PERIOD_STEP + 1] = self._place_table(period, zone)
+            row[Metric.PERIOD_FIRST : Metric.PERIOD_STEP + 1] = self._add_table(period, zone)
         if utc:
             row[Metric.DAY_FIRST] = DAY_NS
         else:
             row[Metric.DAY_KIND] = K_TABLE
-            row[Metric.DAY_FIRST : Metric.DAY_STEP + 1] = self._place_table(None, zone)
+            row[Metric.DAY_FIRST : Metric.DAY_STEP + 1] = self._add_table(None, zone)
         return row[Metric.PERIOD_KIND :]
 
     def _put_thresholds(self, slot: int, thresholds: list[AlertThreshold]) -> None:
@@ -406,48 +397,47 @@ class SchemaTable:
         for i, threshold in enumerate(thresholds):
             if not 0 < threshold.value <= int128.MAX:
                 raise RemoteProtocolError(f"threshold {threshold.code!r} isn't positive and below 2^127")
-            low = threshold.value & (2**64 - 1)
             row = self.arrays.thresholds[slot * limits.THRESHOLD_POSITIONS_MAX + i]
-            row[Threshold.VALUE_LO] = low - 2**64 if low >= 2**63 else low
+            row[Threshold.VALUE_LO] = signed(threshold.value & (2**64 - 1))
             row[Threshold.VALUE_HI] = threshold.value >> 64
             row[Threshold.RECURRING] = int(threshold.recurring)
             row[Threshold.RETIRED] = int(threshold.retired)
         self.arrays.slots[slot, Metric.THRESHOLDS] = len(thresholds)
 
-    def _place_table(self, period: tuple[PeriodType, int] | None, zone: ZoneTable) -> tuple[int, int, int]:
+    def _add_table(self, period: tuple[PeriodType, int] | None, zone: ZoneTable) -> tuple[int, int, int]:
         key = (period, zone.name, tuple(zone.instants), tuple(zone.offsets))
         if key not in self._tables:
-            self._tables[key] = self._place(_table(*key), key)
+            self._tables[key] = self._add_bounds(_table(*key), key)
         return self._tables[key]
 
-    def _place(self, table: Ints, key: Hashable) -> tuple[int, int, int]:
+    def _add_bounds(self, table: Ints, key: Hashable) -> tuple[int, int, int]:
         """Add a table of boundaries to `bounds`, unless it is there already. `key` identifies the table.
 
         Return the table's start in `bounds`, its number of intervals, and their average length.
         """
         count, bounds = len(table) - 1, self.arrays.bounds
-        for place in self._places:
-            if place[1] == count and np.array_equal(bounds[place[0] : place[0] + len(table)], table):
-                return place
+        for location in self._locations:
+            if location[1] == count and np.array_equal(bounds[location[0] : location[0] + len(table)], table):
+                return location
         # The end of time truncates the last period, so that period is left out of the average.
         step = (int(table[-2]) - int(table[0])) // max(count - 1, 1)
-        self._places.append((len(bounds), count, max(step, 1)))
+        self._locations.append((len(bounds), count, max(step, 1)))
         self._bounds_key += (key,)
         longer = _SHARED_BOUNDS.get(self._bounds_key) if len(bounds) else table
         if longer is None:
             longer = _SHARED_BOUNDS[self._bounds_key] = np.concatenate((bounds, table))
             longer.setflags(write=False)
         self.arrays = self.arrays.replace(bounds=longer)
-        return self._places[-1]
+        return self._locations[-1]
 
     def copy(self) -> SchemaTable:
         """Return a copy that shares no mutable arrays with this table."""
         # Records and boundaries are immutable, so the copy shares them. `known_metrics` refers to this
         # table's arrays, so the copy starts with an empty cache.
-        kept: dict[int, Any] = {
+        shared: dict[int, Any] = {
             id(one): one for one in (*self._records, self.arrays.bounds, self._bounds_key)
         }
-        return copy.deepcopy(self, kept | {id(self.known_metrics): {}})
+        return copy.deepcopy(self, shared | {id(self.known_metrics): {}})
 
     # ------------------------------------------------------------ reading
 
@@ -484,9 +474,9 @@ class SchemaTable:
         found = self.known_metrics.get(key)
         if found is None:
             found = self._look_up(self.resolve_codes(payload.metric_codes(data, columns)))
-            if len(self.known_metrics) >= _KNOWN_MAX:
+            if len(self.known_metrics) >= _CACHED_TABLES_MAX:
                 self.known_metrics.clear()
-            if len(key) <= _KNOWN_BYTES_MAX:
+            if len(key) <= _CACHED_TABLE_BYTES_MAX:
                 self.known_metrics[key] = found
         return found
 

@@ -143,15 +143,15 @@ def day_rows(
     `group_by` has the indexes of the dimensions, in the order in which each row lists their values.
     COUNT_UNIQUE has no day cells. With `LEVEL_START` for both bounds, the level cells are merged.
     """
-    counted = aggregation(fold.schemas, slot)
-    assert not counted.counts_distinct, "sets have no day cells"
+    agg = aggregation(fold.schemas, slot)
+    assert not agg.counts_distinct, "sets have no day cells"
     starts, dimensions = (day_start_from, day_start_to), group_by or []
     merged = merged_days(fold, account, slot, starts, selection, dimensions, per_day=per_day)
     has_overflowed = merged[:, Merged.COMBINATION] < 0
     overflowed, merged = merged[has_overflowed, Merged.DAY].tolist(), merged[~has_overflowed]
     groups = fold.dimensions.groups(merged[:, Merged.COMBINATION], dimensions)
     return DayRows(
-        list(map(DayRow, groups, stats_of_merged(counted, merged), merged[:, Merged.DAY].tolist())),
+        list(map(DayRow, groups, stats_of_merged(agg, merged), merged[:, Merged.DAY].tolist())),
         overflowed,
     )
 
@@ -183,15 +183,15 @@ def merged_days(
 ) -> Ints:
     """Merge day cells as `day_rows` does, and return rows of `layouts.Merged`. Raises DamagedError."""
     wanted, dimensions = NO_SELECTION if selection is None else selection, np.array(group_by, np.int64)
-    room = _GROUPS_FIRST
+    capacity = _GROUPS_FIRST
     while True:
-        groups, merged = np.empty(2 * room, np.int64), np.empty((room, Merged.WORDS), np.int64)
+        groups, merged = np.empty(2 * capacity, np.int64), np.empty((capacity, Merged.WORDS), np.int64)
         count = core.merge_days(
             fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native, account, slot,
-            *starts, wanted, len(wanted), dimensions, len(dimensions), per_day, groups, merged, room,
+            *starts, wanted, len(wanted), dimensions, len(dimensions), per_day, groups, merged, capacity,
         )  # fmt: skip
         if count < 0:
             raise fold.state.spilled.damaged(-1)
-        if count <= room:
+        if count <= capacity:
             return merged[:count]
-        room *= 8
+        capacity *= 8

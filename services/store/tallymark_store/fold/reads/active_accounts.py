@@ -12,6 +12,7 @@ from tallymark_core.layouts import Counters
 from tallymark_core.library import core
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.files.cell_groups import period_kind
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.level_cells import has_levels
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
@@ -43,7 +44,7 @@ def active_accounts(
     def states() -> Iterator[StateArrays]:
         yield fold.state.arrays
         for slot in slots:
-            yield from spilled_copies(fold, 2 * slot + 1, firsts.item(slot), end_ns)
+            yield from spilled_copies(fold, period_kind(slot), firsts.item(slot), end_ns)
 
     found = [np.zeros(0, np.uint64)]
     for state in states() if after + 1 < 2**64 else ():

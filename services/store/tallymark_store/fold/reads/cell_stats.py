@@ -45,27 +45,27 @@ def cell_stats(schemas: SchemaTable, slot: int, cell: Ints) -> Stats:
     )
 
 
-def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> Stats:
+def stats_of(agg: Aggregation, words: list[int], alert_flags: int = 0) -> Stats:
     """Decode a cell's words: count, sum (two words), min, max, and the last value, time and offset."""
     count, lo, hi, low, high, last, time, offset = words
-    if counted.counts_distinct:
+    if agg.counts_distinct:
         return Stats(count=count, unique=lo, alert_flags=alert_flags)
     if not count:  # corrections have removed all of the cell's events
         return Stats(alert_flags=alert_flags)
-    if counted.is_over_time:
+    if agg.is_over_time:
         total, moment = int128.join_words(lo, hi), moment_of(low, high, last)
         return ChangeStats(
             count, total, last_event_at=time, last_offset=offset, alert_flags=alert_flags, moment=moment
         )
-    if not counted.has_values:
+    if not agg.has_values:
         return Stats(count=count, last_event_at=time, last_offset=offset, alert_flags=alert_flags)
     return Stats(count, int128.join_words(lo, hi), low, high, last, time, offset, alert_flags=alert_flags)
 
 
-def stats_of_merged(counted: Aggregation, merged: Ints) -> list[Stats]:
+def stats_of_merged(agg: Aggregation, merged: Ints) -> list[Stats]:
     """Return `stats_of` for each row of `layouts.Merged`. All rows have events."""
-    if counted.is_over_time or not counted.has_values:
-        return [stats_of(counted, words) for words in merged[:, Merged.COUNT :].tolist()]
+    if agg.is_over_time or not agg.has_values:
+        return [stats_of(agg, words) for words in merged[:, Merged.COUNT :].tolist()]
     return list(itertools.starmap(Stats, _MERGED.iter_unpack(merged.data.cast("B")))) if len(merged) else []
 
 

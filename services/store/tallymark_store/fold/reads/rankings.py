@@ -10,9 +10,10 @@ import numpy.typing as npt
 from tallymark_core.layouts import Cell
 from tallymark_core.library import core
 from tallymark_protocol.messages import Stats
+from tallymark_store.fold.files.cell_groups import period_kind
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.reads.cell_stats import aggregation, cell_stats
-from tallymark_store.fold.reads.day_cells import everywhere
+from tallymark_store.fold.reads.day_cells import memory_and_spilled
 
 Ints = npt.NDArray[np.int64]
 
@@ -22,15 +23,15 @@ def top_period(fold: Fold, slot: int, period_start: int, n: int) -> list[tuple[i
 
     The largest comes first, and equal totals are in the order of the account ids.
     """
-    counted = aggregation(fold.schemas, slot)
+    agg = aggregation(fold.schemas, slot)
     heap: Ints = np.empty(max(n, 0), dtype=np.int64)
     ranked = []
-    for state in everywhere(fold, 2 * slot + 1, period_start, period_start + 1):
+    for state in memory_and_spilled(fold, period_kind(slot), period_start, period_start + 1):
         agg_type = int(fold.schemas.agg_types[slot])
         count = core.rank_period(state.native, slot, period_start, agg_type, heap, len(heap))
         for cell in state.cells[heap[:count]]:
             stats = cell_stats(fold.schemas, slot, cell)
-            value = stats.total(counted)
+            value = stats.total(agg)
             assert value is not None, "a cell has events"
             ranked.append((-value, int(cell[Cell.ACCOUNT]) & (2**64 - 1), stats))
     ranked.sort(key=operator.itemgetter(0, 1))

@@ -15,7 +15,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.chunks.payload import C_EVENTS
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason
-from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
 from tallymark_store.ledger.caps.sources import AccountCaps, HeldCap, Label, caps_of
 from tallymark_store.ledger.caps.tables import RULE_BYTES, CapRules, digest_shape
@@ -63,7 +63,7 @@ class Caps:
     """
 
     def __init__(
-        self, tables: Tables, subscriptions: Subscriptions, billings: Billings, own: AccountCaps, salt: int
+        self, tables: Tables, subscriptions: Subscriptions, billings: BillingDays, own: AccountCaps, salt: int
     ) -> None:
         self.counts = Counts(salt)
         self.places: frozenset[int] = frozenset()

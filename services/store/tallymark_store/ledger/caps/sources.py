@@ -14,7 +14,7 @@ from tallymark_protocol.messages import CapSource
 from tallymark_protocol.model import Allowance, Cap
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.fold.metrics.billing_days import Billings
+from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.ledger.records import OwnCap, SetCaps
 from tallymark_store.ledger.rules.cap_months import PlanMonth, plan_month
 from tallymark_store.ledger.rules.phases import Phase, Timeline, Timelines, phases_before, phases_from
@@ -302,7 +302,7 @@ def _without_values(labels: Mapping[int, Label]) -> dict[int, Label]:
 def caps_of(
     record: FeatureRecord,
     subscriptions: Subscriptions,
-    billings: Billings,
+    billings: BillingDays,
     own: Sequence[OwnCap],
     account: int,
     now_ns: int,

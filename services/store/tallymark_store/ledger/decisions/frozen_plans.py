@@ -17,7 +17,7 @@ def plans_to_freeze(fold: Fold, ledger: Ledger, record: SubscriptionChanges) -> 
     """
     closed, since, found = fold.bills.closed, dict[int, int](), []
     for change in record.changes:
-        if change.from_ns < since.get(change.account, fold.bills.marks.until_ns):
+        if change.from_ns < since.get(change.account, fold.bills.flags.until_ns):
             since[change.account] = change.from_ns
     for account, from_ns in since.items():
         for bill in closed.periods(account, fold.billings.months_of(account)):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import astuple
 
-from tallymark_protocol.messages import Mark
+from tallymark_protocol.messages import ReviewFlag
 from tallymark_protocol.periods.bill_periods import month_bounds
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.frozen_plan_lines import freeze
-from tallymark_store.fold.billing.review_flags import Marks
+from tallymark_store.fold.billing.review_flags import ReviewFlags
 from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.fold.rules import V13_TERMS
 from tallymark_store.ledger.records import (
@@ -24,9 +24,9 @@ from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX
 
 def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
     """Take notice of a committed record."""
-    marks = fold.bills.marks
-    if (billing := billing_in(change)) is not None and billing.from_ns < marks.until_ns:
-        marks.mark(billing.account, Mark(billing.from_ns, TIME_END_NS), offset)
+    flags = fold.bills.flags
+    if (billing := billing_in(change)) is not None and billing.from_ns < flags.until_ns:
+        flags.flag(billing.account, ReviewFlag(billing.from_ns, TIME_END_NS), offset)
     if isinstance(change, SubscriptionChanges) and fold.rules.version >= V13_TERMS:
         _mark_subscriptions(fold, change, offset)
     if not isinstance(change, Recount):
@@ -35,7 +35,7 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
         for month, record in recount.shedding.records if recount.shedding else ():
             fold.month_records.add(RecordKind.LEDGER_MONTH, month, recount.account, record)
         is_sealed = any(month.end_ns < change.sealed_ns for month in recount.months)
-        months = [month for month in recount.months if is_sealed or month.end_ns <= marks.until_ns]
+        months = [month for month in recount.months if is_sealed or month.end_ns <= flags.until_ns]
         if months:
             changed_ns = min(
                 (time_ns for time_ns, _ in (*recount.overage, *recount.withheld)), default=TIME_END_NS
@@ -44,31 +44,31 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
                 not recount.is_final and fold.rules.version >= V13_TERMS
             ):  # its postings wait for the measurement
                 changed_ns = max(months[0].start_ns, 0)
-            mark = Mark(max(months[0].start_ns, 0), changed_ns, is_sealed)
-            marks.mark(recount.account, mark, offset, is_effect=True, until_ns=recount.until_ns)
-        if marks.until_ns and fold.rules.version >= V13_TERMS:
-            _mark_new_grants(marks, recount, offset)
+            flag = ReviewFlag(max(months[0].start_ns, 0), changed_ns, is_sealed)
+            flags.flag(recount.account, flag, offset, is_effect=True, until_ns=recount.until_ns)
+        if flags.until_ns and fold.rules.version >= V13_TERMS:
+            _mark_new_grants(flags, recount, offset)
             # Usage that has moved within a month changes no month, but may change what the month carries
             # over.
-            marks.extend(recount.account, recount.until_ns, offset)
+            flags.extend(recount.account, recount.until_ns, offset)
 
 
 def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) -> None:
     for account, end_ns, lines in map(astuple, change.frozen):
         freeze(fold.month_records, account, end_ns, lines)
     for one in change.changes:
-        if one.from_ns < fold.bills.marks.until_ns:
-            fold.bills.marks.mark(one.account, Mark(max(one.from_ns, 0), TIME_END_NS), offset)
+        if one.from_ns < fold.bills.flags.until_ns:
+            fold.bills.flags.flag(one.account, ReviewFlag(max(one.from_ns, 0), TIME_END_NS), offset)
 
 
-def _mark_new_grants(marks: Marks, recount: AccountRecount, offset: int) -> None:
+def _mark_new_grants(flags: ReviewFlags, recount: AccountRecount, offset: int) -> None:
     """Mark an account whose backdated grant may cover what a plan had covered. That changes no month."""
-    seen = marks.seen_of(recount.account)
+    seen = flags.seen_of(recount.account)
     starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
     if recount.shedding is not None and recount.shedding.records and recount.grants:
         shed_ns = max(month_bounds(recount.shedding.records[0][0]).start_ns - MONTH_NS_MAX, 0)
-        if shed_ns < marks.until_ns:
-            mark = Mark(shed_ns, TIME_END_NS)
-            marks.mark(recount.account, mark, offset, is_effect=True, until_ns=recount.until_ns)
-    if starts and min(starts) < marks.until_ns:
-        marks.mark(recount.account, Mark(max(min(starts), 0), TIME_END_NS), offset, is_effect=True)
+        if shed_ns < flags.until_ns:
+            flag = ReviewFlag(shed_ns, TIME_END_NS)
+            flags.flag(recount.account, flag, offset, is_effect=True, until_ns=recount.until_ns)
+    if starts and min(starts) < flags.until_ns:
+        flags.flag(recount.account, ReviewFlag(max(min(starts), 0), TIME_END_NS), offset, is_effect=True)

@@ -26,12 +26,12 @@ def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> b
     counters[[Counters.FREE_CELLS, Counters.FREE_CELL]] = free
     free = _linked(members, members[:, Member.OWNER] == FREE_MEMBER, Member.LO)
     counters[[Counters.FREE_MEMBERS, Counters.FREE_MEMBER]] = free
-    places = close_threshold_gaps(cells)
-    if places.max(initial=-1) >= int(counters[Counters.ROWS]):
+    old_rows = close_threshold_gaps(cells)
+    if old_rows.max(initial=-1) >= int(counters[Counters.ROWS]):
         return False
-    rows[: len(places)] = rows[places]
-    rows[len(places) : int(counters[Counters.ROWS])] = 0
-    counters[Counters.ROWS] = len(places)
+    rows[: len(old_rows)] = rows[old_rows]
+    rows[len(old_rows) : int(counters[Counters.ROWS])] = 0
+    counters[Counters.ROWS] = len(old_rows)
     return True
 
 
@@ -49,8 +49,8 @@ def close_threshold_gaps(cells: Ints) -> Ints:
     before = ((links[owners] >> 32) & 0xFFFFFFFF) - 1
     after = np.cumsum(counts) - counts
     cells[owners, Cell.LINKS] = (links[owners] & 0xFFFFFFFF) | ((after + 1) << 32)
-    places: Ints = np.repeat(before - after, counts) + np.arange(counts.sum())
-    return places
+    old_rows: Ints = np.repeat(before - after, counts) + np.arange(counts.sum())
+    return old_rows
 
 
 def _linked(table: Ints, is_free: npt.NDArray[np.bool_], word: int) -> tuple[int, int]:
