@@ -17,7 +17,7 @@ from tallymark_runtime.catalogs.erasures import ErasureCatalog
 from tallymark_runtime.catalogs.zones import ZoneKeeper
 from tallymark_runtime.cluster.lease import LeaseKeeper, LeaseThread
 from tallymark_runtime.cluster.records import Node
-from tallymark_runtime.disk import reserved
+from tallymark_runtime.disk import Disk, reserved
 from tallymark_store import memory_budget
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.bills.calls import BillCalls
@@ -65,6 +65,8 @@ from tallymark_store.startup import OpenedData
 if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
 
+_Spawn = Callable[[Coroutine[Any, Any, None]], object]
+
 _READ_THREADS: Final = 2  # make long answers, beside the event loop
 _REMOTE_THREADS: Final = 4  # copy files to the archive's remote storage, and fetch them from there
 
@@ -78,10 +80,7 @@ class StoreParts(NamedTuple):
     lease: LeaseKeeper
     leased_keys: LeasedKeys
     archiving: Archiving
-    remote_threads: (
-        DedicatedThreads | None
-    )  # wait for the archive's remote storage; None: there is none, or a port has its threads
-    read_threads: DedicatedThreads | None  # make long answers; None: a port has its threads
+    remote_threads: DedicatedThreads | None  # None: there is no remote storage, or a port has the threads
     manifests: Manifests
     copies: HostedReplicas
     placement: Placement
@@ -92,10 +91,11 @@ class StoreParts(NamedTuple):
     checkpointer: Checkpointer
     purger: Purger
     verifier: FileVerifier
+    calls: Calls
+    read_threads: DedicatedThreads | None  # build long responses; None: a port has the threads
     threshold_watch: ThresholdWatch
     recounts: LedgerRecounts
     levels: ShiftedLevels
-    calls: Calls
 
     @property
     def archiver(self) -> Archiver | None:
@@ -110,6 +110,23 @@ class Erasures(NamedTuple):
     requested: dict[int, list[int]]  # their accounts by partition, in the order in which they came
 
 
+class _Base(NamedTuple):
+    """The arguments of `compose`, and the parts that most other parts need."""
+
+    config: StoreConfig
+    ports: Ports
+    opened: OpenedData
+    definitions: Definitions
+    erasures: Erasures
+    partition_count: int
+    store: Store
+    key_requests: KeyRequests
+    checkpoints: Disk
+    manifests: Manifests
+    pins: Pins
+    archiving: Archiving
+
+
 def compose(
     config: StoreConfig,
     ports: Ports,
@@ -120,7 +137,7 @@ def compose(
     address: str,
     failed: asyncio.Event,
     on_erasure: Callable[[], None],
-    spawn: Callable[[Coroutine[Any, Any, None]], object],
+    spawn: _Spawn,
 ) -> StoreParts:
     """Make the parts of a store. Nothing of it runs yet.
 
@@ -135,168 +152,26 @@ def compose(
         on_erasure: called when another store tells of an erasure; starts the purger.
         spawn: runs a coroutine until the store stops.
     """
-    clock, offload, identity, recovered = ports.clock, ports.offload, opened.identity, opened.recovered
-    partition_count = opened.cluster.partition_count
-    checkpoints = opened.disk.at("checkpoints")
-    id_bytes = memory_budget.ids_of(config.memory_bytes)
-
-    pins = Pins()
-    manifests = Manifests(checkpoints, recovered.partitions, recovered.manifests, pins, offload)
-    requests = KeyRequests()
-    snapshots: Snapshots  # made below: the store and `snapshots` need each other
-    store = Store(
-        StoreData(identity, recovered.wal, recovered.partitions, opened.file, opened.histories),
-        definitions,
-        ports,
-        msgspec.structs.replace(replica_config(config), lone_ticks=idle_factor(partition_count)),
-        keys=requests,
-        checkpoints=manifests,
-        snapshots=lambda: snapshots,
-        stopped=failed,
-    )
-    news = CoordinatorListener(store, requests, node_id=config.node_id)
-    coordination = Coordination(
-        ports.coordinator, node_id=config.node_id, partition_count=partition_count, news=news
-    )
-    lease = _make_lease(config, ports)
-    leased_keys = LeasedKeys(
-        ports.coordinator,
-        coordination,
-        identity=identity,
-        node=Node(
-            config.node_id,
-            address,
-            "store",
-            zone=config.zone,
-            mark=ports.mark,
-            knows_metric_sources=True,
-            knows_loads=True,
-            knows_features=True,
-            knows_sources_first=True,
-            knows_prices=True,
-            knows_plans=True,
-            knows_erasures=True,
-            knows_joins=True,
-            knows_amounts=True,
-            knows_moves=True,
-            knows_terms=True,
-            knows_operations=True,
-            copies_coordinator=config.copies_coordinator,
-            retention=(config.retention.daily_months, config.retention.months),
-        ),
-        sources=definitions.sources,
-        moving=ports.moving,
-        lease=lease,
-        requests=requests,
-        news=news,
-    )
+    base = _make_base(config, ports, opened, definitions, erasures, lambda: snapshots, failed)
+    store, archiving = base.store, base.archiving
+    news, coordination, lease, leased_keys = _make_coordination(base, address)
     remote_threads = None
     if config.archive_url and ports.dedicated_offload is None:
         remote_threads = DedicatedThreads(_REMOTE_THREADS, "archive-home")
-    # After an erasure or a move a store archives, whatever the setting says: its log lacks the archived
-    # events.
-    has_erased = bool(erasures.requested) or any(one.fold.erased.end for one in recovered.partitions.values())
-    must_archive = has_erased or bool(opened.cluster.moves)
-    archiving = Archiving(drops_log=config.recycle or must_archive, has_erasure=has_erased)
-    if config.archive or must_archive:
-        archiving.archiver = _make_archiver(config, ports, opened, store, remote_threads)
-
-    async def make_archiver() -> Archiver:
-        await offload(importlib.import_module, "tallymark_store.archive.archiver")  # takes long
-        return _make_archiver(config, ports, opened, store, remote_threads)
-
-    def run_archiver(archiver: Archiver) -> None:
-        for work in (archiver.archives.open_all(), *_work_of(archiver)):
-            spawn(work)
-
-    loans = Loans(store, manifests, pins, clock, archiving=archiving, offload=offload)
-    snapshots = Snapshots(
-        store,
-        manifests,
-        loans,
-        clock,
-        archiving=archiving,
-        on_erasure=on_erasure,
-        config=replica_config(config),
-        salt=opened.salt,
-        dedup_window_ns=opened.cluster.dedup_window_ns,
-        id_bytes=None if id_bytes is None else id_bytes // partition_count,
-        offload=offload,
+    make_archiver = partial(_make_archiver, base, remote_threads)
+    if config.archive or _must_archive(opened, has_erasure=archiving.has_erasure):
+        archiving.archiver = make_archiver()
+    loans = Loans(store, base.manifests, base.pins, ports.clock, archiving=archiving, offload=ports.offload)
+    snapshots: Snapshots = _make_snapshots(base, loans, on_erasure)
+    copies = _make_replicas(base, coordination, snapshots)
+    backups = Backups(
+        store, opened.disk, loans, archiving=archiving, new_token=ports.new_id, offload=ports.offload
     )
-    copies = HostedReplicas(
-        store,
-        coordination,
-        manifests,
-        snapshots,
-        node_id=config.node_id,
-        new_copy_id=ports.new_id,
-        report=ports.report,
+    checkpointer, spilling, capacity = _make_checkpointing(base, loans, spawn)
+    purger = _make_purger(base, checkpointer, snapshots, loans, make_archiver, spawn)
+    calls, read_threads, threshold_watch, recounts, levels = _make_calls(
+        base, lease, backups, checkpointer, capacity, purger
     )
-    backups = Backups(store, opened.disk, loans, archiving=archiving, new_token=ports.new_id, offload=offload)
-    id_budget = IdBudget(id_bytes)
-    checkpointer = Checkpointer(
-        store,
-        checkpoints,
-        manifests,
-        pins,
-        clock,
-        interval_s=config.checkpoint_interval_s,
-        events_max=config.checkpoint_events,
-        log_bytes_max=config.wal.log_bytes_max,
-        id_budget=id_budget,
-        archiving=archiving,
-        expire=loans.expire,
-        offload=offload,
-    )
-    spilling = Spilling(
-        store.partitions,
-        checkpoints,
-        pins,
-        budget_bytes=memory_budget.cells_of(config.memory_bytes),
-        alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
-        token=opened.token,
-        on_damage=store.report_damage,
-        aging=Aging(config.ages, clock, checkpointer.note_shrunk),
-        offload=offload,
-        reserve_bytes=config.wal.segment_bytes,
-    )
-    capacity = CapacityWatch(
-        store,
-        ports,
-        opened.disk,
-        manifests,
-        archiving,
-        memory_bytes=config.memory_bytes,
-        use_room=partial(_divide_room, spilling, id_budget, archiving),
-        spawn=spawn,
-    )
-    purger = Purger(
-        store,
-        erasures.requested,
-        archiving,
-        checkpointer,
-        manifests,
-        make_archiver=make_archiver,
-        run_archiver=run_archiver,
-        is_receiving=snapshots.is_receiving,
-        expire=loans.expire,
-        report=ports.report,
-        offload=offload,
-    )
-    read_threads = None if ports.dedicated_offload is not None else DedicatedThreads(_READ_THREADS, "reads")
-    reads = PartitionReads(
-        store,
-        definitions.metrics,
-        clock,
-        archiving=archiving,
-        offload=offload,
-        aside=read_threads or ports.dedicated_offload or offload,
-    )
-    read_calls = ReadCalls(store, reads, definitions.metrics, clock, lease)
-    tools = Tools(store, reads, offload, ports.rng)
-    recounts, corrections = LedgerRecounts(tools), CorrectionCalls(tools, lease)
-    single_changes = SingleChanges(store, read_calls, ports.rng)
-    levels = ShiftedLevels(store, reads, single_changes.restore_levels)
     return StoreParts(
         store=store,
         news=news,
@@ -305,14 +180,13 @@ def compose(
         leased_keys=leased_keys,
         archiving=archiving,
         remote_threads=remote_threads,
-        read_threads=read_threads,
-        manifests=manifests,
+        manifests=base.manifests,
         copies=copies,
         placement=Placement(
             ports.coordinator,
             coordination,
             copies,
-            partition_count=partition_count,
+            partition_count=base.partition_count,
             replication_factor=config.replication_factor,
         ),
         snapshots=snapshots,
@@ -321,40 +195,276 @@ def compose(
         capacity=capacity,
         checkpointer=checkpointer,
         purger=purger,
-        verifier=FileVerifier(store, manifests, archiving, ports.rng, offload),
-        threshold_watch=ThresholdWatch(store, reads),
+        verifier=FileVerifier(store, base.manifests, archiving, ports.rng, ports.offload),
+        calls=calls,
+        read_threads=read_threads,
+        threshold_watch=threshold_watch,
         recounts=recounts,
         levels=levels,
-        calls=Calls(
-            store,
-            read_calls,
-            NameCalls(
-                store,
-                lease,
-                partition_count=partition_count,
-                names_max=-(-config.account_names_max // partition_count),
-                offload=offload,
-            ),
-            StatusCalls(store, checkpointer, pins, capacity, node_id=config.node_id, offload=offload),
-            backups,
-            definitions.sources,
-            EntitlementCalls(store, lease, recounts, reads, corrections, ports.rng),
-            WithdrawalCalls(store, ports.rng),
-            corrections,
-            ErasureCalls(store, *erasures, purger, partition_count=partition_count),
-            single_changes,
-            BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
-            RetentionCalls(store, reads, corrections, config.retention, checkpointer.ask),
-        ),
     )
 
 
-def _divide_room(spilling: Spilling, id_budget: IdBudget, archiving: Archiving, room_bytes: int) -> None:
-    """Give each kind of spillable state its share of some memory."""
-    spilling.use_budgets(memory_budget.cells_of(room_bytes) or 0, memory_budget.alerts_of(room_bytes) or 0)
-    id_budget.limit_bytes = memory_budget.ids_of(room_bytes)
+def _make_base(
+    config: StoreConfig,
+    ports: Ports,
+    opened: OpenedData,
+    definitions: Definitions,
+    erasures: Erasures,
+    snapshots: Callable[[], Snapshots],
+    failed: asyncio.Event,
+) -> _Base:
+    """Make the store itself. It gets `snapshots` as a function, because the two need each other."""
+    recovered, partition_count = opened.recovered, opened.cluster.partition_count
+    checkpoints, pins, requests = opened.disk.at("checkpoints"), Pins(), KeyRequests()
+    manifests = Manifests(checkpoints, recovered.partitions, recovered.manifests, pins, ports.offload)
+    store = Store(
+        StoreData(opened.identity, recovered.wal, recovered.partitions, opened.file, opened.histories),
+        definitions,
+        ports,
+        msgspec.structs.replace(replica_config(config), lone_ticks=idle_factor(partition_count)),
+        keys=requests,
+        checkpoints=manifests,
+        snapshots=snapshots,
+        stopped=failed,
+    )
+    has_erasure = bool(erasures.requested) or any(
+        one.fold.erased.end for one in recovered.partitions.values()
+    )
+    drops_log = config.recycle or _must_archive(opened, has_erasure=has_erasure)
+    archiving = Archiving(drops_log=drops_log, has_erasure=has_erasure)
+    return _Base(
+        config,
+        ports,
+        opened,
+        definitions,
+        erasures,
+        partition_count,
+        store,
+        requests,
+        checkpoints,
+        manifests,
+        pins,
+        archiving,
+    )
+
+
+def _must_archive(opened: OpenedData, *, has_erasure: bool) -> bool:
+    """Return whether an archive is required: after an erasure or a move, the log lacks archived events."""
+    return has_erasure or bool(opened.cluster.moves)
+
+
+def _make_coordination(
+    base: _Base, address: str
+) -> tuple[CoordinatorListener, Coordination, LeaseKeeper, LeasedKeys]:
+    """Make the parts that follow the coordinator, and that hold this store's lease and keys there."""
+    config, ports = base.config, base.ports
+    news = CoordinatorListener(base.store, base.key_requests, node_id=config.node_id)
+    coordination = Coordination(
+        ports.coordinator, node_id=config.node_id, partition_count=base.partition_count, news=news
+    )
+    lease = _make_lease(config, ports)
+    leased_keys = LeasedKeys(
+        ports.coordinator,
+        coordination,
+        identity=base.opened.identity,
+        node=_node_record(config, ports, address),
+        sources=base.definitions.sources,
+        moving=ports.moving,
+        lease=lease,
+        requests=base.key_requests,
+        news=news,
+    )
+    return news, coordination, lease, leased_keys
+
+
+def _node_record(config: StoreConfig, ports: Ports, address: str) -> Node:
+    return Node(
+        config.node_id,
+        address,
+        "store",
+        zone=config.zone,
+        mark=ports.mark,
+        knows_metric_sources=True,
+        knows_loads=True,
+        knows_features=True,
+        knows_sources_first=True,
+        knows_prices=True,
+        knows_plans=True,
+        knows_erasures=True,
+        knows_joins=True,
+        knows_amounts=True,
+        knows_moves=True,
+        knows_terms=True,
+        knows_operations=True,
+        copies_coordinator=config.copies_coordinator,
+        retention=(config.retention.daily_months, config.retention.months),
+    )
+
+
+def _make_snapshots(base: _Base, loans: Loans, on_erasure: Callable[[], None]) -> Snapshots:
+    config, ports, opened = base.config, base.ports, base.opened
+    id_bytes = memory_budget.ids_of(config.memory_bytes)
+    return Snapshots(
+        base.store,
+        base.manifests,
+        loans,
+        ports.clock,
+        archiving=base.archiving,
+        on_erasure=on_erasure,
+        config=replica_config(config),
+        salt=opened.salt,
+        dedup_window_ns=opened.cluster.dedup_window_ns,
+        id_bytes=None if id_bytes is None else id_bytes // base.partition_count,
+        offload=ports.offload,
+    )
+
+
+def _make_replicas(base: _Base, coordination: Coordination, snapshots: Snapshots) -> HostedReplicas:
+    return HostedReplicas(
+        base.store,
+        coordination,
+        base.manifests,
+        snapshots,
+        node_id=base.config.node_id,
+        new_copy_id=base.ports.new_id,
+        report=base.ports.report,
+    )
+
+
+def _make_checkpointing(
+    base: _Base, loans: Loans, spawn: _Spawn
+) -> tuple[Checkpointer, Spilling, CapacityWatch]:
+    """Make the parts that write state to files, and the watch that divides memory among them."""
+    config, ports, opened = base.config, base.ports, base.opened
+    id_budget = IdBudget(memory_budget.ids_of(config.memory_bytes))
+    checkpointer = Checkpointer(
+        base.store,
+        base.checkpoints,
+        base.manifests,
+        base.pins,
+        ports.clock,
+        interval_s=config.checkpoint_interval_s,
+        events_max=config.checkpoint_events,
+        log_bytes_max=config.wal.log_bytes_max,
+        id_budget=id_budget,
+        archiving=base.archiving,
+        expire=loans.expire,
+        offload=ports.offload,
+    )
+    spilling = Spilling(
+        base.store.partitions,
+        base.checkpoints,
+        base.pins,
+        budget_bytes=memory_budget.cells_of(config.memory_bytes),
+        alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
+        token=opened.token,
+        on_damage=base.store.report_damage,
+        aging=Aging(config.ages, ports.clock, checkpointer.note_shrunk),
+        offload=ports.offload,
+        reserve_bytes=config.wal.segment_bytes,
+    )
+    capacity = CapacityWatch(
+        base.store,
+        ports,
+        opened.disk,
+        base.manifests,
+        base.archiving,
+        memory_bytes=config.memory_bytes,
+        use_room=partial(_divide_memory, spilling, id_budget, base.archiving),
+        spawn=spawn,
+    )
+    return checkpointer, spilling, capacity
+
+
+def _make_purger(
+    base: _Base,
+    checkpointer: Checkpointer,
+    snapshots: Snapshots,
+    loans: Loans,
+    new_archiver: Callable[[], Archiver],
+    spawn: _Spawn,
+) -> Purger:
+    """Make the purger, which starts an archiver at the first erasure if the store has none."""
+
+    async def make_archiver() -> Archiver:
+        await base.ports.offload(importlib.import_module, "tallymark_store.archive.archiver")  # takes long
+        return new_archiver()
+
+    def run_archiver(archiver: Archiver) -> None:
+        for work in (archiver.archives.open_all(), *_work_of(archiver)):
+            spawn(work)
+
+    return Purger(
+        base.store,
+        base.erasures.requested,
+        base.archiving,
+        checkpointer,
+        base.manifests,
+        make_archiver=make_archiver,
+        run_archiver=run_archiver,
+        is_receiving=snapshots.is_receiving,
+        expire=loans.expire,
+        report=base.ports.report,
+        offload=base.ports.offload,
+    )
+
+
+def _make_calls(
+    base: _Base,
+    lease: LeaseKeeper,
+    backups: Backups,
+    checkpointer: Checkpointer,
+    capacity: CapacityWatch,
+    purger: Purger,
+) -> tuple[Calls, DedicatedThreads | None, ThresholdWatch, LedgerRecounts, ShiftedLevels]:
+    """Make the handlers of calls, and the background work that reads partitions as they do."""
+    config, ports, definitions, store = base.config, base.ports, base.definitions, base.store
+    clock, offload, partition_count = ports.clock, ports.offload, base.partition_count
+    read_threads = None if ports.dedicated_offload is not None else DedicatedThreads(_READ_THREADS, "reads")
+    reads = PartitionReads(
+        store,
+        definitions.metrics,
+        clock,
+        archiving=base.archiving,
+        offload=offload,
+        aside=read_threads or ports.dedicated_offload or offload,
+    )
+    read_calls = ReadCalls(store, reads, definitions.metrics, clock, lease)
+    tools = Tools(store, reads, offload, ports.rng)
+    recounts, corrections = LedgerRecounts(tools), CorrectionCalls(tools, lease)
+    single_changes = SingleChanges(store, read_calls, ports.rng)
+    levels = ShiftedLevels(store, reads, single_changes.restore_levels)
+    threshold_watch = ThresholdWatch(store, reads)
+    calls = Calls(
+        store,
+        read_calls,
+        NameCalls(
+            store,
+            lease,
+            partition_count=partition_count,
+            names_max=-(-config.account_names_max // partition_count),
+            offload=offload,
+        ),
+        StatusCalls(store, checkpointer, base.pins, capacity, node_id=config.node_id, offload=offload),
+        backups,
+        definitions.sources,
+        EntitlementCalls(store, lease, recounts, reads, corrections, ports.rng),
+        WithdrawalCalls(store, ports.rng),
+        corrections,
+        ErasureCalls(store, *base.erasures, purger, partition_count=partition_count),
+        single_changes,
+        BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
+        RetentionCalls(store, reads, corrections, config.retention, checkpointer.ask),
+    )
+    return calls, read_threads, threshold_watch, recounts, levels
+
+
+def _divide_memory(spilling: Spilling, id_budget: IdBudget, archiving: Archiving, size_bytes: int) -> None:
+    """Give each kind of spillable state its portion of some memory."""
+    spilling.use_budgets(memory_budget.cells_of(size_bytes) or 0, memory_budget.alerts_of(size_bytes) or 0)
+    id_budget.limit_bytes = memory_budget.ids_of(size_bytes)
     if archiving.archiver is not None:
-        archiving.archiver.reader_memory.use_budget(memory_budget.footers_of(room_bytes))
+        archiving.archiver.reader_memory.use_budget(memory_budget.footers_of(size_bytes))
 
 
 def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
@@ -363,21 +473,15 @@ def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
     return LeaseThread(ports.coordinator, ports.lease_coordinator, ports.clock, config.lease_ttl_s)
 
 
-def _make_archiver(
-    config: StoreConfig,
-    ports: Ports,
-    opened: OpenedData,
-    store: Store,
-    remote_threads: DedicatedThreads | None,
-) -> Archiver:
+def _make_archiver(base: _Base, remote_threads: DedicatedThreads | None) -> Archiver:
     # Late: a store without an archive needs none of it, and it takes long to import.
     from tallymark_store.archive.archiver import Archiver
     from tallymark_store.archive.remote_storage import RemoteStorage
 
-    url = config.archive_url
+    config, ports, url = base.config, base.ports, base.config.archive_url
     return Archiver(
-        store,
-        opened.disk.at("archive"),
+        base.store,
+        base.opened.disk.at("archive"),
         ports.clock,
         events=config.archive_events,
         interval_s=config.archive_interval_s,
@@ -398,7 +502,7 @@ def running_work(
     store, archiver = parts.store, parts.archiver
 
     def may_change_clocks() -> bool:
-        """Return whether this store leads partitions, all of them by rules that let metrics get other clock changes."""
+        """Return whether this store leads partitions, and all of them accept updates of time zones."""
         leading = [partition for partition in store.partitions.values() if partition.epoch > 0]
         return bool(leading) and all(accepts_zone_updates(partition) for partition in leading)
 
