@@ -18,7 +18,7 @@ typedef struct {
         int64_t size); /* mends fields that nearly every mutation breaks; NULL: there are none */
 } fuzz_target;
 
-extern const fuzz_target CHUNKS, PAYLOADS, RECORDS, ARCHIVE_TEXTS, ID_FILES, UNIT_FILES, SNAPSHOTS;
+extern const fuzz_target CHUNKS, PAYLOADS, RECORDS, ARCHIVE_TEXTS, ID_FILES, CELL_FILES, SNAPSHOTS;
 
 /* Return the target of a name, NULL if there is none; and the `number`-th one, NULL behind the last one. */
 const fuzz_target *find_target(const char *name);

@@ -75,7 +75,7 @@ static uint64_t archive(
         .wide = room((WIDE_SET + 1) * n, sizeof(int64_t)),
         .narrow = room((NARROW_TEXT_KIND + 1) * n, 1),
         .room = n,
-        .places = room(n, sizeof(tm_text_places)),
+        .places = room(n, sizeof(tm_text_spans)),
         .sets = room(n, sizeof(tm_interval)),
         .memo = room(n, sizeof(int64_t)),
         .metrics = room(columns->metrics, sizeof(int64_t)),
@@ -103,7 +103,7 @@ static uint64_t archive(
 static int64_t list(
     const uint8_t *data, int64_t size, const tm_record *record, int64_t metrics, uint64_t *digest) {
     enum { PAGE = 7 };
-    const tm_event_choice choice = {
+    const tm_event_filter choice = {
         .all_accounts = 1, .all_metrics = 1, .start = INT64_MIN, .end = INT64_MAX};
     uint8_t *match = room(metrics, 1);
     tm_hit *hits = room(PAGE, sizeof *hits);
@@ -123,7 +123,7 @@ static int64_t list(
 
 static int64_t count_refused(
     const uint8_t *data, int64_t size, const tm_record *record, const tm_columns *columns) {
-    const tm_event_choice choice = {
+    const tm_event_filter choice = {
         .account = account_of(data, columns, 0), .start = INT64_MIN, .end = INT64_MAX};
     int64_t *counts = room(256, sizeof *counts), refused = 0;
     must(tm_count_refused(data, size, record, 1, &choice, NULL, 0, room(columns->metrics, 1), counts) == -1);

@@ -13,14 +13,14 @@ typedef struct {
     int64_t cells;
     int64_t members;
     int64_t rows;
-} figures;
+} stats;
 
 static bool is_number(int64_t number, int64_t size) {
     return number >= 0 && number <= size;
 }
 
 /* Take over the arrays, with room for one more event of each cell. */
-static totals restore(const uint8_t *data, figures saved) {
+static totals restore(const uint8_t *data, stats saved) {
     totals_capacity rooms = {.cells = 3 * saved.cells,
         .members = saved.members + saved.cells,
         .rows = saved.rows + 2 * saved.cells,
@@ -91,21 +91,21 @@ static uint64_t evict(const totals *state) {
     int32_t *sizes = room(cells, sizeof *sizes);
     tm_count_set_entries(fold, 0, members, sizes, cells);
     tm_cell *records = room(records_max, sizeof *records);
-    tm_unit *units = room(cells, sizeof *units);
-    int64_t *set_units = room(cells, sizeof *set_units),
+    tm_cell_group *groups = room(cells, sizeof *groups);
+    int64_t *set_groups = room(cells, sizeof *set_groups),
             *entry_rows = room(2 * records_max, sizeof *entry_rows);
-    const tm_cut all = {.log_time = INT64_MAX, .over = INT64_MAX, .open = INT64_MAX};
+    const tm_cutoff all = {.log_time = INT64_MAX, .over = INT64_MAX, .open = INT64_MAX};
     int64_t counts[2] = {0, 0};
-    must(tm_collect_units(fold, &state->schemas, 0, cells, &all, records, records_max, units, cells,
-             records_max, sizes, cells, set_units, counts) == cells);
-    tm_copy_set_entries(fold, 0, members, set_units, cells, units, records, entry_rows);
-    int64_t evicted = tm_evict_units(fold, &state->schemas, units, 0, counts[1], records, entry_rows);
+    must(tm_collect_groups(fold, &state->schemas, 0, cells, &all, records, records_max, groups, cells,
+             records_max, sizes, cells, set_groups, counts) == cells);
+    tm_copy_set_entries(fold, 0, members, set_groups, cells, groups, records, entry_rows);
+    int64_t evicted = tm_evict_groups(fold, &state->schemas, groups, 0, counts[1], records, entry_rows);
     return join(join_bytes(0, records, counts[0] * (int64_t)sizeof *records), (uint64_t)evicted);
 }
 
 static uint64_t run(const uint8_t *data, int64_t size) {
     if (size < HEAD_BYTES) return 0;
-    figures saved = {get_i64(data), get_i64(data + 8), get_i64(data + 16)};
+    stats saved = {get_i64(data), get_i64(data + 8), get_i64(data + 16)};
     if (!is_number(saved.cells, size) || !is_number(saved.members, size) || !is_number(saved.rows, size))
         return 0;
     int64_t arrays = saved.cells * (int64_t)sizeof(tm_cell) + saved.members * (int64_t)sizeof(tm_member) +

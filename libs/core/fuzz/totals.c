@@ -37,24 +37,24 @@ tm_schemas fixed_schemas(void) {
 }
 
 static tm_index new_index(int64_t capacity) {
-    tm_index_figures *figures = room(1, sizeof *figures);
-    for (int s = 0; s < INDEX_SHARDS; s++) figures->shards[s].capacity = capacity;
-    figures->stride = capacity;
-    return (tm_index){room(INDEX_SHARDS * capacity, sizeof(uint64_t)), figures};
+    tm_index_stats *stats = room(1, sizeof *stats);
+    for (int s = 0; s < INDEX_SHARDS; s++) stats->shards[s].capacity = capacity;
+    stats->stride = capacity;
+    return (tm_index){room(INDEX_SHARDS * capacity, sizeof(uint64_t)), stats};
 }
 
 static void make_room_in_index(tm_index *index) {
-    tm_index_figures *figures = index->figures;
-    if (figures->full == 0) return;
-    must(figures->full == INDEX_FULL);
-    figures->full = 0;
-    int64_t before = figures->stride, capacity = 2 * before;
+    tm_index_stats *stats = index->stats;
+    if (stats->full == 0) return;
+    must(stats->full == INDEX_FULL);
+    stats->full = 0;
+    int64_t before = stats->stride, capacity = 2 * before;
     uint64_t *entries = room(INDEX_SHARDS * capacity, sizeof *entries);
     for (int64_t s = 0; s < INDEX_SHARDS; s++) {
         tm_fill_index_shard(entries + s * capacity, capacity, index->entries + s * before, before);
-        figures->shards[s].capacity = capacity;
+        stats->shards[s].capacity = capacity;
     }
-    figures->stride = capacity;
+    stats->stride = capacity;
     index->entries = entries;
 }
 

@@ -146,7 +146,7 @@ def _snapshot(fold: Fold) -> bytes:
     return struct.pack("<4q", *counts, 0) + b"".join(arrays)
 
 
-def _unit_file(fold: Fold) -> bytes:
+def _cell_file(fold: Fold) -> bytes:
     """Move all cells to a file. Return its blocks."""
     *_, sizes = cold_groups.set_sizes(fold)
     piece = SpillBatch(np.array([HIGHEST] * 3), fold.state.cell_rows)
@@ -187,7 +187,7 @@ def _inputs() -> Iterator[tuple[str, dict[str, bytes]]]:
     yield "id_files", {"renewals": _ids()}
     fold = _fold(payloads)
     yield "snapshots", {"mixed": _snapshot(fold)}
-    yield "unit_files", {"mixed": _unit_file(fold)}
+    yield "cell_files", {"mixed": _cell_file(fold)}
 
 
 def main() -> None:

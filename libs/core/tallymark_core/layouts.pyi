@@ -149,7 +149,7 @@ class SentChunk:
     FIRST_SENT_NS: int
     WORDS: int
 
-class Moment:
+class AppendContext:
     BASE_OFFSET: int
     APPEND_NS: int
     SEALING_NS: int
@@ -247,7 +247,7 @@ class Counters:
     UNCOUNTED_FROM: int
     WORDS: int
 
-class UnitBlock:
+class CellBlock:
     RECORDS: int
     RECORDS_ACCOUNT: int
     RECORDS_START: int
@@ -273,7 +273,7 @@ class UnitBlock:
     ZEROS: int
     WORDS: int
 
-class UnitName:
+class GroupName:
     KIND: int
     ACCOUNT: int
     START: int
@@ -286,7 +286,7 @@ class StoredMember:
     OFFSET: int
     WORDS: int
 
-class UnitFile:
+class CellFileView:
     BLOCKS: int
     RECORDS: int
     BLOCK_COUNT: int
@@ -329,7 +329,7 @@ class DimensionCounters:
     POOL_BYTES: int
     WORDS: int
 
-class Choice:
+class FilterCode:
     DIMENSION: int
     CODE: int
     WORDS: int
@@ -368,7 +368,7 @@ class Batch:
     SLOTS_END: int
     WORDS: int
 
-class Unit:
+class CellGroup:
     NAME: int
     NAME_KIND: int
     NAME_ACCOUNT: int
@@ -380,7 +380,7 @@ class Unit:
     MEMBERS: int
     WORDS: int
 
-class Cut:
+class Cutoff:
     LOG_TIME: int
     OVER: int
     OPEN: int
@@ -389,9 +389,9 @@ class Cut:
     OWN_MONTHS_BEFORE: int
     WORDS: int
 
-class UnitFileFigures:
+class CellFileStats:
     RECORDS: int
-    UNITS: int
+    GROUPS: int
     LAST: int
     LAST_KIND: int
     LAST_ACCOUNT: int
@@ -399,7 +399,7 @@ class UnitFileFigures:
     FIRST_START: int
     WORDS: int
 
-class WantedUnits:
+class WantedGroups:
     FILE: int
     FIRST: int
     FIRST_KIND: int
@@ -408,7 +408,7 @@ class WantedUnits:
     LAST_START: int
     WORDS: int
 
-class Use:
+class WindowUsage:
     USED: int
     USED_LO: int
     USED_HI: int
@@ -426,7 +426,7 @@ class AlertState:
     THRESHOLDS_HASH: int
     WORDS: int
 
-class History:
+class RecountState:
     CHANGED_NS: int
     MEASURED_NS: int
     USAGE: int
@@ -1055,7 +1055,7 @@ class Scan:
     STATE: int
     WORDS: int
 
-class EventChoice:
+class EventFilter:
     ACCOUNT: int
     ALL_ACCOUNTS: int
     UID: int
@@ -1117,17 +1117,17 @@ class BucketPlan:
     TAIL_END: int
     WORDS: int
 
-class Numbers:
+class Int64Column:
     VALUES: int
     STEP: int
     WORDS: int
 
-class Places:
+class Int32Column:
     VALUES: int
     STEP: int
     WORDS: int
 
-class Bytes:
+class Int8Column:
     VALUES: int
     STEP: int
     WORDS: int
@@ -1185,7 +1185,7 @@ class CodeTable:
     INDEX_SIZE: int
     WORDS: int
 
-class TextPlaces:
+class TextSpans:
     ID: int
     ID_START: int
     ID_END: int
@@ -1196,7 +1196,7 @@ class TextPlaces:
 
 class DecodingState:
     ROWS: int
-    PLACES: int
+    RUN_ROWS: int
     SETS: int
     SETS_BEFORE: int
     ID_BYTES: int
@@ -1208,7 +1208,7 @@ class Decoding:
     WIDE: int
     NARROW: int
     ROOM: int
-    PLACES: int
+    SPANS: int
     SETS: int
     MEMO: int
     METRICS: int

@@ -331,10 +331,10 @@ class Signatures:
         /,
     ) -> None: ...
     def accounts_of_records(self, file: Pointer, first: int, end: int, accounts: Pointer, /) -> int: ...
-    def load_unit(
+    def load_group(
         self, fold: Pointer, file: int, record: int, length: int, done: int, combination_count: int, /
     ) -> int: ...
-    def copy_units(
+    def copy_groups(
         self,
         fold: Pointer,
         schemas: Pointer,
@@ -348,13 +348,13 @@ class Signatures:
         copy: Pointer,
         /,
     ) -> int: ...
-    def count_hidden_units(self, fold: Pointer, rows: int, counts: Pointer, /) -> bool: ...
+    def count_hidden_groups(self, fold: Pointer, rows: int, counts: Pointer, /) -> bool: ...
     def first_of_kind(self, file: Pointer, kind: int, /) -> int: ...
     def find_damaged_block(self, file: Pointer, first: int, end: int, /) -> int: ...
     def ends_of_cells(
         self, fold: Pointer, schemas: Pointer, rows: Pointer, count: int, ends: Pointer, touched: Pointer, /
     ) -> None: ...
-    def collect_units(
+    def collect_groups(
         self,
         fold: Pointer,
         schemas: Pointer,
@@ -363,12 +363,12 @@ class Signatures:
         cut: Pointer,
         records: Pointer,
         record_capacity: int,
-        units: Pointer,
-        unit_capacity: int,
-        unit_records_max: int,
+        groups: Pointer,
+        group_capacity: int,
+        group_records_max: int,
         set_sizes: Pointer,
         size_count: int,
-        set_units: Pointer,
+        set_groups: Pointer,
         counts: Pointer,
         /,
     ) -> int: ...
@@ -380,31 +380,31 @@ class Signatures:
         fold: Pointer,
         first: int,
         end: int,
-        set_units: Pointer,
+        set_groups: Pointer,
         set_count: int,
-        units: Pointer,
+        groups: Pointer,
         records: Pointer,
         entry_rows: Pointer,
         /,
     ) -> None: ...
-    def evict_units(
+    def evict_groups(
         self,
         fold: Pointer,
         schemas: Pointer,
-        units: Pointer,
+        groups: Pointer,
         first: int,
         end: int,
         records: Pointer,
         entry_rows: Pointer,
         /,
     ) -> int: ...
-    def drop_units(self, fold: Pointer, floors: Pointer, floor_count: int, /) -> bool: ...
+    def drop_groups(self, fold: Pointer, floors: Pointer, floor_count: int, /) -> bool: ...
     def copy_used_rows(
         self, fold: Pointer, cells: Pointer, members: Pointer, rows: Pointer, new_rows: Pointer, /
     ) -> int: ...
-    def gather_units(
+    def gather_groups(
         self,
-        units: Pointer,
+        groups: Pointer,
         order: Pointer,
         first: int,
         end: int,
@@ -414,20 +414,20 @@ class Signatures:
         count: Pointer,
         /,
     ) -> int: ...
-    def pack_units(
+    def pack_groups(
         self,
         records: Pointer,
         count: int,
         blocks: Pointer,
         first_block: int,
-        figures: Pointer,
+        stats: Pointer,
         index: Pointer,
         filter: Pointer,
         filter_lines: int,
         /,
     ) -> None: ...
-    def seal_last_block(self, blocks: Pointer, first_block: int, figures: Pointer, /) -> None: ...
-    def merge_units(
+    def seal_last_block(self, blocks: Pointer, first_block: int, stats: Pointer, /) -> None: ...
+    def merge_groups(
         self,
         files: Pointer,
         file_count: int,
@@ -477,7 +477,7 @@ class Signatures:
         room: int,
         /,
     ) -> int: ...
-    def blocks_of_units(self, files: Pointer, wanted: Pointer, count: int, blocks: Pointer, /) -> None: ...
+    def blocks_of_groups(self, files: Pointer, wanted: Pointer, count: int, blocks: Pointer, /) -> None: ...
     def draw_events(
         self,
         data: Pointer,
@@ -894,10 +894,10 @@ class Signatures:
         self, data: Pointer, size: int, records: Pointer, count: int, codes: Pointer, to: Pointer, /
     ) -> int: ...
     def write_ids(
-        self, data: Pointer, places: Pointer, count: int, pool: Pointer, ends: Pointer, /
+        self, data: Pointer, spans: Pointer, count: int, pool: Pointer, ends: Pointer, /
     ) -> int: ...
     def write_texts(
-        self, data: Pointer, places: Pointer, count: int, pool: Pointer, ends: Pointer, /
+        self, data: Pointer, spans: Pointer, count: int, pool: Pointer, ends: Pointer, /
     ) -> int: ...
     def copy_sets(self, data: Pointer, sets: Pointer, count: int, pool: Pointer, /) -> None: ...
     def number_sets(

@@ -17,7 +17,7 @@ RUNS = {
     "payloads": 8_000,
     "records": 10_000,
     "snapshots": 25_000,
-    "unit_files": 15_000,
+    "cell_files": 15_000,
 }
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

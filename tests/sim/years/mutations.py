@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from tallymark_core.layouts import Cut
+from tallymark_core.layouts import Cutoff
 from tallymark_store.checkpoints import spill_merger
 from tallymark_store.checkpoints.file_verifier import FileVerifier
 from tallymark_store.fold import retention
@@ -77,7 +77,7 @@ def _keep_billing_months() -> list[Patch]:
 
     def cut(self: Ages, now_ns: int) -> Any:
         found = original(self, now_ns)
-        found[Cut.OWN_MONTHS_BEFORE] = 0
+        found[Cutoff.OWN_MONTHS_BEFORE] = 0
         return found
 
     return [(Ages, "cut", cut)]

@@ -41,7 +41,7 @@ class EventsCursor:
         self.found: list[tuple[int, EventRecord]] = []
         self._files = files
         self._wanted = wanted
-        self._choice = core.structures["event_choice"](
+        self._choice = core.structures["event_filter"](
             account=wanted.account or 0,
             all_accounts=int(wanted.account is None),
             uid=wanted.uid or 0,

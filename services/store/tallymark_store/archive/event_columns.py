@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import DecodingState, Record, SetEntry, TextPlaces
+from tallymark_core.layouts import DecodingState, Record, SetEntry, TextSpans
 from tallymark_core.library import core
 from tallymark_store.archive import column_fields as k
 from tallymark_store.archive.lazy_arrow import pa, pc
@@ -138,15 +138,15 @@ class Slice:
         counts = records[:, Record.COUNT]
         events = int(counts.sum())
         names, state = self._names, self._state
-        places: IntArray = np.empty((events, TextPlaces.WORDS), np.int64)
+        places: IntArray = np.empty((events, TextSpans.WORDS), np.int64)
         sets: IntArray = np.empty((events, 2), np.int64)
         memo: IntArray = np.full(int(counts.max(initial=0)), -1, np.int64)
-        state[DecodingState.PLACES] = state[DecodingState.SETS] = 0
+        state[DecodingState.RUN_ROWS] = state[DecodingState.SETS] = 0
         columns = core.structures["decoding"](
             wide=self._wide,
             narrow=self._narrow,
             room=self._wide.shape[1],
-            places=places,
+            spans=places,
             sets=sets,
             memo=memo,
             metrics=self._slots,
@@ -156,7 +156,7 @@ class Slice:
         if status != k.DONE:
             why = "it is malformed" if status == k.MALFORMED else "it names a metric that doesn't exist"
             raise MalformedError(why, int(records[state[DecodingState.RECORD], Record.BODY]))
-        places = places[: state[DecodingState.PLACES]]
+        places = places[: state[DecodingState.RUN_ROWS]]
         self._ids.append(self._strings(core.write_ids, data, places, int(state[DecodingState.ID_BYTES])))
         self._texts.append(
             self._strings(core.write_texts, data, places, int(state[DecodingState.TEXT_BYTES]))

@@ -13,7 +13,7 @@ import itertools
 import logging
 from collections.abc import Callable, Iterator, Sequence
 
-from tallymark_core.layouts import Cut
+from tallymark_core.layouts import Cutoff
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, spilled_files
@@ -137,7 +137,7 @@ class SpillMerger:
         alerts.files.remove_below(alerts.first)
         for month in _by_month(alerts.files.files):
             is_small = month[-1].end - month[0].start <= MERGED_ALERTS_MAX
-            if len(month) > 1 and is_small and month[0].month < cut[Cut.PERIODS_UNTIL]:
+            if len(month) > 1 and is_small and month[0].month < cut[Cutoff.PERIODS_UNTIL]:
                 await self._join_alerts(partition, month)
 
     async def _remove_dropped(self, partition: Partition) -> None:

@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tallymark_core.layouts import Cut, Unit
+from tallymark_core.layouts import CellGroup, Cutoff
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.system.clock import Clock
@@ -210,7 +210,7 @@ class Spilling:
         """Spill a partition's old months, settle their files, and keep the filters of the other months only."""
         fold = partition.fold
         await self.spill_below(partition, cut, is_warm=False)
-        while count := fold.alerts.oldest_month(int(cut[Cut.PERIODS_UNTIL])):
+        while count := fold.alerts.oldest_month(int(cut[Cutoff.PERIODS_UNTIL])):
             if not await self._spill_alerts(partition, count):
                 break
         await self.merger.settle(partition, cut)
@@ -303,7 +303,7 @@ class Spilling:
             for _ in cold_groups.collect_sets(fold, batch):
                 await self._pause(partition)
             for groups in months:
-                what = batch.sorted_records(groups), int(groups[:, Unit.LENGTH].sum()), len(groups)
+                what = batch.sorted_records(groups), int(groups[:, CellGroup.LENGTH].sum()), len(groups)
                 async with self._writer.cells(partition, *what, is_warm=is_warm) as file:
                     if fold.state.floors is not floors:
                         return  # the file may have units that retention has deleted meanwhile

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Cell, Counters, Cut
+from tallymark_core.layouts import Cell, Counters, Cutoff
 from tallymark_core.library import core
 from tallymark_store.fold.files.cell_files import GROUP_RECORDS_MAX, SpillBatch
 from tallymark_store.fold.fold import Fold
@@ -48,28 +48,28 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
     wanted = math.ceil(fraction * total)
     over = np.sort(touched[is_over])
     if wanted <= len(over) and fraction < 1.0:
-        cut[Cut.OVER] = over[max(wanted - 1, 0)] + 1 if len(over) else 0
+        cut[Cutoff.OVER] = over[max(wanted - 1, 0)] + 1 if len(over) else 0
         return cut
-    cut[Cut.OVER] = _HIGHEST
+    cut[Cutoff.OVER] = _HIGHEST
     still_open = np.sort(touched[is_open])
     wanted = min(wanted - len(over), len(still_open))
     if wanted > 0:
-        cut[Cut.OPEN] = still_open[wanted - 1] + 1
+        cut[Cutoff.OPEN] = still_open[wanted - 1] + 1
     if fraction >= 1.0:
-        cut[Cut.OPEN] = _HIGHEST
+        cut[Cutoff.OPEN] = _HIGHEST
     return cut
 
 
 def cutoff_for_ended(log_time_ns: int) -> Ints:
     """Return the cutoff that spills every day and period that has ended."""
     cut = _empty_cutoff(log_time_ns)
-    cut[Cut.OVER] = _HIGHEST
+    cut[Cutoff.OVER] = _HIGHEST
     return cut
 
 
 def _empty_cutoff(log_time_ns: int) -> Ints:
-    cut = np.zeros(Cut.WORDS, dtype=np.int64)
-    cut[Cut.LOG_TIME] = log_time_ns
+    cut = np.zeros(Cutoff.WORDS, dtype=np.int64)
+    cut[Cutoff.LOG_TIME] = log_time_ns
     return cut
 
 
@@ -94,7 +94,7 @@ def collect(
     """
     sizes = sizes[: len(batch.set_groups)]
     counts = np.array([batch.record_count, batch.group_count], dtype=np.int64)
-    row = core.collect_units(
+    row = core.collect_groups(
         fold.state.arrays.native, fold.schemas.arrays.native, first, min(end, fold.state.cell_rows), batch.cut, batch.records,
         len(batch.records), batch.groups, len(batch.groups), GROUP_RECORDS_MAX, sizes, len(sizes), batch.set_groups,
         counts,
@@ -118,7 +118,7 @@ def collect_sets(fold: Fold, batch: SpillBatch) -> Iterator[None]:
 def evict(fold: Fold, batch: SpillBatch, first: int, end: int) -> int:
     """Evict groups [first, end) of a written spill batch, unless they changed. Return how many."""
     assert not fold.state.held, HELD
-    evicted = core.evict_units(
+    evicted = core.evict_groups(
         fold.state.arrays.native, fold.schemas.arrays.native, batch.groups, first, min(end, batch.group_count), batch.records,
         batch.entry_rows,
     )  # fmt: skip

@@ -62,7 +62,7 @@ def spilled_copies(
             # Clear only the used rows: the buffer fits the largest group, and most groups are small.
             copy.cells[: copy.counters[Counters.CELLS], Cell.LINKS] = 0
             copy.counters[:] = 0
-            record = core.copy_units(
+            record = core.copy_groups(
                 fold.state.arrays.native, fold.schemas.arrays.native, number, record, stop, kind, first, end,
                 fold.dimensions.combo_count, copy.native,
             )  # fmt: skip

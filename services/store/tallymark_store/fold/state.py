@@ -193,7 +193,7 @@ class FoldState:
             self.arrays = self._arrays()
         done = 0
         while True:
-            done = core.load_unit(self.arrays.native, number, record, length, done, combinations)
+            done = core.load_group(self.arrays.native, number, record, length, done, combinations)
             if done < 0:
                 raise self.spilled.damaged(number)
             self.enlarge_indexes()
@@ -218,7 +218,7 @@ class FoldState:
         Raises DamagedError.
         """
         assert not self.held, HELD
-        if not core.drop_units(self.arrays.native, floors, len(floors)):
+        if not core.drop_groups(self.arrays.native, floors, len(floors)):
             raise self.spilled.damaged(-1)
         self.cell_index.check()
         self.member_index.check()

@@ -163,7 +163,7 @@ class TotalsSplit:
 def _hidden_in_files(fold: Fold) -> Ints:
     """Return by row of a snapshot how many cells and entries of sets the files have of the unit that begins there. Raises DamagedError."""
     counts = np.zeros((fold.state.cell_rows, 2), np.int64)
-    if fold.state.spilled.files and not core.count_hidden_units(
+    if fold.state.spilled.files and not core.count_hidden_groups(
         fold.state.arrays.native, len(counts), counts
     ):
         raise fold.state.spilled.damaged(-1)

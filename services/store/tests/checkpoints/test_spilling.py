@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_core.layouts import UnitFile
+from tallymark_core.layouts import CellFileView
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import StoreBackup
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, PeriodType
@@ -653,7 +653,7 @@ def rot(cluster: Cluster) -> None:
     node = cluster.nodes["a"]
     disk = node.disk.at("checkpoints").at(folder(0))
     for file in node.store.partitions[0].fold.state.spilled.files:
-        for block in range(int(file.row[UnitFile.BLOCK_COUNT])):
+        for block in range(int(file.row[CellFileView.BLOCK_COUNT])):
             disk.flip_bit(file.name, (1 + block) * BLOCK_BYTES + 9)
 
 

@@ -49,12 +49,12 @@ enum {
 typedef struct {
     tm_interval id;
     tm_interval text;
-} tm_text_places;
+} tm_text_spans;
 
 typedef struct {
-    int64_t rows;   /* accepted events so far, of the slice */
-    int64_t places; /* and of the run */
-    int64_t sets;   /* property sets that events of the run have, each once per record */
+    int64_t rows;     /* accepted events so far, of the slice */
+    int64_t run_rows; /* and of the run */
+    int64_t sets;     /* property sets that events of the run have, each once per record */
     int64_t sets_before;
     int64_t id_bytes;   /* that the run's ids need at most */
     int64_t text_bytes; /* that the run's texts need at most */
@@ -66,7 +66,7 @@ typedef struct {
     int64_t *wide;
     uint8_t *narrow;
     int64_t room;
-    tm_text_places *places;
+    tm_text_spans *spans;
     tm_interval *sets;
     int64_t *memo;    /* a number for each set of a record; -1 at the start */
     int64_t *metrics; /* room for each metric of a record */
@@ -79,9 +79,9 @@ TM_LONG int64_t tm_decode_records(const uint8_t *data, int64_t size, const tm_re
 /* Write a run's ids, or values that are texts, as text; `ends` gets where each ends. Return how many bytes.
  */
 TM_LONG int64_t tm_write_ids(
-    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends);
+    const uint8_t *data, const tm_text_spans *spans, int64_t count, uint8_t *pool, int64_t *ends);
 TM_LONG int64_t tm_write_texts(
-    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends);
+    const uint8_t *data, const tm_text_spans *spans, int64_t count, uint8_t *pool, int64_t *ends);
 /* Copy a run's property sets as they are; `sets` then says where they are in the pool. */
 TM_LONG void tm_copy_sets(const uint8_t *data, tm_interval *sets, int64_t count, uint8_t *pool);
 

@@ -136,11 +136,11 @@ typedef struct {
     } shards[INDEX_SHARDS];
     int64_t stride; /* entries from one shard to the next */
     int64_t full;   /* 0, INDEX_FULL when a shard is due to grow, or INDEX_BROKEN */
-} tm_index_figures;
+} tm_index_stats;
 
 typedef struct {
     uint64_t *entries;
-    tm_index_figures *figures;
+    tm_index_stats *stats;
 } tm_index;
 
 /* Write a shard anew from its old entries. */

@@ -8,7 +8,7 @@
  * sets.h */
 
 #define NO_COMBINATION 0u          /* of a metric without dimensions */
-#define MEMBERS_RECORD 0xFFFFFFFCu /* in files only, see units.h */
+#define MEMBERS_RECORD 0xFFFFFFFCu /* in files only, see cell_groups.h */
 #define THRESHOLDS_RECORD 0xFFFFFFFDu
 #define HEAD_KEY 0xFFFFFFFEu /* in hashes only */
 #define PERIOD 0xFFFFFFFFu
@@ -105,11 +105,11 @@ typedef struct {
     int64_t free_members;
     int64_t free_member;
     int64_t spilled_members;
-    int64_t need; /* why a pass has stopped: the length of the unit to bring back; 0: not for a unit; -1: it
+    int64_t need; /* why a pass has stopped: the length of the group to bring back; 0: not for a group; -1: it
                      is damaged */
     int64_t need_file;
     int64_t need_record;
-    int64_t loaded;        /* row of a unit's first cell while it is being brought back */
+    int64_t loaded;        /* row of a group's first cell while it is being brought back */
     int64_t alert_base;    /* the position of the first alert record in memory */
     int64_t ordered_from;  /* see event_order.h */
     int64_t ordered_since; /* see event_order.h */
@@ -122,25 +122,25 @@ typedef struct {
     int64_t uncounted_from;
 } tm_counters;
 
-/* ---------------------------------------------------------------- files of cells: units.h, units.c,
- * unit_files.c */
+/* ---------------------------------------------------------------- files of cells: cell_groups.h, groups.c,
+ * cell_files.c */
 
-#define UNIT_BLOCK_RECORDS 42
-#define THRESHOLDS_A_RECORD 4
-#define MEMBERS_A_RECORD 2
+#define CELL_BLOCK_RECORDS 42
+#define THRESHOLDS_PER_RECORD 4
+#define MEMBERS_PER_RECORD 2
 
 typedef struct {
-    tm_cell records[UNIT_BLOCK_RECORDS];
+    tm_cell records[CELL_BLOCK_RECORDS];
     int64_t count;
     int64_t checksum;
     int64_t zeros[6];
-} tm_unit_block;
+} tm_cell_block;
 
 typedef struct {
     int64_t kind; /* twice the metric's slot, plus one for a period */
     uint64_t account;
     int64_t start;
-} tm_unit_name;
+} tm_group_name;
 
 typedef struct {
     uint64_t lo;
@@ -151,21 +151,21 @@ typedef struct {
 
 /* A mapped file. In pairs the first number is of days, the second of periods. */
 typedef struct {
-    const tm_unit_block *blocks;
+    const tm_cell_block *blocks;
     int64_t records;
     int64_t block_count;
-    const tm_unit_name *index; /* the first unit of each block; only a hint, which the blocks confirm */
+    const tm_group_name *index; /* the first group of each block; only a hint, which the blocks confirm */
     const uint64_t
-        *filter; /* lines of eight words, verified; NULL: the file is cold, and every unit passes */
+        *filter; /* lines of eight words, verified; NULL: the file is cold, and every group passes */
     int64_t filter_lines;
     int64_t first_start[2];
     int64_t last_start[2];
     int64_t month_kind;  /* 1: it has days of one month, 2: periods of one month; 0: it is unsorted */
-    int64_t month_start; /* the starts of that month's units, half-open */
+    int64_t month_start; /* the starts of that month's groups, half-open */
     int64_t month_end;
-} tm_unit_file;
+} tm_cell_file_view;
 
-/* The lowest starts of a metric's units that retention has kept; 0: it has kept all. */
+/* The lowest starts of a metric's groups that retention has kept; 0: it has kept all. */
 typedef struct {
     int64_t days;
     int64_t periods;
@@ -182,10 +182,10 @@ typedef struct {
     tm_total *rows; /* the totals at which thresholds fire next */
     tm_alert *alerts;
     tm_counters *counters;
-    const tm_unit_file
-        *files; /* by kind and month, then the unsorted ones; of those with a unit the newest is first */
+    const tm_cell_file_view
+        *files; /* by kind and month, then the unsorted ones; of those with a group the newest is first */
     int64_t file_count;
-    const tm_floors *floors; /* by slot; units below them count as missing in files */
+    const tm_floors *floors; /* by slot; groups below them count as missing in files */
     int64_t floor_count;
     uint64_t seed; /* of the hashes of cells and members */
 } tm_fold;
@@ -234,7 +234,7 @@ typedef struct {
 typedef struct {
     int64_t dimension;
     int64_t code;
-} tm_choice;
+} tm_filter_code;
 
 /* Return the number of a value of a dimension, -1 if it has none. */
 TM_QUICK int64_t tm_find_value(
@@ -250,7 +250,7 @@ TM_QUICK int64_t tm_intern_value(
 TM_LONG int64_t tm_reindex_combinations(const tm_dimensions *dimensions, int64_t row);
 TM_LONG int64_t tm_reindex_values(const tm_dimensions *dimensions, int64_t row);
 /* Write for each combination whether it passes every filter. */
-TM_LONG void tm_mask_combinations(const tm_combination *combinations, const tm_choice *choices,
+TM_LONG void tm_mask_combinations(const tm_combination *combinations, const tm_filter_code *choices,
     int64_t choice_count, bool *mask, int64_t count);
 
 /* ---------------------------------------------------------------- folding events: folding.c, thresholds.c */
@@ -264,7 +264,7 @@ typedef struct {
 /* Fold a payload's accepted events from event `first` on. `verdicts` may be NULL: all are accepted.
  *
  * Return the event to go on with; at the end, their number. It is less if an index is due to grow, or if
- * `counters->need` says that a unit has to be brought back first. Dense arrays have room for everything that
+ * `counters->need` says that a group has to be brought back first. Dense arrays have room for everything that
  * the payload can add. */
 TM_LONG int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
@@ -364,6 +364,6 @@ TM_LONG void tm_find_new_values(const uint8_t *data, const tm_columns *columns, 
     bool with_combinations, bool with_sets, bool *is_new);
 /* Write the accounts of a file's records [first, end), once for each run of equal ones. Return how many. */
 TM_LONG int64_t tm_accounts_of_records(
-    const tm_unit_file *file, int64_t first, int64_t end, uint64_t *accounts);
+    const tm_cell_file_view *file, int64_t first, int64_t end, uint64_t *accounts);
 
 #endif

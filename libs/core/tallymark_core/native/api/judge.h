@@ -180,7 +180,7 @@ typedef struct {
     int64_t earliest_ns;  /* retention refuses events that are timed before */
     int64_t floor_offset; /* of the ids that count */
     int64_t keep_offset;  /* of the ids that may not be overwritten */
-} tm_moment;
+} tm_append_context;
 
 /* What the judge keeps of a partition. */
 typedef struct {
@@ -204,6 +204,6 @@ typedef struct {
  *
  * `metrics` are those of a payload with the same metric table. */
 TM_DIRECT int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
-    const tm_moment *moment, const tm_billings *billings, const uint8_t *payload, int64_t length);
+    const tm_append_context *moment, const tm_billings *billings, const uint8_t *payload, int64_t length);
 
 #endif

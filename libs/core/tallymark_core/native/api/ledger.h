@@ -17,7 +17,7 @@
 typedef struct {
     tm_total used;
     tm_total beyond; /* usage for which no grant had anything left */
-} tm_use;
+} tm_window_usage;
 
 /* What the ledger knows of an account and a feature as a whole. The first grant of their chain has it. */
 typedef struct {
@@ -39,15 +39,15 @@ typedef struct {
     uint32_t usage;      /* the first usage row, plus one */
     uint32_t
         is_stale; /* whether a recount is due: until then balances are provisional, and months lack usage */
-} tm_history;
+} tm_recount_state;
 
 /* A grant. */
 typedef struct {
     uint64_t account;
     uint64_t id_lo; /* the key of its id; 0 of a default allowance */
     uint64_t id_hi;
-    tm_use present; /* in the window */
-    int64_t amount; /* for each window */
+    tm_window_usage present; /* in the window */
+    int64_t amount;          /* for each window */
     int64_t starts_ns;
     int64_t expires_ns;
     int64_t window_start;
@@ -65,9 +65,9 @@ typedef struct {
     int64_t overage_max; /* up to which events are taken beyond the amount; 0: the limit is hard */
     int64_t past_ns;     /* the length of the window before, as far as it is remembered */
     int64_t past_amount;
-    tm_use past;
+    tm_window_usage past;
     tm_alert_state alerts;
-    tm_history history;
+    tm_recount_state history;
     int64_t
         turns_ns; /* when the terms of a plan's grant change, so that its row has to be renewed; 0: never */
 } tm_side_row;

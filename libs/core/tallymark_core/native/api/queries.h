@@ -45,7 +45,7 @@ TM_DIRECT bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas,
  * is a power of two, and `groups` is scratch for twice as many numbers. Return the number of rows; more than
  * `room` if there is no room for all, -1 for damage. */
 TM_LONG int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions,
-    uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_choice *choices,
+    uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_filter_code *choices,
     int64_t choice_count, const int64_t *by, int64_t by_count, bool per_day, int64_t *groups,
     tm_merged *merged, int64_t room);
 /* Find the cells of one period with the largest numbers, as many as `heap` has room for. Return how many. */
@@ -54,7 +54,8 @@ TM_LONG int64_t tm_rank_period(
 /* Find all accounts' matching day cells of the days in [first, end). Return their number, even if there is no
  * room for all. The head of an overflowed day is also listed as -1 - row. */
 TM_LONG int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, int64_t metric,
-    int64_t first, int64_t end, const tm_choice *choices, int64_t choice_count, int64_t *found, int64_t room);
+    int64_t first, int64_t end, const tm_filter_code *choices, int64_t choice_count, int64_t *found,
+    int64_t room);
 /* Find the accounts whose cells may have an event or an amount other than 0 in [start, end). `firsts` has by
  * metric the start of the period that has `start`, or TIME_END to leave the metric out. Only accounts from
  * `lowest` on are found, and an account may be found several times. Return the number, even if there is no
@@ -117,7 +118,7 @@ typedef struct {
  * force. */
 enum { DATE_OF_ROWS, DATE_OF_STEADY_PLANS, DATE_UNKNOWN };
 
-/* Which figures of an account its rows tell. With KNOWN_USAGE a window is over, and only `used` and `overage`
+/* Which stats of an account its rows tell. With KNOWN_USAGE a window is over, and only `used` and `overage`
  * hold. */
 enum { KNOWN_NOTHING, KNOWN_USAGE, KNOWN_ALL };
 

@@ -162,7 +162,7 @@ typedef struct {
     int64_t first_offset;
     int64_t with_refused; /* of the log: also events that weren't accepted */
     int64_t only_refused;
-} tm_event_choice;
+} tm_event_filter;
 
 typedef struct {
     int64_t record;
@@ -187,14 +187,14 @@ typedef struct {
 /* Collect wanted events in log order, until there is no room for the next one. An empty code is every metric.
  */
 TM_LONG int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *records,
-    int64_t record_count, const tm_event_choice *choice, const uint8_t *code, int64_t code_length,
+    int64_t record_count, const tm_event_filter *choice, const uint8_t *code, int64_t code_length,
     uint8_t *match, tm_hit *hits, int64_t room, tm_scan_state *state);
 TM_LONG void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *records,
     const tm_hit *hits, int64_t count, tm_event_parts *events);
 /* Count by verdict the wanted events that weren't accepted. Return -1, or the number of a malformed record.
  */
 TM_LONG int64_t tm_count_refused(const uint8_t *data, int64_t size, const tm_record *records,
-    int64_t record_count, const tm_event_choice *choice, const uint8_t *code, int64_t code_length,
+    int64_t record_count, const tm_event_filter *choice, const uint8_t *code, int64_t code_length,
     uint8_t *match, int64_t *counts);
 
 /* Make or fill indexes after a table has grown. */
@@ -254,30 +254,30 @@ TM_LONG void tm_plan_buckets(const tm_schemas *schemas, int64_t metric, const in
 typedef struct {
     const int64_t *values;
     int64_t step;
-} tm_numbers;
+} tm_int64_column;
 
 typedef struct {
     const int32_t *values;
     int64_t step;
-} tm_places;
+} tm_int32_column;
 
 typedef struct {
     const int8_t *values;
     int64_t step;
-} tm_bytes;
+} tm_int8_column;
 
 typedef struct {
     int64_t count;
     const int64_t *times;
     const int64_t *offsets;
-    tm_numbers uid;
-    tm_numbers account;
-    tm_numbers append_ns;
-    tm_numbers number; /* 0 where the value is a text */
-    tm_bytes operation;
-    tm_bytes kind;        /* of the value: 0 for a number, else a tag */
-    tm_places set_of;     /* the row's set of dimensions; 0: none */
-    const uint8_t *texts; /* values that are texts, in the log's form; the sets have it, too */
+    tm_int64_column uid;
+    tm_int64_column account;
+    tm_int64_column append_ns;
+    tm_int64_column number; /* 0 where the value is a text */
+    tm_int8_column operation;
+    tm_int8_column kind;    /* of the value: 0 for a number, else a tag */
+    tm_int32_column set_of; /* the row's set of dimensions; 0: none */
+    const uint8_t *texts;   /* values that are texts, in the log's form; the sets have it, too */
     const tm_interval *text_bounds;
     const uint8_t *sets;
     const tm_interval *set_bounds;
@@ -291,7 +291,7 @@ TM_LONG int64_t tm_scan_archived(
     const tm_scan *scan, const tm_archived_events *events, int64_t first, int64_t last, int64_t *memo);
 /* Collect the wanted rows below the offset `last`, as (offset, row). Return how many. */
 TM_LONG int64_t tm_select_archived(
-    const tm_archived_events *events, const tm_event_choice *choice, int64_t last, tm_hit *found);
+    const tm_archived_events *events, const tm_event_filter *choice, int64_t last, tm_hit *found);
 /* Write for each of some property sets, in the log's form, which of the ascending `values` a key has there:
  * its position plus one, or 0. In record_scans.c. */
 TM_LONG void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,

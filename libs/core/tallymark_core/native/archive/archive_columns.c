@@ -80,7 +80,7 @@ static void decode_event(const tm_decoding *to, const uint8_t *data, const tm_co
     to->narrow[NARROW_TIME_GIVEN * to->room + row] = sent != TIME_ABSENT;
     to->narrow[NARROW_ID_KIND * to->room + row] = id.end > id.start ? data[id.start] : 0;
     to->narrow[NARROW_TEXT_KIND * to->room + row] = text.end > text.start ? data[text.start] : 0;
-    to->places[state->places++] = (tm_text_places){{id.start, id.end}, {text.start, text.end}};
+    to->spans[state->run_rows++] = (tm_text_spans){{id.start, id.end}, {text.start, text.end}};
     /* A byte of a number is 2.41 digits, and there is the sign. */
     if (id.end > id.start)
         state->id_bytes += data[id.start] == TAG_UUID ? UUID_CHARACTERS : 3 * (id.end - id.start) + 1;
@@ -180,10 +180,10 @@ static uint8_t *write_id(uint8_t *to, const uint8_t *id, int64_t length) {
 }
 
 int64_t tm_write_ids(
-    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
+    const uint8_t *data, const tm_text_spans *spans, int64_t count, uint8_t *pool, int64_t *ends) {
     uint8_t *to = pool;
     for (int64_t i = 0; i < count; i++) {
-        tm_interval id = places[i].id;
+        tm_interval id = spans[i].id;
         if (id.end > id.start) to = write_id(to, data + id.start, id.end - id.start);
         ends[i] = to - pool;
     }
@@ -191,11 +191,11 @@ int64_t tm_write_ids(
 }
 
 int64_t tm_write_texts(
-    const uint8_t *data, const tm_text_places *places, int64_t count, uint8_t *pool, int64_t *ends) {
+    const uint8_t *data, const tm_text_spans *spans, int64_t count, uint8_t *pool, int64_t *ends) {
     uint8_t *to = pool;
     for (int64_t i = 0; i < count; i++) {
-        const uint8_t *text = data + places[i].text.start;
-        int64_t length = places[i].text.end - places[i].text.start - 1;
+        const uint8_t *text = data + spans[i].text.start;
+        int64_t length = spans[i].text.end - spans[i].text.start - 1;
         if (length >= 0 && text[0] == TAG_TEXT) {
             copy_bytes(to, text + 1, length);
             to += length;

@@ -3,13 +3,13 @@
 
 bool unindex_row(const tm_index *index, uint64_t hash, int64_t row) {
     int64_t number = index_shard(hash);
-    int64_t capacity = index->figures->shards[number].capacity;
-    uint64_t *entries = index->entries + number * index->figures->stride;
+    int64_t capacity = index->stats->shards[number].capacity;
+    uint64_t *entries = index->entries + number * index->stats->stride;
     uint64_t entry = index_tag(hash) << 32 | (uint64_t)(row + 1);
     int64_t hole = index_home(index_tag(hash), capacity);
     for (; entries[hole] != entry; hole = hole + 1 == capacity ? 0 : hole + 1) {
         if (entries[hole] != 0) continue;
-        index->figures->full = INDEX_BROKEN;
+        index->stats->full = INDEX_BROKEN;
         return false;
     }
     for (int64_t at = hole + 1 == capacity ? 0 : hole + 1; entries[at] != 0;
@@ -22,7 +22,7 @@ bool unindex_row(const tm_index *index, uint64_t hash, int64_t row) {
         hole = at;
     }
     entries[hole] = 0;
-    index->figures->shards[number].count--;
+    index->stats->shards[number].count--;
     return true;
 }
 

@@ -26,7 +26,7 @@ static inline int64_t index_home(uint64_t tag, int64_t capacity) {
 }
 
 static inline bool is_full(const tm_index *index) {
-    return index->figures->full != 0;
+    return index->stats->full != 0;
 }
 
 /* A search for the rows whose entries have the hash's tag. */
@@ -39,10 +39,10 @@ typedef struct {
 
 static inline index_search begin_search(const tm_index *index, uint64_t hash) {
     int64_t shard = index_shard(hash);
-    int64_t capacity = index->figures->shards[shard].capacity;
+    int64_t capacity = index->stats->shards[shard].capacity;
     uint64_t tag = index_tag(hash);
     return (index_search){
-        index->entries + shard * index->figures->stride, tag, capacity, index_home(tag, capacity)};
+        index->entries + shard * index->stats->stride, tag, capacity, index_home(tag, capacity)};
 }
 
 /* Return the next row whose tag matches, -1 if there is none. */
@@ -71,16 +71,16 @@ static inline void place_entry(uint64_t *entries, int64_t capacity, uint64_t ent
 /* Add an entry for a row that has none. */
 static inline void index_row(const tm_index *index, uint64_t hash, int64_t row) {
     int64_t number = index_shard(hash);
-    int64_t capacity = index->figures->shards[number].capacity;
-    int64_t count = index->figures->shards[number].count + 1;
+    int64_t capacity = index->stats->shards[number].capacity;
+    int64_t count = index->stats->shards[number].count + 1;
     if (count >= capacity) {
-        index->figures->full = INDEX_BROKEN;
+        index->stats->full = INDEX_BROKEN;
         return;
     }
-    if (2 * count > capacity && !is_full(index)) index->figures->full = INDEX_FULL;
-    index->figures->shards[number].count = count;
+    if (2 * count > capacity && !is_full(index)) index->stats->full = INDEX_FULL;
+    index->stats->shards[number].count = count;
     uint64_t entry = index_tag(hash) << 32 | (uint64_t)(row + 1);
-    place_entry(index->entries + number * index->figures->stride, capacity, entry);
+    place_entry(index->entries + number * index->stats->stride, capacity, entry);
 }
 
 /* Delete the entry of a row. Return false, and mark the index INDEX_BROKEN, if the row has none. */

@@ -1,87 +1,87 @@
-/* Making files of units: sorted records are packed into blocks, and files are merged.
+/* Making files of groups: sorted records are packed into blocks, and files are merged.
  *
- * The blocks are followed by an index, the first unit of each block, and by a filter in which a unit sets six
- * bits of a line.
+ * The blocks are followed by an index, the first group of each block, and by a filter in which a group sets
+ * six bits of a line.
  */
 #include "common/defects.h"
 #include "fold/cell_groups.h"
 
-int64_t tm_gather_units(const tm_unit *units, const int64_t *order, int64_t first, int64_t end,
+int64_t tm_gather_groups(const tm_cell_group *groups, const int64_t *order, int64_t first, int64_t end,
     const tm_cell *records, tm_cell *out, int64_t room, int64_t *count) {
     *count = 0;
     for (int64_t i = first; i < end; i++) {
-        const tm_unit *unit = &units[order[i]];
-        if (*count + unit->length > room) return i;
-        memcpy(out + *count, records + unit->first, (size_t)unit->length * sizeof *out);
-        *count += unit->length;
+        const tm_cell_group *group = &groups[order[i]];
+        if (*count + group->length > room) return i;
+        memcpy(out + *count, records + group->first, (size_t)group->length * sizeof *out);
+        *count += group->length;
     }
     return end;
 }
 
-static void seal_block(tm_unit_block *block, int64_t count, int64_t number) {
+static void seal_block(tm_cell_block *block, int64_t count, int64_t number) {
     block->count = count;
     block->checksum = block_checksum(block, number);
 }
 
-void tm_pack_units(const tm_cell *records, int64_t count, tm_unit_block *blocks, int64_t first_block,
-    tm_unit_file_figures *figures, tm_unit_name *index, uint64_t *filter, int64_t filter_lines) {
+void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks, int64_t first_block,
+    tm_cell_file_stats *stats, tm_group_name *index, uint64_t *filter, int64_t filter_lines) {
     for (int64_t i = 0; i < count; i++) {
-        tm_unit_name unit = name_of(&records[i]);
-        int64_t number = figures->records / UNIT_BLOCK_RECORDS, place = figures->records % UNIT_BLOCK_RECORDS;
-        tm_unit_block *block = &blocks[number - first_block];
+        tm_group_name group = name_of(&records[i]);
+        int64_t number = stats->records / CELL_BLOCK_RECORDS, place = stats->records % CELL_BLOCK_RECORDS;
+        tm_cell_block *block = &blocks[number - first_block];
         if (place == 0) {
             memset(block, 0, sizeof *block);
-            index[number] = unit;
+            index[number] = group;
         }
         block->records[place] = records[i];
-        if (!is_same_unit(unit, figures->last)) {
-            int64_t kind = unit.kind & 1;
-            figures->last = unit;
-            figures->units++;
-            figures->first_start[kind] = min_i64(figures->first_start[kind], unit.start);
-            figures->last_start[kind] = max_i64(figures->last_start[kind], unit.start);
-            add_to_unit_filter(filter, filter_lines, unit_hash(unit));
+        if (!is_same_group(group, stats->last)) {
+            int64_t kind = group.kind & 1;
+            stats->last = group;
+            stats->groups++;
+            stats->first_start[kind] = min_i64(stats->first_start[kind], group.start);
+            stats->last_start[kind] = max_i64(stats->last_start[kind], group.start);
+            add_to_group_filter(filter, filter_lines, group_hash(group));
         }
-        figures->records++;
-        if (place == UNIT_BLOCK_RECORDS - 1) seal_block(block, UNIT_BLOCK_RECORDS, number);
+        stats->records++;
+        if (place == CELL_BLOCK_RECORDS - 1) seal_block(block, CELL_BLOCK_RECORDS, number);
     }
 }
 
-void tm_seal_last_block(tm_unit_block *blocks, int64_t first_block, const tm_unit_file_figures *figures) {
-    int64_t number = figures->records / UNIT_BLOCK_RECORDS;
-    seal_block(&blocks[number - first_block], figures->records % UNIT_BLOCK_RECORDS, number);
+void tm_seal_last_block(tm_cell_block *blocks, int64_t first_block, const tm_cell_file_stats *stats) {
+    int64_t number = stats->records / CELL_BLOCK_RECORDS;
+    seal_block(&blocks[number - first_block], stats->records % CELL_BLOCK_RECORDS, number);
 }
 
-/* Return the length of the unit at a file's cursor, DAMAGED if a damaged block hides it. */
-static int64_t length_at(const tm_unit_file *file, int64_t record, int64_t *checked) {
-    int64_t block = record / UNIT_BLOCK_RECORDS;
+/* Return the length of the group at a file's cursor, DAMAGED if a damaged block hides it. */
+static int64_t length_at(const tm_cell_file_view *file, int64_t record, int64_t *checked) {
+    int64_t block = record / CELL_BLOCK_RECORDS;
     if (*checked != block && !is_sound(file, block)) return DAMAGED;
     *checked = block;
-    return unit_length(file, record);
+    return group_length(file, record);
 }
 
-int64_t tm_merge_units(const tm_unit_file *files, int64_t file_count, int64_t *cursors, int64_t *lengths,
-    int64_t *checked, tm_cell *out, int64_t room) {
+int64_t tm_merge_groups(const tm_cell_file_view *files, int64_t file_count, int64_t *cursors,
+    int64_t *lengths, int64_t *checked, tm_cell *out, int64_t room) {
     int64_t count = 0;
     for (;;) {
         int64_t best = -1;
-        tm_unit_name first = {0, 0, 0};
+        tm_group_name first = {0, 0, 0};
         for (int64_t f = 0; f < file_count; f++) {
             if (cursors[f] >= files[f].records) continue;
             if (lengths[f] < 0) lengths[f] = length_at(&files[f], cursors[f], &checked[f]);
             if (lengths[f] < 0) return DAMAGED;
-            tm_unit_name unit = name_of(record_of(&files[f], cursors[f]));
-            bool is_same = HAS_DEFECT(DEFECT_MERGE_OLDER) && is_same_unit(unit, first);
-            if (best >= 0 && !is_same && !is_unit_before(unit, first)) continue;
+            tm_group_name group = name_of(record_of(&files[f], cursors[f]));
+            bool is_same = HAS_DEFECT(DEFECT_MERGE_OLDER) && is_same_group(group, first);
+            if (best >= 0 && !is_same && !is_group_before(group, first)) continue;
             best = f;
-            first = unit;
+            first = group;
         }
         if (best < 0 || count + lengths[best] > room) return count;
         for (int64_t j = 0; j < lengths[best]; j++)
             out[count++] = *record_of(&files[best], cursors[best] + j);
         for (int64_t f = 0; f < file_count; f++) {
             if (cursors[f] >= files[f].records) continue;
-            if (!is_same_unit(name_of(record_of(&files[f], cursors[f])), first)) continue;
+            if (!is_same_group(name_of(record_of(&files[f], cursors[f])), first)) continue;
             cursors[f] += lengths[f];
             lengths[f] = -1;
         }

@@ -1,10 +1,10 @@
-/* Finding units in files, and bringing them back into memory or into copies: see units.h. */
+/* Finding groups in files, and bringing them back into memory or into copies: see cell_groups.h. */
 #include "common/defects.h"
 #include "fold/cell_groups.h"
 
 enum { FILTER_PROBES = 6 };
 
-int64_t block_checksum(const tm_unit_block *block, int64_t number) {
+int64_t block_checksum(const tm_cell_block *block, int64_t number) {
     const uint64_t lane = 0xD6E8FEB86659FD93u;
     const uint64_t *words = (const uint64_t *)block;
     uint64_t a = (uint64_t)number ^ TM_GOLDEN, b = (uint64_t)number ^ lane;
@@ -19,13 +19,13 @@ int64_t block_checksum(const tm_unit_block *block, int64_t number) {
     return (int64_t)mix64(mix64(mix64(mix64((uint64_t)block->count ^ a) ^ b) ^ c) ^ d);
 }
 
-bool is_sound(const tm_unit_file *file, int64_t block) {
-    const tm_unit_block *found = &file->blocks[block];
-    int64_t expected = min_i64(file->records - block * UNIT_BLOCK_RECORDS, UNIT_BLOCK_RECORDS);
+bool is_sound(const tm_cell_file_view *file, int64_t block) {
+    const tm_cell_block *found = &file->blocks[block];
+    int64_t expected = min_i64(file->records - block * CELL_BLOCK_RECORDS, CELL_BLOCK_RECORDS);
     return found->count == expected && found->checksum == block_checksum(found, block);
 }
 
-static bool passes_filter(const tm_unit_file *file, uint64_t hash) {
+static bool passes_filter(const tm_cell_file_view *file, uint64_t hash) {
     const uint64_t *line = filter_line(file->filter, file->filter_lines, hash);
     uint64_t bits = mix64(hash);
     for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9)
@@ -33,24 +33,24 @@ static bool passes_filter(const tm_unit_file *file, uint64_t hash) {
     return true;
 }
 
-void add_to_unit_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
+void add_to_group_filter(uint64_t *filter, int64_t lines, uint64_t hash) {
     uint64_t *line = filter_line(filter, lines, hash);
     uint64_t bits = mix64(hash);
     for (int probe = 0; probe < FILTER_PROBES; probe++, bits >>= 9)
         line[(bits & 0x1FF) >> 6] |= 1ull << (bits & 63);
 }
 
-bool may_have_unit(const tm_unit_file *file, tm_unit_name unit) {
-    int64_t kind = unit.kind & 1;
-    if (unit.start < file->first_start[kind] || unit.start > file->last_start[kind]) return false;
-    return !file->filter || passes_filter(file, unit_hash(unit));
+bool may_have_group(const tm_cell_file_view *file, tm_group_name group) {
+    int64_t kind = group.kind & 1;
+    if (group.start < file->first_start[kind] || group.start > file->last_start[kind]) return false;
+    return !file->filter || passes_filter(file, group_hash(group));
 }
 
-int64_t first_block_from(const tm_unit_file *file, tm_unit_name unit) {
+int64_t first_block_from(const tm_cell_file_view *file, tm_group_name group) {
     int64_t low = 0, high = file->block_count;
     while (low < high) {
         int64_t middle = (low + high) >> 1;
-        if (is_unit_before(file->index[middle], unit))
+        if (is_group_before(file->index[middle], group))
             low = middle + 1;
         else
             high = middle;
@@ -58,89 +58,90 @@ int64_t first_block_from(const tm_unit_file *file, tm_unit_name unit) {
     return low;
 }
 
-/* Return the first record that isn't before a unit; DAMAGED if a block on the way, or the index, is damaged.
+/* Return the first record that isn't before a group; DAMAGED if a block on the way, or the index, is damaged.
  *
  * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it
  * alone. */
-static int64_t first_from(const tm_unit_file *file, tm_unit_name unit) {
-    int64_t block = first_block_from(file, unit), low = 0;
-    if (block > 0) { /* the unit may begin in the block before */
-        low = (block - 1) * UNIT_BLOCK_RECORDS;
-        if (!is_sound(file, block - 1) || !is_unit_before(name_of(record_of(file, low)), unit))
+static int64_t first_from(const tm_cell_file_view *file, tm_group_name group) {
+    int64_t block = first_block_from(file, group), low = 0;
+    if (block > 0) { /* the group may begin in the block before */
+        low = (block - 1) * CELL_BLOCK_RECORDS;
+        if (!is_sound(file, block - 1) || !is_group_before(name_of(record_of(file, low)), group))
             return DAMAGED;
-        int64_t end = min_i64(low + UNIT_BLOCK_RECORDS, file->records), high = end;
+        int64_t end = min_i64(low + CELL_BLOCK_RECORDS, file->records), high = end;
         while (low < high) {
             int64_t middle = (low + high) >> 1;
-            if (is_unit_before(name_of(record_of(file, middle)), unit))
+            if (is_group_before(name_of(record_of(file, middle)), group))
                 low = middle + 1;
             else
                 high = middle;
         }
         if (low < end || block == file->block_count) return low;
     }
-    return is_sound(file, block) && !is_unit_before(name_of(record_of(file, low)), unit) ? low : DAMAGED;
+    return is_sound(file, block) && !is_group_before(name_of(record_of(file, low)), group) ? low : DAMAGED;
 }
 
-int64_t tm_first_of_kind(const tm_unit_file *file, int64_t kind) {
-    return first_from(file, (tm_unit_name){kind, 0, INT64_MIN});
+int64_t tm_first_of_kind(const tm_cell_file_view *file, int64_t kind) {
+    return first_from(file, (tm_group_name){kind, 0, INT64_MIN});
 }
 
-/* Search the files of a range, as `find_filed_unit` does. */
+/* Search the files of a range, as `find_filed_group` does. */
 static int64_t search_files(
-    const tm_unit_file *files, tm_interval range, tm_unit_name unit, int64_t *record) {
+    const tm_cell_file_view *files, tm_interval range, tm_group_name group, int64_t *record) {
     for (int64_t number = range.start; number < range.end; number++) {
         int64_t f = HAS_DEFECT(DEFECT_OLDEST_UNIT) ? range.start + range.end - 1 - number : number;
-        const tm_unit_file *file = &files[f];
-        if (!may_have_unit(file, unit)) continue;
-        *record = first_from(file, unit);
+        const tm_cell_file_view *file = &files[f];
+        if (!may_have_group(file, group)) continue;
+        *record = first_from(file, group);
         if (*record == DAMAGED) {
             *record = f;
             return DAMAGED;
         }
-        if (*record < file->records && is_same_unit(name_of(record_of(file, *record)), unit)) return f;
+        if (*record < file->records && is_same_group(name_of(record_of(file, *record)), group)) return f;
     }
     *record = -1;
     return -1;
 }
 
-tm_interval files_of_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit) {
-    int64_t kind = (unit.kind & 1) + 1, low = 0, high = count;
+tm_interval files_of_group(const tm_cell_file_view *files, int64_t count, tm_group_name group) {
+    int64_t kind = (group.kind & 1) + 1, low = 0, high = count;
     while (low < high) {
         int64_t middle = (low + high) >> 1;
-        const tm_unit_file *file = &files[middle];
-        if (file->month_kind == kind ? file->month_end <= unit.start
+        const tm_cell_file_view *file = &files[middle];
+        if (file->month_kind == kind ? file->month_end <= group.start
                                      : file->month_kind != 0 && file->month_kind < kind)
             low = middle + 1;
         else
             high = middle;
     }
-    while (high < count && files[high].month_kind == kind && files[high].month_start <= unit.start) high++;
+    while (high < count && files[high].month_kind == kind && files[high].month_start <= group.start) high++;
     return (tm_interval){low, high};
 }
 
-tm_interval unsorted_files(const tm_unit_file *files, int64_t count) {
+tm_interval unsorted_files(const tm_cell_file_view *files, int64_t count) {
     int64_t first = count;
     while (first > 0 && files[first - 1].month_kind == 0) first--;
     return (tm_interval){first, count};
 }
 
-/* Search the first `count` files, as `find_filed_unit` does. */
-static int64_t find_unit(const tm_unit_file *files, int64_t count, tm_unit_name unit, int64_t *record) {
-    int64_t found = search_files(files, files_of_unit(files, count, unit), unit, record);
+/* Search the first `count` files, as `find_filed_group` does. */
+static int64_t find_group(
+    const tm_cell_file_view *files, int64_t count, tm_group_name group, int64_t *record) {
+    int64_t found = search_files(files, files_of_group(files, count, group), group, record);
     if (found != -1) return found;
-    return search_files(files, unsorted_files(files, count), unit, record);
+    return search_files(files, unsorted_files(files, count), group, record);
 }
 
-int64_t find_filed_unit(const tm_fold *fold, tm_unit_name unit, int64_t *record) {
-    return find_unit(fold->files, is_dropped(fold, unit) ? 0 : fold->file_count, unit, record);
+int64_t find_filed_group(const tm_fold *fold, tm_group_name group, int64_t *record) {
+    return find_group(fold->files, is_dropped(fold, group) ? 0 : fold->file_count, group, record);
 }
 
-int64_t unit_length(const tm_unit_file *file, int64_t record) {
-    tm_unit_name unit = name_of(record_of(file, record));
+int64_t group_length(const tm_cell_file_view *file, int64_t record) {
+    tm_group_name group = name_of(record_of(file, record));
     int64_t end = record + 1;
     for (; end < file->records; end++) {
-        if (end % UNIT_BLOCK_RECORDS == 0 && !is_sound(file, end / UNIT_BLOCK_RECORDS)) return DAMAGED;
-        if (!is_same_unit(name_of(record_of(file, end)), unit)) break;
+        if (end % CELL_BLOCK_RECORDS == 0 && !is_sound(file, end / CELL_BLOCK_RECORDS)) return DAMAGED;
+        if (!is_same_group(name_of(record_of(file, end)), group)) break;
     }
     return end - record;
 }
@@ -150,8 +151,8 @@ int64_t unit_length(const tm_unit_file *file, int64_t record) {
 static void load_thresholds(const tm_fold *fold, const tm_cell *record) {
     const tm_cell *cell = &fold->cells[fold->counters->loaded];
     const tm_total *totals = content_of(record);
-    for (int64_t q = 0; q < THRESHOLDS_A_RECORD; q++) {
-        int64_t t = record->links * THRESHOLDS_A_RECORD + q;
+    for (int64_t q = 0; q < THRESHOLDS_PER_RECORD; q++) {
+        int64_t t = record->links * THRESHOLDS_PER_RECORD + q;
         if (t >= 0 && t < cell->thresholds) fold->rows[(int64_t)cell->threshold_row - 1 + t] = totals[q];
     }
 }
@@ -159,7 +160,7 @@ static void load_thresholds(const tm_fold *fold, const tm_cell *record) {
 static void load_members(const tm_fold *fold, const tm_cell *record, bool is_indexed) {
     const tm_stored_member *stored = content_of(record);
     int64_t owner = fold->counters->loaded;
-    for (int q = 0; q < MEMBERS_A_RECORD; q++) {
+    for (int q = 0; q < MEMBERS_PER_RECORD; q++) {
         int64_t operation = ((record->links >> (8 * q)) & 0xFF) - 1;
         if (operation < 0) continue;
         int64_t row = new_member_row(fold);
@@ -171,7 +172,7 @@ static void load_members(const tm_fold *fold, const tm_cell *record, bool is_ind
     }
 }
 
-/* Return false if the record isn't valid in its place, the `j`-th of its unit. */
+/* Return false if the record isn't valid in its place, the `j`-th of its group. */
 static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, bool is_indexed) {
     bool is_period = record->combination == PERIOD;
     if (is_period && (record->thresholds > THRESHOLD_POSITIONS_MAX || j > 0)) return false;
@@ -201,8 +202,8 @@ static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, boo
     return true;
 }
 
-int64_t load_unit(const tm_fold *fold, const tm_unit_file *file, int64_t record, int64_t length, int64_t done,
-    int64_t combination_count, bool is_indexed) {
+int64_t load_group(const tm_fold *fold, const tm_cell_file_view *file, int64_t record, int64_t length,
+    int64_t done, int64_t combination_count, bool is_indexed) {
     for (int64_t j = done; j < length; j++) {
         const tm_cell *found = record_of(file, record + j);
         if (found->combination == THRESHOLDS_RECORD) {
@@ -210,8 +211,8 @@ int64_t load_unit(const tm_fold *fold, const tm_unit_file *file, int64_t record,
             load_thresholds(fold, found);
             continue;
         }
-        /* At least two records at a time, so that a small unit is brought back at once. The index still stops
-         * in time. */
+        /* At least two records at a time, so that a small group is brought back at once. The index still
+         * stops in time. */
         if (is_indexed && j >= done + 2 && (is_full(&fold->cell_index) || is_full(&fold->member_index)))
             return j;
         if (found->combination == MEMBERS_RECORD) {
@@ -225,48 +226,48 @@ int64_t load_unit(const tm_fold *fold, const tm_unit_file *file, int64_t record,
     return length;
 }
 
-int64_t find_unit_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
-    int64_t metric = unit.kind >> 1;
-    int64_t key = cell_key(metric, unit.kind & 1 ? PERIOD : NO_COMBINATION);
-    if (!(unit.kind & 1) && schemas->metrics[metric].dimensions > 0) {
-        uint64_t hash = cell_hash(unit.account, unit.start, cell_key(metric, HEAD_KEY), fold->seed);
-        return find_head(fold, hash, unit.account, unit.start, metric);
+int64_t find_group_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_group_name group) {
+    int64_t metric = group.kind >> 1;
+    int64_t key = cell_key(metric, group.kind & 1 ? PERIOD : NO_COMBINATION);
+    if (!(group.kind & 1) && schemas->metrics[metric].dimensions > 0) {
+        uint64_t hash = cell_hash(group.account, group.start, cell_key(metric, HEAD_KEY), fold->seed);
+        return find_head(fold, hash, group.account, group.start, metric);
     }
     return find_cell(
-        fold, cell_hash(unit.account, unit.start, key, fold->seed), unit.account, unit.start, key);
+        fold, cell_hash(group.account, group.start, key, fold->seed), group.account, group.start, key);
 }
 
-int64_t tm_load_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t length, int64_t done,
+int64_t tm_load_group(const tm_fold *fold, int64_t file, int64_t record, int64_t length, int64_t done,
     int64_t combination_count) {
-    return load_unit(fold, &fold->files[file], record, length, done, combination_count, true);
+    return load_group(fold, &fold->files[file], record, length, done, combination_count, true);
 }
 
 /* ---------------------------------------------------------------- copies for reading */
 
-int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record,
+int64_t tm_copy_groups(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record,
     int64_t end, int64_t kind, int64_t first_start, int64_t end_start, int64_t combination_count,
     const tm_fold *copy) {
-    const tm_unit_file *source = &fold->files[file];
+    const tm_cell_file_view *source = &fold->files[file];
     int64_t checked = -1;
     while (record < end) {
-        int64_t block = record / UNIT_BLOCK_RECORDS;
+        int64_t block = record / CELL_BLOCK_RECORDS;
         if (block != checked && !is_sound(source, block)) return -1;
         checked = block;
-        int64_t length = unit_length(source, record);
+        int64_t length = group_length(source, record);
         if (length < 0) return -1;
-        tm_unit_name unit = name_of(record_of(source, record));
-        if (unit.kind >> 1 >= schemas->count) return -1;
+        tm_group_name group = name_of(record_of(source, record));
+        if (group.kind >> 1 >= schemas->count) return -1;
         bool is_asked =
-            (kind < 0 || unit.kind == kind) && first_start <= unit.start && unit.start < end_start;
-        if (is_asked && !is_dropped(fold, unit)) {
-            int64_t used = copy->counters->cells + copy->counters->members / MEMBERS_A_RECORD;
+            (kind < 0 || group.kind == kind) && first_start <= group.start && group.start < end_start;
+        if (is_asked && !is_dropped(fold, group)) {
+            int64_t used = copy->counters->cells + copy->counters->members / MEMBERS_PER_RECORD;
             if (used + length > copy->cell_capacity) return used > 0 ? record : -1;
             int64_t newer = -1, ignored;
-            bool is_in_memory = find_unit_in_memory(fold, schemas, unit) >= 0;
-            if (!is_in_memory) newer = find_unit(fold->files, file, unit, &ignored);
+            bool is_in_memory = find_group_in_memory(fold, schemas, group) >= 0;
+            if (!is_in_memory) newer = find_group(fold->files, file, group, &ignored);
             if (newer == DAMAGED) return -1;
             if (!is_in_memory && newer < 0 &&
-                load_unit(copy, source, record, length, 0, combination_count, false) < 0)
+                load_group(copy, source, record, length, 0, combination_count, false) < 0)
                 return -1;
         }
         record += length;
@@ -274,13 +275,13 @@ int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t fi
     return record;
 }
 
-bool count_hidden_unit(const tm_fold *fold, int64_t row, int64_t *counts) {
+bool count_hidden_group(const tm_fold *fold, int64_t row, int64_t *counts) {
     const tm_cell *cell = &fold->cells[row];
     if (cell->key == FREE_CELL || (cell->combination != PERIOD && !(cell->aux & CELL_HEAD))) return true;
     int64_t first;
-    int64_t file = find_filed_unit(fold, name_of(cell), &first);
+    int64_t file = find_filed_group(fold, name_of(cell), &first);
     if (file == -1) return true;
-    int64_t length = file == DAMAGED ? DAMAGED : unit_length(&fold->files[file], first);
+    int64_t length = file == DAMAGED ? DAMAGED : group_length(&fold->files[file], first);
     if (length < 0) return false;
     for (int64_t record = first; record < first + length; record++) {
         const tm_cell *found = record_of(&fold->files[file], record);
@@ -292,13 +293,13 @@ bool count_hidden_unit(const tm_fold *fold, int64_t row, int64_t *counts) {
     return true;
 }
 
-bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts) {
+bool tm_count_hidden_groups(const tm_fold *fold, int64_t rows, int64_t *counts) {
     for (int64_t row = 0; row < rows; row++)
-        if (!count_hidden_unit(fold, row, counts + 2 * row)) return false;
+        if (!count_hidden_group(fold, row, counts + 2 * row)) return false;
     return true;
 }
 
-int64_t tm_find_damaged_block(const tm_unit_file *file, int64_t first, int64_t end) {
+int64_t tm_find_damaged_block(const tm_cell_file_view *file, int64_t first, int64_t end) {
     for (int64_t block = first; block < min_i64(end, file->block_count); block++) {
         if (!is_sound(file, block)) return block;
         for (size_t i = 0; i < sizeof file->blocks->zeros / 8; i++)
@@ -307,19 +308,19 @@ int64_t tm_find_damaged_block(const tm_unit_file *file, int64_t first, int64_t e
     return -1;
 }
 
-bool bring_unit(const tm_fold *fold, const tm_dimensions *dimensions, tm_unit_name unit, bool is_set) {
+bool bring_group(const tm_fold *fold, const tm_dimensions *dimensions, tm_group_name group, bool is_set) {
     int64_t record;
-    int64_t file = find_filed_unit(fold, unit, &record);
+    int64_t file = find_filed_group(fold, group, &record);
     if (file == -1) return true;
     int64_t length = -1;
     if (file == DAMAGED) {
         file = record;
     } else {
-        length = unit_length(&fold->files[file], record);
-        bool is_small = length > 0 && (length <= 2 || (unit.kind & 1 && !is_set));
+        length = group_length(&fold->files[file], record);
+        bool is_small = length > 0 && (length <= 2 || (group.kind & 1 && !is_set));
         if (is_small) {
             int64_t combinations = dimensions->counters->combinations;
-            if (load_unit(fold, &fold->files[file], record, length, 0, combinations, true) == length)
+            if (load_group(fold, &fold->files[file], record, length, 0, combinations, true) == length)
                 return true;
             length = -1;
         }

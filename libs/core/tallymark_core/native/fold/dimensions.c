@@ -131,8 +131,8 @@ int64_t tm_reindex_values(const tm_dimensions *dimensions, int64_t row) {
     return row;
 }
 
-void tm_mask_combinations(const tm_combination *combinations, const tm_choice *choices, int64_t choice_count,
-    bool *mask, int64_t count) {
+void tm_mask_combinations(const tm_combination *combinations, const tm_filter_code *choices,
+    int64_t choice_count, bool *mask, int64_t count) {
     for (int64_t row = 0; row < count; row++)
         mask[row] = is_selected(&combinations[row], choices, choice_count);
 }

@@ -20,7 +20,8 @@ int64_t resolve_combination(const tm_dimensions *dimensions, int64_t metric, int
 /* Whether a combination passes every filter: a list of dimensions and codes, ascending. A filter passes any
  * of its codes.
  */
-static inline bool is_selected(const tm_combination *combination, const tm_choice *choices, int64_t count) {
+static inline bool is_selected(
+    const tm_combination *combination, const tm_filter_code *choices, int64_t count) {
     for (int64_t i = 0; i < count;) {
         int64_t dimension = choices[i].dimension;
         bool is_hit = false;

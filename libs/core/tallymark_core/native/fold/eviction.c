@@ -1,6 +1,6 @@
-/* Moving units out of memory: they are copied first, and those that are unchanged by then are removed later.
+/* Moving groups out of memory: they are copied first, and those that are unchanged by then are removed later.
  *
- * In between, a thread writes the copies to a file (unit_files.c) while the fold goes on. The entries of a
+ * In between, a thread writes the copies to a file (cell_files.c) while the fold goes on. The entries of a
  * set lie anywhere among the entries of all sets: one pass counts each set's entries, another finds them, for
  * all sets of a piece at once. A set that changes meanwhile stays in memory.
  */
@@ -10,17 +10,17 @@
 
 #define OWN_MONTH_NS_MAX (1000000000ll * 86400 * 35)
 
-/* Whether a unit whose interval ends at `ends` may leave memory. `touched` is the offset that last changed
+/* Whether a group whose interval ends at `ends` may leave memory. `touched` is the offset that last changed
  * it. */
-static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touched) {
+static bool is_cold(const tm_cutoff *cut, bool is_set, int64_t ends, int64_t touched) {
     bool is_over = ends <= cut->log_time;
     if (is_set) /* a set has no offset of its last change, and an open one may be in use */
         return is_over ? cut->over > 0 : cut->open == INT64_MAX;
     return touched < (is_over ? cut->over : cut->open);
 }
 
-/* Whether a unit leaves memory by its age. */
-static bool is_old(const tm_cut *cut, const tm_cell *cell, int64_t ends) {
+/* Whether a group leaves memory by its age. */
+static bool is_old(const tm_cutoff *cut, const tm_cell *cell, int64_t ends) {
     if (cell->combination != PERIOD) return max_i64(cell->start, 0) < cut->days_before;
     return is_own_month(cell->start) ? (cell->start & INT64_MAX) < cut->own_months_before
                                      : ends <= cut->periods_until;
@@ -49,8 +49,8 @@ void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int6
 
 /* ---------------------------------------------------------------- copying */
 
-/* What a unit would be in a file; a length of 0: the row isn't a unit's first cell, or the unit can't leave
- * memory. */
+/* What a group would be in a file; a length of 0: the row isn't a group's first cell, or the group can't
+ * leave memory. */
 typedef struct {
     int64_t length; /* in records */
     int64_t entries;
@@ -58,21 +58,22 @@ typedef struct {
     int64_t threshold_records;
 } measured;
 
-static measured measure_unit(const tm_fold *fold, const tm_cell *cell, int64_t row, bool is_set,
+static measured measure_group(const tm_fold *fold, const tm_cell *cell, int64_t row, bool is_set,
     const int32_t *set_sizes, int64_t size_count) {
-    measured unit = {.touched = cell->last_offset};
+    measured group = {.touched = cell->last_offset};
     if (cell->combination == PERIOD) {
-        unit.threshold_records = (cell->thresholds + THRESHOLDS_A_RECORD - 1) / THRESHOLDS_A_RECORD;
-        if (is_set && row >= size_count) return unit; /* a set that began after the entries were counted */
-        if (is_set) unit.entries = set_sizes[row];
-        unit.length = 1 + unit.threshold_records + (unit.entries + MEMBERS_A_RECORD - 1) / MEMBERS_A_RECORD;
+        group.threshold_records = (cell->thresholds + THRESHOLDS_PER_RECORD - 1) / THRESHOLDS_PER_RECORD;
+        if (is_set && row >= size_count) return group; /* a set that began after the entries were counted */
+        if (is_set) group.entries = set_sizes[row];
+        group.length =
+            1 + group.threshold_records + (group.entries + MEMBERS_PER_RECORD - 1) / MEMBERS_PER_RECORD;
     } else if (cell->aux & CELL_HEAD) {
-        unit.length = cell->aux & CELL_LENGTH;
-        unit.touched = 0;
+        group.length = cell->aux & CELL_LENGTH;
+        group.touched = 0;
         for (int64_t r = row; r >= 0; r = next_in_day(&fold->cells[r]))
-            unit.touched = max_i64(unit.touched, fold->cells[r].last_offset);
+            group.touched = max_i64(group.touched, fold->cells[r].last_offset);
     }
-    return unit;
+    return group;
 }
 
 static tm_cell named_record(const tm_cell *cell, uint32_t combination) {
@@ -83,17 +84,17 @@ static tm_cell named_record(const tm_cell *cell, uint32_t combination) {
 /* Copy a period's cell and thresholds, and leave room for the entries of its set. Return the next free
  * record. */
 static tm_cell *copy_period(
-    const tm_fold *fold, const tm_cell *cell, const measured *unit, tm_cell *records) {
-    tm_cell *past = records + unit->length;
+    const tm_fold *fold, const tm_cell *cell, const measured *group, tm_cell *records) {
+    tm_cell *past = records + group->length;
     *records = *cell;
     records++->links = cell->links & 0xFFFFFFFF;
-    for (int64_t part = 0; part < unit->threshold_records; part++) {
+    for (int64_t part = 0; part < group->threshold_records; part++) {
         tm_cell *record = records++;
         *record = named_record(cell, THRESHOLDS_RECORD);
         record->links = part;
         tm_total *totals = content_of(record);
-        for (int64_t q = 0; q < THRESHOLDS_A_RECORD; q++) {
-            int64_t t = part * THRESHOLDS_A_RECORD + q;
+        for (int64_t q = 0; q < THRESHOLDS_PER_RECORD; q++) {
+            int64_t t = part * THRESHOLDS_PER_RECORD + q;
             if (t < cell->thresholds) totals[q] = fold->rows[(int64_t)cell->threshold_row - 1 + t];
         }
     }
@@ -111,31 +112,31 @@ static tm_cell *copy_day(const tm_fold *fold, const tm_cell *head, tm_cell *reco
     return records;
 }
 
-int64_t tm_collect_units(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end,
-    const tm_cut *cut, tm_cell *records, int64_t record_capacity, tm_unit *units, int64_t unit_capacity,
-    int64_t unit_records_max, const int32_t *set_sizes, int64_t size_count, int64_t *set_units,
-    int64_t *counts) {
+int64_t tm_collect_groups(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end,
+    const tm_cutoff *cut, tm_cell *records, int64_t record_capacity, tm_cell_group *groups,
+    int64_t group_capacity, int64_t group_records_max, const int32_t *set_sizes, int64_t size_count,
+    int64_t *set_groups, int64_t *counts) {
     for (int64_t row = first; row < end; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL || cell->start == LEVEL_START) continue;
         bool is_set = schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
-        measured unit = measure_unit(fold, cell, row, is_set, set_sizes, size_count);
-        if (unit.length == 0 || unit.length > unit_records_max) continue;
+        measured group = measure_group(fold, cell, row, is_set, set_sizes, size_count);
+        if (group.length == 0 || group.length > group_records_max) continue;
         int64_t ends = interval_of(schemas, cell).end;
-        if (!is_cold(cut, is_set, ends, unit.touched) && !is_old(cut, cell, ends)) continue;
+        if (!is_cold(cut, is_set, ends, group.touched) && !is_old(cut, cell, ends)) continue;
         if (is_dropped(fold, name_of(cell))) continue; /* it was made later, and would vanish in a file */
-        if (counts[0] + unit.length > record_capacity || counts[1] == unit_capacity) return row;
+        if (counts[0] + group.length > record_capacity || counts[1] == group_capacity) return row;
         bool is_period = cell->combination == PERIOD;
-        units[counts[1]++] = (tm_unit){
+        groups[counts[1]++] = (tm_cell_group){
             .name = {(int64_t)cell->metric << 1 | is_period, cell->account, cell->start},
             .first = counts[0],
-            .length = unit.length,
-            .entries = unit.entries,
-            .members = counts[0] + 1 + unit.threshold_records,
+            .length = group.length,
+            .entries = group.entries,
+            .members = counts[0] + 1 + group.threshold_records,
         };
-        if (is_set) set_units[row] = counts[1];
+        if (is_set) set_groups[row] = counts[1];
         tm_cell *to = records + counts[0];
-        counts[0] = (is_period ? copy_period(fold, cell, &unit, to) : copy_day(fold, cell, to)) - records;
+        counts[0] = (is_period ? copy_period(fold, cell, &group, to) : copy_day(fold, cell, to)) - records;
     }
     return end;
 }
@@ -148,28 +149,28 @@ void tm_count_set_entries(
     }
 }
 
-void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const int64_t *set_units,
-    int64_t set_count, tm_unit *units, tm_cell *records, int64_t *entry_rows) {
+void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const int64_t *set_groups,
+    int64_t set_count, tm_cell_group *groups, tm_cell *records, int64_t *entry_rows) {
     for (int64_t row = first; row < end; row++) {
         const tm_member *member = &fold->members[row];
-        if (is_free_member(member) || member->owner >= set_count || set_units[member->owner] == 0) continue;
-        tm_unit *unit = &units[set_units[member->owner] - 1];
-        int64_t found = unit->found++;
-        if (found >= unit->entries) continue; /* the set has grown, and will stay */
-        int64_t at = unit->members + found / MEMBERS_A_RECORD, q = found % MEMBERS_A_RECORD;
+        if (is_free_member(member) || member->owner >= set_count || set_groups[member->owner] == 0) continue;
+        tm_cell_group *group = &groups[set_groups[member->owner] - 1];
+        int64_t found = group->found++;
+        if (found >= group->entries) continue; /* the set has grown, and will stay */
+        int64_t at = group->members + found / MEMBERS_PER_RECORD, q = found % MEMBERS_PER_RECORD;
         tm_stored_member *stored = content_of(&records[at]);
         stored[q] = (tm_stored_member){member->lo, member->hi, member->time, member->offset};
         records[at].links |= (int64_t)(member->operation + 1) << (8 * q);
-        entry_rows[at * MEMBERS_A_RECORD + q] = row;
+        entry_rows[at * MEMBERS_PER_RECORD + q] = row;
     }
 }
 
 /* ---------------------------------------------------------------- removing */
 
 static void evict_entries(
-    const tm_fold *fold, int64_t owner, const tm_unit *unit, const int64_t *entry_rows) {
-    for (int64_t k = 0; k < unit->entries; k++) {
-        int64_t row = entry_rows[unit->members * MEMBERS_A_RECORD + k];
+    const tm_fold *fold, int64_t owner, const tm_cell_group *group, const int64_t *entry_rows) {
+    for (int64_t k = 0; k < group->entries; k++) {
+        int64_t row = entry_rows[group->members * MEMBERS_PER_RECORD + k];
         const tm_member *member = &fold->members[row];
         if (!unindex_row(&fold->member_index, member_hash(owner, member->lo, member->hi, fold->seed), row))
             return;
@@ -192,15 +193,15 @@ static bool has_same_statistics(const tm_cell *cell, const tm_cell *record) {
 }
 
 /* Remove a period if it is unchanged. Return whether it was. */
-static bool evict_period(const tm_fold *fold, const tm_schemas *schemas, int64_t row, const tm_unit *unit,
-    const tm_cell *record, const int64_t *entry_rows) {
+static bool evict_period(const tm_fold *fold, const tm_schemas *schemas, int64_t row,
+    const tm_cell_group *group, const tm_cell *record, const int64_t *entry_rows) {
     const tm_cell *cell = &fold->cells[row];
     bool is_unchanged = has_same_statistics(cell, record) && (cell->links & 0xFFFFFFFF) == record->links;
     if (!is_unchanged && !HAS_DEFECT(DEFECT_EVICT_CHANGED)) return false;
     if (schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE) {
-        if (unit->found != unit->entries) return false;
+        if (group->found != group->entries) return false;
         /* The set is unchanged since its cell was copied, so its entries are still at the same rows. */
-        evict_entries(fold, row, unit, entry_rows);
+        evict_entries(fold, row, group, entry_rows);
     }
     if (cell->thresholds > 0) free_threshold_rows(fold, (int64_t)cell->threshold_row - 1, cell->thresholds);
     evict_cell(fold, row);
@@ -226,15 +227,15 @@ static bool evict_day(const tm_fold *fold, int64_t row, const tm_cell *record) {
     return true;
 }
 
-int64_t tm_evict_units(const tm_fold *fold, const tm_schemas *schemas, const tm_unit *units, int64_t first,
-    int64_t end, const tm_cell *records, const int64_t *entry_rows) {
+int64_t tm_evict_groups(const tm_fold *fold, const tm_schemas *schemas, const tm_cell_group *groups,
+    int64_t first, int64_t end, const tm_cell *records, const int64_t *entry_rows) {
     int64_t evicted = 0;
     for (int64_t i = first; i < end; i++) {
-        int64_t row = find_unit_in_memory(fold, schemas, units[i].name);
-        if (row < 0 || is_dropped(fold, units[i].name)) continue;
-        const tm_cell *record = &records[units[i].first];
-        evicted += units[i].name.kind & 1 ? evict_period(fold, schemas, row, &units[i], record, entry_rows)
-                                          : evict_day(fold, row, record);
+        int64_t row = find_group_in_memory(fold, schemas, groups[i].name);
+        if (row < 0 || is_dropped(fold, groups[i].name)) continue;
+        const tm_cell *record = &records[groups[i].first];
+        evicted += groups[i].name.kind & 1 ? evict_period(fold, schemas, row, &groups[i], record, entry_rows)
+                                           : evict_day(fold, row, record);
     }
     return evicted;
 }
@@ -258,11 +259,11 @@ static void drop_cell(const tm_fold *fold, int64_t row) {
     free_cell_row(fold, row);
 }
 
-bool tm_drop_units(const tm_fold *fold, const tm_floors *floors, int64_t floor_count) {
+bool tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_count) {
     tm_counters *counters = fold->counters;
     int64_t hidden[2] = {0, 0};
     for (int64_t row = 0; fold->file_count > 0 && row < counters->cells; row++)
-        if (is_row_below(fold, row, floors, floor_count) && !count_hidden_unit(fold, row, hidden))
+        if (is_row_below(fold, row, floors, floor_count) && !count_hidden_group(fold, row, hidden))
             return false;
     counters->spilled += hidden[0];
     counters->spilled_members += hidden[1];

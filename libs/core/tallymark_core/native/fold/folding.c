@@ -4,7 +4,7 @@
  * prefetches their index entries, then the cells themselves; the second step updates them, one event after
  * the other. So with a million cold cells the waits for memory overlap instead of adding up.
  *
- * The pass stops between two events if an index is due to grow, or if a unit has to come back from a file
+ * The pass stops between two events if an index is due to grow, or if a group has to come back from a file
  * first.
  */
 #include "common/defects.h"
@@ -71,7 +71,7 @@ static int64_t known_combination(const pass *p, int64_t event, int64_t metric_in
 
 /* ---------------------------------------------------------------- the first step */
 
-/* The figures that events of one metric, period and day share. Most events have those of the event before. */
+/* The stats that events of one metric, period and day share. Most events have those of the event before. */
 typedef struct {
     int64_t metric_index;
     int64_t metric;
@@ -213,15 +213,15 @@ static int64_t day_cell(const pass *p, int64_t i, const planned *event) {
     return row;
 }
 
-/* Bring back an event's period and day from files. Return false as `bring_unit` does. */
+/* Bring back an event's period and day from files. Return false as `bring_group` does. */
 static bool bring_back(const pass *p, planned *event) {
     const tm_fold *fold = p->fold;
     bool is_set = event->aggregation == AGGREGATION_COUNT_UNIQUE;
     int64_t start = event->period.start, key = cell_key(event->metric, PERIOD);
     if (event->period_row < 0 || !is_cell(&fold->cells[event->period_row], event->account, start, key)) {
         event->period_row = find_cell(fold, event->period_hash, event->account, start, key);
-        tm_unit_name unit = {event->metric << 1 | 1, event->account, start};
-        if (event->period_row < 0 && !bring_unit(fold, p->dimensions, unit, is_set)) return false;
+        tm_group_name group = {event->metric << 1 | 1, event->account, start};
+        if (event->period_row < 0 && !bring_group(fold, p->dimensions, group, is_set)) return false;
     }
     if (is_set) return true;
     start = event->day_start;
@@ -231,8 +231,9 @@ static bool bring_back(const pass *p, planned *event) {
             event->day_row = find_cell(fold, event->day_hash, event->account, start, key);
         if (event->day_row >= 0) return true;
     }
-    tm_unit_name unit = {event->metric << 1, event->account, start};
-    return find_unit_in_memory(fold, p->schemas, unit) >= 0 || bring_unit(fold, p->dimensions, unit, false);
+    tm_group_name group = {event->metric << 1, event->account, start};
+    return find_group_in_memory(fold, p->schemas, group) >= 0 ||
+           bring_group(fold, p->dimensions, group, false);
 }
 
 static bool is_any_full(const pass *p) {
@@ -280,8 +281,8 @@ static bool fetch_month(const pass *p, planned *event) {
     if (is_any_full(p)) return false;
     int64_t row = find_cell(fold, event->month_hash, event->account, start, key);
     if (row < 0 && fold->file_count > 0) {
-        tm_unit_name unit = {event->metric << 1 | 1, event->account, start};
-        if (!bring_unit(fold, p->dimensions, unit, event->aggregation == AGGREGATION_COUNT_UNIQUE))
+        tm_group_name group = {event->metric << 1 | 1, event->account, start};
+        if (!bring_group(fold, p->dimensions, group, event->aggregation == AGGREGATION_COUNT_UNIQUE))
             return false;
         if (is_any_full(p)) return false;
         row = find_cell(fold, event->month_hash, event->account, start, key);

@@ -1,4 +1,4 @@
-/* Which units a fold or a read would look for in files, and in which blocks. No result depends on these
+/* Which groups a fold or a read would look for in files, and in which blocks. No result depends on these
  * lists. */
 #include "chunks/columns.h"
 #include "fold/cell_groups.h"
@@ -11,31 +11,31 @@
 typedef struct {
     const tm_fold *fold;
     const tm_schemas *schemas;
-    tm_wanted_units *entries;
+    tm_wanted_groups *entries;
     int64_t room;
     int64_t count;
 } wanted_list;
 
-static void want_in(wanted_list *list, tm_interval files, tm_unit_name unit) {
+static void want_in(wanted_list *list, tm_interval files, tm_group_name group) {
     for (int64_t f = files.start; f < files.end; f++) {
-        if (!may_have_unit(&list->fold->files[f], unit)) continue;
-        if (find_unit_in_memory(list->fold, list->schemas, unit) >= 0) return;
-        if (list->count < list->room) list->entries[list->count] = (tm_wanted_units){f, unit, unit.start};
+        if (!may_have_group(&list->fold->files[f], group)) continue;
+        if (find_group_in_memory(list->fold, list->schemas, group) >= 0) return;
+        if (list->count < list->room) list->entries[list->count] = (tm_wanted_groups){f, group, group.start};
         list->count++;
     }
 }
 
-static void want(wanted_list *list, tm_unit_name unit) {
+static void want(wanted_list *list, tm_group_name group) {
     const tm_fold *fold = list->fold;
-    if (is_dropped(fold, unit)) return;
-    want_in(list, files_of_unit(fold->files, fold->file_count, unit), unit);
-    want_in(list, unsorted_files(fold->files, fold->file_count), unit);
+    if (is_dropped(fold, group)) return;
+    want_in(list, files_of_group(fold->files, fold->file_count, group), group);
+    want_in(list, unsorted_files(fold->files, fold->file_count), group);
 }
 
 int64_t tm_list_period_reads(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
-    int64_t time, tm_wanted_units *wanted, int64_t room) {
+    int64_t time, tm_wanted_groups *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
-    want(&list, (tm_unit_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
+    want(&list, (tm_group_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
     return list.count;
 }
 
@@ -49,7 +49,7 @@ typedef struct {
 static latest_starts latest_starts_of(const tm_fold *fold) {
     latest_starts latest = {INT64_MIN, INT64_MIN, INT64_MIN};
     for (int64_t f = 0; f < fold->file_count; f++) {
-        const tm_unit_file *file = &fold->files[f];
+        const tm_cell_file_view *file = &fold->files[f];
         latest.day = max_i64(latest.day, file->last_start[0]);
         latest.period = max_i64(latest.period, file->last_start[1]);
         if (!is_own_month(file->first_start[1])) continue;
@@ -75,18 +75,19 @@ static void want_of_events(wanted_list *list, latest_starts latest, const uint8_
         }
         const tm_metric *schema = &list->schemas->metrics[metric];
         uint64_t account = account_of(data, columns, i);
-        if (period.start <= latest.period) want(list, (tm_unit_name){metric << 1 | 1, account, period.start});
+        if (period.start <= latest.period)
+            want(list, (tm_group_name){metric << 1 | 1, account, period.start});
         if (day.start <= latest.day && schema->aggregation != AGGREGATION_COUNT_UNIQUE)
-            want(list, (tm_unit_name){metric << 1, account, day.start});
+            want(list, (tm_group_name){metric << 1, account, day.start});
         if (!billings || schema->months == MONTHS_IGNORED || time - MONTH_NS_MAX > latest.own_month) continue;
         own_month own = month_at(billings, account, time);
-        if (has_cell(own)) want(list, (tm_unit_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
+        if (has_cell(own)) want(list, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
     }
 }
 
 int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
-    const tm_billings *billings, tm_wanted_units *wanted, int64_t room) {
+    const tm_billings *billings, tm_wanted_groups *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
     want_of_events(
         &list, latest_starts_of(fold), data, columns, verdicts != NULL, verdicts, append_ns, slots, billings);
@@ -95,7 +96,7 @@ int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, cons
 
 int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
-    const tm_billings *billings, tm_wanted_units *wanted, int64_t room) {
+    const tm_billings *billings, tm_wanted_groups *wanted, int64_t room) {
     wanted_list list = {fold, schemas, wanted, room, 0};
     latest_starts latest = latest_starts_of(fold);
     for (int64_t b = 0; b < count; b++) {
@@ -106,15 +107,15 @@ int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t 
     return list.count;
 }
 
-void tm_blocks_of_units(
-    const tm_unit_file *files, const tm_wanted_units *wanted, int64_t count, tm_interval *blocks) {
+void tm_blocks_of_groups(
+    const tm_cell_file_view *files, const tm_wanted_groups *wanted, int64_t count, tm_interval *blocks) {
     for (int64_t i = 0; i < count; i++) {
-        const tm_unit_file *file = &files[wanted[i].file];
-        tm_unit_name last = {wanted[i].first.kind, wanted[i].first.account, wanted[i].last_start};
+        const tm_cell_file_view *file = &files[wanted[i].file];
+        tm_group_name last = {wanted[i].first.kind, wanted[i].first.account, wanted[i].last_start};
         int64_t first = first_block_from(file, wanted[i].first),
                 end = max_i64(first_block_from(file, last), first);
-        while (end < file->block_count && is_same_unit(file->index[end], last)) end++;
-        /* A unit may begin in the block before, and its end shows only in the block behind. */
+        while (end < file->block_count && is_same_group(file->index[end], last)) end++;
+        /* A group may begin in the block before, and its end shows only in the block behind. */
         blocks[i] = (tm_interval){max_i64(first - 1, 0), min_i64(end + 1, file->block_count)};
     }
 }

@@ -25,7 +25,8 @@ int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t
         uint64_t hash = cell_hash(account, start, key, fold->seed);
         int64_t row = find_cell(fold, hash, account, start, key);
         if (row < 0 && fold->file_count > 0) {
-            if (!bring_unit(fold, dimensions, (tm_unit_name){metric << 1 | 1, account, start}, false)) break;
+            if (!bring_group(fold, dimensions, (tm_group_name){metric << 1 | 1, account, start}, false))
+                break;
             row = find_cell(fold, hash, account, start, key);
         }
         if (row < 0) row = new_cell(fold, hash, account, start, key);

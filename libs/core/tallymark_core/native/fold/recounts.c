@@ -20,8 +20,8 @@ int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count, con
         if ((int64_t)counted->metric >= schemas->count) continue;
         if (is_full(&fold->cell_index) || is_full(&fold->member_index)) break;
         bool is_set = schemas->metrics[counted->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
-        bool may_be_away = fold->file_count > 0 && find_unit_in_memory(fold, schemas, name_of(counted)) < 0;
-        if (may_be_away && !bring_unit(fold, dimensions, name_of(counted), is_set)) break;
+        bool may_be_away = fold->file_count > 0 && find_group_in_memory(fold, schemas, name_of(counted)) < 0;
+        if (may_be_away && !bring_group(fold, dimensions, name_of(counted), is_set)) break;
         tm_cell *cell = cell_named(fold, counted->account, counted->start, counted->key);
         fold->counters->changes += is_over_time(schemas->metrics[counted->metric].aggregation);
         if (!cell) continue;

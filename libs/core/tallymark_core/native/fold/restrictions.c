@@ -62,7 +62,8 @@ void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const in
     }
 }
 
-int64_t tm_accounts_of_records(const tm_unit_file *file, int64_t first, int64_t end, uint64_t *accounts) {
+int64_t tm_accounts_of_records(
+    const tm_cell_file_view *file, int64_t first, int64_t end, uint64_t *accounts) {
     int64_t count = 0;
     for (int64_t record = first; record < end; record++) {
         uint64_t account = record_of(file, record)->account;

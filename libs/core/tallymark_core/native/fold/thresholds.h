@@ -14,8 +14,8 @@
 #include "metrics/aggregations.h"
 
 /* A set's cell has its members in place of a sum. */
-static inline figures figures_of(const tm_cell *cell) {
-    return (figures){
+static inline stats figures_of(const tm_cell *cell) {
+    return (stats){
         cell->count, {cell->lo, cell->hi}, cell->min, cell->max, cell->last_value, (int64_t)cell->lo};
 }
 

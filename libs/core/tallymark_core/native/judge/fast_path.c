@@ -4,7 +4,7 @@
 /* Judge the events' ids, and remember them. Return false where one is known, or a shard is full: then none is
  * remembered. */
 static bool remember_ids(const uint8_t *payload, const tm_columns *columns, const int64_t *slots,
-    const tm_schemas *schemas, const tm_shards *ids, const tm_moment *moment, uint8_t *verdicts) {
+    const tm_schemas *schemas, const tm_shards *ids, const tm_append_context *moment, uint8_t *verdicts) {
     uint64_t lo[FRESH_EVENTS_MAX], hi[FRESH_EVENTS_MAX], fingerprints[FRESH_EVENTS_MAX];
     uint8_t wants[FRESH_EVENTS_MAX];
     int64_t originals[FRESH_EVENTS_MAX];
@@ -17,8 +17,8 @@ static bool remember_ids(const uint8_t *payload, const tm_columns *columns, cons
     return are_new;
 }
 
-int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics, const tm_moment *moment,
-    const tm_billings *billings, const uint8_t *payload, int64_t length) {
+int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
+    const tm_append_context *moment, const tm_billings *billings, const uint8_t *payload, int64_t length) {
     tm_columns *columns = judge->columns;
     const int64_t *slots = metrics->slots;
     if (tm_validate_payload(payload, length, 0, length, columns) != OK) return 0;

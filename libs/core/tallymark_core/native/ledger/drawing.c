@@ -12,7 +12,7 @@
 
 /* ---------------------------------------------------------------- what a grant has */
 
-static inline wide left_of(int64_t amount, const tm_use *window) {
+static inline wide left_of(int64_t amount, const tm_window_usage *window) {
     if (amount == UNLIMITED) return ENDLESS;
     wide left = (wide)amount - to_wide(window->used);
     return left > 0 ? left : 0;
@@ -126,7 +126,7 @@ static void renew_default(const tm_ledger *ledger, const use *event, int64_t row
         bool is_same_rule = own->terms == 0 || own->terms == feature->rule;
         bool is_next =
             is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
-        side_row->past = is_next ? own->present : (tm_use){0};
+        side_row->past = is_next ? own->present : (tm_window_usage){0};
         side_row->past_ns = is_next        ? own->window_end - own->window_start
                             : is_same_rule ? feature->past_ns
                                            : 0;
@@ -136,7 +136,7 @@ static void renew_default(const tm_ledger *ledger, const use *event, int64_t row
     }
     own->window_start = feature->window.start;
     own->window_end = feature->window.end;
-    own->present = (tm_use){0};
+    own->present = (tm_window_usage){0};
 }
 
 /* Find an account's grants, each in its last window that has begun. Return false if the event has to wait:
@@ -176,8 +176,8 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
 
 /* A grant in the window that has an event's time. */
 typedef struct {
-    int64_t row;    /* -1: there is no such grant */
-    tm_use *window; /* NULL: the window isn't remembered */
+    int64_t row;             /* -1: there is no such grant */
+    tm_window_usage *window; /* NULL: the window isn't remembered */
     int64_t
         amount; /* with tranches, the usage at which the first tranche that has something left is used up */
     int64_t end;

@@ -12,7 +12,7 @@ void tm_save_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
 
 int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     const tm_grant *head = &ledger->grants[first];
-    tm_history *history = &side_row_of(ledger, first)->history;
+    tm_recount_state *history = &side_row_of(ledger, first)->history;
     int64_t row = ledger->counters->usages++;
     tm_save_grant(ledger, offset, first);
     ledger->usages[row] =

@@ -41,11 +41,11 @@ typedef struct {
     int64_t max;
     int64_t latest;
     int64_t distinct;
-} figures;
+} stats;
 
 /* Return a total that thresholds are compared with. Totals over time need a clock, and are worked out
  * elsewhere. */
-static inline wide total_of(int64_t aggregation, figures of) {
+static inline wide total_of(int64_t aggregation, stats of) {
     switch ((enum tm_aggregation)aggregation) { /* the compiler names a missing case */
         case AGGREGATION_COUNT: return of.count;
         case AGGREGATION_SUM: return to_wide(of.sum);
@@ -61,7 +61,7 @@ static inline wide total_of(int64_t aggregation, figures of) {
 }
 
 /* Return the number by which accounts are ranked. */
-static inline wide rank_of(int64_t aggregation, figures of) {
+static inline wide rank_of(int64_t aggregation, stats of) {
     if (aggregation == AGGREGATION_AVERAGE && of.count > 0) return scaled_average(to_wide(of.sum), of.count);
     return total_of(aggregation, of);
 }

@@ -27,7 +27,7 @@ static const tm_cell *period_cell(
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
     if (row >= 0) return &fold->cells[row];
     if (fold->file_count == 0 || start == LEVEL_START) return NULL;
-    int64_t file = find_filed_unit(fold, (tm_unit_name){metric << 1 | 1, account, start}, &row);
+    int64_t file = find_filed_group(fold, (tm_group_name){metric << 1 | 1, account, start}, &row);
     *is_damaged |= file == DAMAGED;
     return file < 0 ? NULL : record_of(&fold->files[file], row);
 }
@@ -96,7 +96,7 @@ static void merge_cell(tm_merged *merged, const tm_cell *cell, bool are_changes,
     merged->last_offset = cell->last_offset;
 }
 
-static bool is_same_group(
+static bool has_same_codes(
     const tm_combination *a, const tm_combination *b, const int64_t *dimensions, int64_t count) {
     for (int64_t d = 0; d < count; d++)
         if (a->codes[dimensions[d]] != b->codes[dimensions[d]]) return false;
@@ -106,7 +106,7 @@ static bool is_same_group(
 /* What `tm_merge_days` is asked, and has so far. */
 typedef struct {
     const tm_dimensions *dimensions;
-    const tm_choice *choices;
+    const tm_filter_code *choices;
     int64_t choice_count;
     const int64_t *by;
     int64_t by_count;
@@ -131,7 +131,7 @@ static void add_to_group(merging *m, const tm_cell *cell) {
     for (; m->groups[at] >= 0; at = (at + 1) & mask) {
         tm_merged *group = &m->merged[m->groups[at]];
         const tm_combination *other = &m->dimensions->combinations[group->combination];
-        if (group->day != day || !is_same_group(combination, other, m->by, m->by_count)) continue;
+        if (group->day != day || !has_same_codes(combination, other, m->by, m->by_count)) continue;
         merge_cell(group, cell, m->are_changes, m->order);
         return;
     }
@@ -149,12 +149,12 @@ static bool add_overflow(merging *m, const tm_cell *head) {
 }
 
 /* Add a day from the newest file that has it. Return false for damage. */
-static bool add_filed_day(merging *m, const tm_fold *fold, tm_unit_name unit) {
+static bool add_filed_day(merging *m, const tm_fold *fold, tm_group_name group) {
     int64_t first;
-    int64_t number = find_filed_unit(fold, unit, &first);
+    int64_t number = find_filed_group(fold, group, &first);
     if (number < 0) return number != DAMAGED;
-    const tm_unit_file *file = &fold->files[number];
-    int64_t length = unit_length(file, first);
+    const tm_cell_file_view *file = &fold->files[number];
+    int64_t length = group_length(file, first);
     if (length < 0) return false;
     if (add_overflow(m, record_of(file, first))) return true;
     for (int64_t record = first; record < first + length; record++) {
@@ -165,8 +165,8 @@ static bool add_filed_day(merging *m, const tm_fold *fold, tm_unit_name unit) {
 }
 
 /* Add a day from memory. Return false if it isn't there. */
-static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
-    int64_t row = find_unit_in_memory(fold, schemas, unit);
+static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, tm_group_name group) {
+    int64_t row = find_group_in_memory(fold, schemas, group);
     if (row < 0) return false;
     if (add_overflow(m, &fold->cells[row])) return true;
     for (; row >= 0; row = next_in_day(&fold->cells[row])) add_to_group(m, &fold->cells[row]);
@@ -174,16 +174,16 @@ static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, 
 }
 
 int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions,
-    uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_choice *choices,
+    uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_filter_code *choices,
     int64_t choice_count, const int64_t *by, int64_t by_count, bool per_day, int64_t *groups,
     tm_merged *merged, int64_t room) {
     merging m = {dimensions, choices, choice_count, by, by_count, per_day,
         is_over_time(schemas->metrics[metric].aggregation), order_of(fold), groups, merged, room, 0};
     memset(groups, 0xFF, 2 * (size_t)room * sizeof *groups);
-    if (first == LEVEL_START) add_day(&m, fold, schemas, (tm_unit_name){metric << 1, account, LEVEL_START});
+    if (first == LEVEL_START) add_day(&m, fold, schemas, (tm_group_name){metric << 1, account, LEVEL_START});
     for (int64_t day = first; day < end && m.count <= room; day = day_of(schemas, metric, day).end) {
-        tm_unit_name unit = {metric << 1, account, day};
-        if (!add_day(&m, fold, schemas, unit) && fold->file_count > 0 && !add_filed_day(&m, fold, unit))
+        tm_group_name group = {metric << 1, account, day};
+        if (!add_day(&m, fold, schemas, group) && fold->file_count > 0 && !add_filed_day(&m, fold, group))
             return -1;
     }
     return m.count;
@@ -261,7 +261,7 @@ int64_t tm_scan_periods(
 }
 
 int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, int64_t metric, int64_t first,
-    int64_t end, const tm_choice *choices, int64_t choice_count, int64_t *found, int64_t room) {
+    int64_t end, const tm_filter_code *choices, int64_t choice_count, int64_t *found, int64_t room) {
     int64_t n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];

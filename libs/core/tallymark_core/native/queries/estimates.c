@@ -152,16 +152,16 @@ static int64_t cost_of_cell(pricing *value_rates, const tm_cell *cell) {
 }
 
 static wide cost_of_day(
-    pricing *value_rates, const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit) {
+    pricing *value_rates, const tm_fold *fold, const tm_schemas *schemas, tm_group_name group) {
     wide cost = 0;
-    int64_t row = find_unit_in_memory(fold, schemas, unit);
+    int64_t row = find_group_in_memory(fold, schemas, group);
     if (row >= 0 || fold->file_count == 0) {
         for (; row >= 0; row = next_in_day(&fold->cells[row]))
             cost += cost_of_cell(value_rates, &fold->cells[row]);
         return cost;
     }
-    int64_t number = find_filed_unit(fold, unit, &row);
-    int64_t length = number < 0 ? 0 : unit_length(&fold->files[number], row);
+    int64_t number = find_filed_group(fold, group, &row);
+    int64_t length = number < 0 ? 0 : group_length(&fold->files[number], row);
     bool is_sound = number != DAMAGED && length >= 0;
     for (int64_t record = row; is_sound && record < row + length; record++) {
         const tm_cell *cell = record_of(&fold->files[number], record);
@@ -185,8 +185,8 @@ int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold, const
         int64_t start = found->today_ns = find_interval(&metric->day, schemas->bounds, now).start;
         for (int64_t day = 0; day < RECENT_DAYS && start > 0; day++) {
             start = find_interval(&metric->day, schemas->bounds, start - 1).start;
-            tm_unit_name unit = {source->slot << 1, account, start};
-            costs[day] += source->sign * cost_of_day(&value_rates, fold, schemas, unit);
+            tm_group_name group = {source->slot << 1, account, start};
+            costs[day] += source->sign * cost_of_day(&value_rates, fold, schemas, group);
             if (value_rates.cells < 0) return -1;
         }
     }

@@ -11,11 +11,11 @@ enum {
     VALUE_BYTES = 65535
 }; /* a set's key has a length of one byte, its value one of two */
 
-static inline int64_t number_at(tm_numbers column, int64_t i) {
+static inline int64_t number_at(tm_int64_column column, int64_t i) {
     return column.values[i * column.step];
 }
 
-static inline int64_t byte_at(tm_bytes column, int64_t i) {
+static inline int64_t byte_at(tm_int8_column column, int64_t i) {
     return column.values[i * column.step];
 }
 
@@ -98,7 +98,7 @@ int64_t tm_scan_archived(
 }
 
 int64_t tm_select_archived(
-    const tm_archived_events *events, const tm_event_choice *choice, int64_t last, tm_hit *found) {
+    const tm_archived_events *events, const tm_event_filter *choice, int64_t last, tm_hit *found) {
     int64_t count = 0;
     for (int64_t i = 0; i < events->count; i++) {
         if (!choice->all_accounts) i = next_of_account(events, i, choice->account);

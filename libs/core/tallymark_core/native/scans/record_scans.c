@@ -112,7 +112,7 @@ int64_t tm_scan_totals(const tm_scan *scan, const uint8_t *data, int64_t size, c
 /* ---------------------------------------------------------------- single events */
 
 int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *records, int64_t record_count,
-    const tm_event_choice *choice, const uint8_t *code, int64_t code_length, uint8_t *match, tm_hit *hits,
+    const tm_event_filter *choice, const uint8_t *code, int64_t code_length, uint8_t *match, tm_hit *hits,
     int64_t room, tm_scan_state *state) {
     for (int64_t r = state->record; r < record_count; r++) {
         int64_t i = max_i64(state->event, choice->first_offset - records[r].base_offset);
@@ -213,7 +213,7 @@ void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t coun
 }
 
 int64_t tm_count_refused(const uint8_t *data, int64_t size, const tm_record *records, int64_t record_count,
-    const tm_event_choice *choice, const uint8_t *code, int64_t code_length, uint8_t *match,
+    const tm_event_filter *choice, const uint8_t *code, int64_t code_length, uint8_t *match,
     int64_t *counts) {
     for (int64_t r = 0; r < record_count; r++) {
         tm_columns columns;

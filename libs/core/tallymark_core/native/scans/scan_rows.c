@@ -226,7 +226,7 @@ void tm_move_scan_uniques(
 
 static wide total_of_row(const tm_scan_row *row, int64_t aggregation) {
     return rank_of(aggregation,
-        (figures){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
+        (stats){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
 }
 
 /* Whether row a ranks before row b: a larger total, or the lower account id. */

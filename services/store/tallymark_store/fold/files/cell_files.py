@@ -26,7 +26,7 @@ import google_crc32c
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Cell, Cut, Unit, UnitFile, UnitFileFigures
+from tallymark_core.layouts import Cell, CellFileStats, CellFileView, CellGroup, Cutoff
 from tallymark_core.library import core
 from tallymark_runtime.disk import mappings
 from tallymark_store.fold.files import cell_months
@@ -47,7 +47,7 @@ _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
 _FILTER_BITS = 12  # per cell group
 _HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
 _HIGHEST = 2**63 - 1
-_TABLES = [UnitFile.INDEX, UnitFile.FILTER]
+_TABLES = [CellFileView.INDEX, CellFileView.FILTER]
 
 
 class SpilledFile:
@@ -105,18 +105,18 @@ class SpilledFile:
             if first <= last
         }
         self.month = keys.pop() if len(keys) == 1 else UNSORTED
-        self.row: Ints = np.zeros(UnitFile.WORDS, dtype=np.int64)
-        self.row[UnitFile.BLOCKS] = data.ctypes.data + BLOCK_BYTES
-        self.row[UnitFile.RECORDS] = records
-        self.row[UnitFile.BLOCK_COUNT] = blocks
-        self.row[UnitFile.INDEX] = data.ctypes.data + index_at
-        self.row[UnitFile.FILTER_LINES] = filters
-        self.row[UnitFile.FIRST_START : UnitFile.FIRST_START + 4] = starts
-        assert UnitFile.LAST_START == UnitFile.FIRST_START + 2
+        self.row: Ints = np.zeros(CellFileView.WORDS, dtype=np.int64)
+        self.row[CellFileView.BLOCKS] = data.ctypes.data + BLOCK_BYTES
+        self.row[CellFileView.RECORDS] = records
+        self.row[CellFileView.BLOCK_COUNT] = blocks
+        self.row[CellFileView.INDEX] = data.ctypes.data + index_at
+        self.row[CellFileView.FILTER_LINES] = filters
+        self.row[CellFileView.FIRST_START : CellFileView.FIRST_START + 4] = starts
+        assert CellFileView.LAST_START == CellFileView.FIRST_START + 2
         if self.month != UNSORTED:
             is_period, start, end = cell_months.bounds_of(self.month)
             # MONTH_KIND is 1 for days and 2 for periods. It stays 0 in an unsorted file.
-            self.row[[UnitFile.MONTH_KIND, UnitFile.MONTH_START, UnitFile.MONTH_END]] = (
+            self.row[[CellFileView.MONTH_KIND, CellFileView.MONTH_START, CellFileView.MONTH_END]] = (
                 is_period + 1,
                 start,
                 end,
@@ -148,7 +148,7 @@ class SpilledFile:
             raise damage(self._partition, self.name)
         # Append, because two threads may race here and the core may use either thread's copies.
         self._copies.append(copies)
-        self.row[[UnitFile.INDEX, UnitFile.FILTER]] = [one.ctypes.data for one in copies]
+        self.row[[CellFileView.INDEX, CellFileView.FILTER]] = [one.ctypes.data for one in copies]
         self.memory_bytes = len(tables)
 
     def cooled(self) -> SpilledFile:
@@ -159,7 +159,7 @@ class SpilledFile:
         mappings.release_pages(self.data)
         cold = copy.copy(self)
         cold.memory_bytes, cold._copies, cold.row = 0, [], self.row.copy()
-        cold.row[[UnitFile.INDEX, UnitFile.FILTER]] = self.data.ctypes.data + self._tables[0][0], 0
+        cold.row[[CellFileView.INDEX, CellFileView.FILTER]] = self.data.ctypes.data + self._tables[0][0], 0
         return cold
 
     def damage(self) -> Iterator[int]:
@@ -168,7 +168,7 @@ class SpilledFile:
         Yield the file position of each damaged part, and -1 for each intact part.
         """
         yield _HEADER.size if self.data[_HEADER.size : BLOCK_BYTES].any() else -1
-        for first in range(0, int(self.row[UnitFile.BLOCK_COUNT]), _CHECKED_BLOCKS):
+        for first in range(0, int(self.row[CellFileView.BLOCK_COUNT]), _CHECKED_BLOCKS):
             block = core.find_damaged_block(self.row, first, first + _CHECKED_BLOCKS)
             yield -1 if block < 0 else BLOCK_BYTES * (1 + block)
         for start, end, crc in self._tables:
@@ -212,8 +212,10 @@ class SpilledFiles:
                 break
             keys.append(file.month)
         self.files, self._keys = files, keys
-        self.table: Ints = np.array([file.row for file in files], dtype=np.int64).reshape(-1, UnitFile.WORDS)
-        self.table[len(keys) :, UnitFile.MONTH_KIND] = 0
+        self.table: Ints = np.array([file.row for file in files], dtype=np.int64).reshape(
+            -1, CellFileView.WORDS
+        )
+        self.table[len(keys) :, CellFileView.MONTH_KIND] = 0
         self.memory_bytes = sum(file.memory_bytes for file in files)
         self.month_files_max = max(Counter(keys).values(), default=0)
 
@@ -292,11 +294,11 @@ class SpillBatch:
         `cut` is the cutoff that selects the cold groups. `rows` is the number of cell rows that may have a
         set.
         """
-        assert len(cut) == Cut.WORDS
+        assert len(cut) == Cutoff.WORDS
         self.cut = cut
         records = max(records, GROUP_RECORDS_MAX)
         self.records: Ints = np.empty((records, Cell.WORDS), dtype=np.int64)
-        self.groups: Ints = np.empty((records, Unit.WORDS), dtype=np.int64)
+        self.groups: Ints = np.empty((records, CellGroup.WORDS), dtype=np.int64)
         # For each record of a set: the in-memory rows of its two entries.
         self.entry_rows: Ints = np.empty((records, 2), dtype=np.int64)
         # By cell row: one plus the index of the cell's group in this batch.
@@ -309,13 +311,13 @@ class SpillBatch:
 
         The run has at least one group.
         """
-        starts = self.groups[: self.group_count, Unit.FIRST]
+        starts = self.groups[: self.group_count, CellGroup.FIRST]
         return max(int(starts.searchsorted(starts[first] + records)), first + 1)
 
     def months(self) -> list[Ints]:
         """Return the cell groups, split by month key."""
         groups = self.groups[: self.group_count]
-        keys = cell_months.keys_of(groups[:, Unit.NAME_KIND] & 1, groups[:, Unit.NAME_START])
+        keys = cell_months.keys_of(groups[:, CellGroup.NAME_KIND] & 1, groups[:, CellGroup.NAME_START])
         order = np.argsort(keys, kind="stable")
         return np.split(groups[order], np.flatnonzero(np.diff(keys[order])) + 1)
 
@@ -325,16 +327,16 @@ class SpillBatch:
             groups = self.groups[: self.group_count]
         order = np.lexsort(
             (
-                groups[:, Unit.NAME_START],
-                groups[:, Unit.NAME_ACCOUNT].view(np.uint64),
-                groups[:, Unit.NAME_KIND],
+                groups[:, CellGroup.NAME_START],
+                groups[:, CellGroup.NAME_ACCOUNT].view(np.uint64),
+                groups[:, CellGroup.NAME_KIND],
             )
         )
         out = np.empty((max(_WRITTEN_RECORDS, GROUP_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
         count = np.empty(1, dtype=np.int64)
         at = 0
         while at < len(groups):
-            at = core.gather_units(groups, order, at, len(groups), self.records, out, len(out), count)
+            at = core.gather_groups(groups, order, at, len(groups), self.records, out, len(out), count)
             yield out[: int(count[0])]
 
 
@@ -350,11 +352,11 @@ def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Int
     checked = np.full(len(files), -1, dtype=np.int64)
     out = np.empty((max(_WRITTEN_RECORDS, GROUP_RECORDS_MAX), Cell.WORDS), dtype=np.int64)
     while True:
-        count = core.merge_units(table, len(table), cursors, lengths, checked, out, len(out))
+        count = core.merge_groups(table, len(table), cursors, lengths, checked, out, len(out))
         if count < 0:
             raise damage(partition, "one of the files of cells that are merged")
         if count == 0:
-            if (cursors < table[:, UnitFile.RECORDS]).any():
+            if (cursors < table[:, CellFileView.RECORDS]).any():
                 raise damage(partition, "one of the files of cells that are merged")
             return
         yield out[:count]
@@ -370,10 +372,10 @@ def encode(
     index: Ints = np.zeros((records_max // BLOCK_RECORDS + 1, 3), dtype=np.int64)
     # The filter's cache lines.
     lines = np.zeros((max(1, -(-groups_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)
-    figures: Ints = np.zeros(UnitFileFigures.WORDS, dtype=np.int64)
-    figures[UnitFileFigures.LAST_KIND] = -1
-    figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 2] = _HIGHEST
-    figures[UnitFileFigures.LAST_START : UnitFileFigures.LAST_START + 2] = -_HIGHEST - 1
+    figures: Ints = np.zeros(CellFileStats.WORDS, dtype=np.int64)
+    figures[CellFileStats.LAST_KIND] = -1
+    figures[CellFileStats.FIRST_START : CellFileStats.FIRST_START + 2] = _HIGHEST
+    figures[CellFileStats.LAST_START : CellFileStats.LAST_START + 2] = -_HIGHEST - 1
     last: Ints = np.zeros((1, BLOCK_WORDS), dtype=np.int64)  # the block that isn't full yet
     count = 0  # records packed so far
     for records in parts:
@@ -381,7 +383,7 @@ def encode(
         full = (used + len(records)) // BLOCK_RECORDS
         blocks = np.empty((full + 1, BLOCK_WORDS), dtype=np.int64)
         blocks[0] = last[0]
-        core.pack_units(records, len(records), blocks, first, figures, index, lines, len(lines))
+        core.pack_groups(records, len(records), blocks, first, figures, index, lines, len(lines))
         count += len(records)
         last = blocks[full:].copy()
         yield BLOCK_BYTES * (1 + first), _raw(blocks[:full])
@@ -393,10 +395,10 @@ def encode(
     index_bytes, filter_bytes = _raw(index[:block_count]), _raw(lines)
     yield BLOCK_BYTES * (1 + block_count), index_bytes
     yield BLOCK_BYTES * (1 + block_count) + len(index_bytes), filter_bytes
-    starts = figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 4].tolist()
+    starts = figures[CellFileStats.FIRST_START : CellFileStats.FIRST_START + 4].tolist()
     checksums = [google_crc32c.value(part.tobytes()) for part in (index_bytes, filter_bytes)]
     header = _HEADER.pack(
-        partition, count, block_count, int(figures[UnitFileFigures.UNITS]), len(lines), *starts, *checksums
+        partition, count, block_count, int(figures[CellFileStats.GROUPS]), len(lines), *starts, *checksums
     )
     yield 0, np.frombuffer(header.ljust(BLOCK_BYTES, b"\0"), dtype=np.uint8)
 

@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Cell, Cut
+from tallymark_core.layouts import Cell, Cutoff
 from tallymark_protocol.periods.boundaries import DAY_NS, month_of
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC
 from tallymark_store.fold.files import cell_groups
@@ -74,10 +74,10 @@ class Ages(msgspec.Struct, frozen=True):
 
     def cut(self, now_ns: int) -> Ints:
         """Return the cutoff that spills the cell groups that are old enough at `now_ns`."""
-        cut = np.zeros(Cut.WORDS, dtype=np.int64)
-        cut[Cut.DAYS_BEFORE] = month_start(now_ns - self.days_ns)
-        cut[Cut.PERIODS_UNTIL] = until_ns = month_start(now_ns - self.periods_ns)
-        cut[Cut.OWN_MONTHS_BEFORE] = month_start(until_ns - 1)
+        cut = np.zeros(Cutoff.WORDS, dtype=np.int64)
+        cut[Cutoff.DAYS_BEFORE] = month_start(now_ns - self.days_ns)
+        cut[Cutoff.PERIODS_UNTIL] = until_ns = month_start(now_ns - self.periods_ns)
+        cut[Cutoff.OWN_MONTHS_BEFORE] = month_start(until_ns - 1)
         return cut
 
 
@@ -85,5 +85,5 @@ def is_old(key: int, cut: Ints) -> bool:
     """Return whether a cutoff from `Ages.cut` spills the month with this key."""
     is_period, _, end = bounds_of(key)
     if end <= OWN_MONTHS_END:
-        return end - _LOWEST <= int(cut[Cut.OWN_MONTHS_BEFORE])
-    return end <= int(cut[Cut.PERIODS_UNTIL if is_period else Cut.DAYS_BEFORE])
+        return end - _LOWEST <= int(cut[Cutoff.OWN_MONTHS_BEFORE])
+    return end <= int(cut[Cutoff.PERIODS_UNTIL if is_period else Cutoff.DAYS_BEFORE])

@@ -58,7 +58,7 @@ class WantedGroups:
 
     def _pages(self) -> Pages:
         blocks = np.empty((len(self._rows), 2), np.int64)
-        core.blocks_of_units(self._table, self._rows, len(self._rows), blocks)
+        core.blocks_of_groups(self._table, self._rows, len(self._rows), blocks)
         pages, numbers = Pages(), self._rows[:, 0]
         for number in set(numbers.tolist()):
             # Block 0 of the file is the header.

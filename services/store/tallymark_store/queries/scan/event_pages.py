@@ -133,7 +133,7 @@ class EventsScan:
         self._event_ids = event_ids
         self._bytes_left = bytes_max
         self._code = np.frombuffer(metric.code.encode() if metric else b"", np.uint8)
-        self._choice = core.structures["event_choice"](
+        self._choice = core.structures["event_filter"](
             account=account or 0,
             all_accounts=int(account is None),
             start=start_ns,

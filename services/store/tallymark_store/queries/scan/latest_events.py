@@ -85,7 +85,7 @@ class LatestScan:
     ) -> list[EventRecord]:
         """Return the newest events of some records within the window, as many as there is room for."""
         account = self._request.account_id
-        choice = core.structures["event_choice"](
+        choice = core.structures["event_filter"](
             account=account or 0,
             all_accounts=int(account is None),
             start=-(2**63),

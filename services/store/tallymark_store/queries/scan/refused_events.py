@@ -38,7 +38,7 @@ class RefusedScan:
         self._source = source
         # No event is timed beyond 64 bits, but a caller may ask for such a range.
         start_ns, end_ns = (min(max(bound, -TIME_END_NS), TIME_END_NS) for bound in (start_ns, end_ns))
-        self._choice = core.structures["event_choice"](account=account, start=start_ns, end=end_ns)
+        self._choice = core.structures["event_filter"](account=account, start=start_ns, end=end_ns)
         self._code = np.frombuffer(code.encode(), np.uint8)
         self._match = np.zeros(METRIC_INDEXES, np.uint8)
         self.counts: IntArray = np.zeros(_VERDICTS, np.int64)

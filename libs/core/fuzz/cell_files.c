@@ -7,36 +7,36 @@
 enum { COMBINATIONS = 64 };
 
 typedef struct {
-    tm_unit_file file;
+    tm_cell_file_view file;
     totals state; /* with nothing in memory, and room for the whole file */
 } opened;
 
-static const tm_unit_block *blocks_of(const uint8_t *data) {
+static const tm_cell_block *blocks_of(const uint8_t *data) {
     return (const void *)data;
 }
 
 static opened open_file(const uint8_t *data, int64_t count, int64_t records) {
-    const tm_unit_block *blocks = blocks_of(data);
-    tm_unit_name *index = room(count, sizeof *index);
+    const tm_cell_block *blocks = blocks_of(data);
+    tm_group_name *index = room(count, sizeof *index);
     for (int64_t block = 0; block < count; block++) index[block] = name_of(&blocks[block].records[0]);
-    uint64_t *filter = room(8, sizeof *filter); /* a line that every unit passes */
+    uint64_t *filter = room(8, sizeof *filter); /* a line that every group passes */
     memset(filter, 0xFF, 64);
-    tm_unit_file file = {
+    tm_cell_file_view file = {
         blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN}, {INT64_MAX, INT64_MAX}, 0, 0, 0};
     totals_capacity rooms = {.cells = records,
-        .members = MEMBERS_A_RECORD * records,
+        .members = MEMBERS_PER_RECORD * records,
         .rows = THRESHOLD_POSITIONS_MAX * records,
         .combinations = COMBINATIONS};
     return (opened){file, new_totals(rooms, 1)};
 }
 
-/* Merge the file with itself: each unit must come out once. */
-static uint64_t merge(const tm_unit_file *file) {
-    tm_unit_file files[] = {*file, *file};
+/* Merge the file with itself: each group must come out once. */
+static uint64_t merge(const tm_cell_file_view *file) {
+    tm_cell_file_view files[] = {*file, *file};
     int64_t cursors[] = {0, 0}, lengths[] = {-1, -1}, checked[] = {-1, -1}, merged = 0, count;
     tm_cell *out = room(file->records, sizeof *out);
     uint64_t digest = 0;
-    while ((count = tm_merge_units(files, 2, cursors, lengths, checked, out, file->records)) > 0) {
+    while ((count = tm_merge_groups(files, 2, cursors, lengths, checked, out, file->records)) > 0) {
         merged += count;
         digest = join_bytes(digest, out, count * (int64_t)sizeof *out);
     }
@@ -44,51 +44,51 @@ static uint64_t merge(const tm_unit_file *file) {
     return join(digest, (uint64_t)count);
 }
 
-/* Copy all units for a scan, and find each by its name. */
+/* Copy all groups for a scan, and find each by its name. */
 static uint64_t copy(const opened *from, const tm_fold *fold) {
     const totals *state = &from->state;
     tm_fold copied = *fold;
     copied.cells = room(from->file.records, sizeof *copied.cells);
-    copied.members = room(MEMBERS_A_RECORD * from->file.records, sizeof *copied.members);
+    copied.members = room(MEMBERS_PER_RECORD * from->file.records, sizeof *copied.members);
     copied.rows = room(THRESHOLD_POSITIONS_MAX * from->file.records, sizeof *copied.rows);
     copied.counters = room(1, sizeof *copied.counters);
-    int64_t end = tm_copy_units(
+    int64_t end = tm_copy_groups(
         fold, &state->schemas, 0, 0, from->file.records, -1, INT64_MIN, INT64_MAX, COMBINATIONS, &copied);
     uint64_t digest = join((uint64_t)end, tm_digest_state(&copied, &state->dimensions, state->schemas.uids));
     for (int64_t record = 0; record < from->file.records; record++) {
-        tm_unit_name unit = name_of(record_of(&from->file, record));
+        tm_group_name group = name_of(record_of(&from->file, record));
         int64_t first;
         digest = join(digest,
-            (uint64_t)(find_filed_unit(fold, unit, &first) + tm_first_of_kind(&from->file, unit.kind)));
+            (uint64_t)(find_filed_group(fold, group, &first) + tm_first_of_kind(&from->file, group.kind)));
     }
     return digest;
 }
 
-/* Bring all units back into memory, as events that need them do. */
+/* Bring all groups back into memory, as events that need them do. */
 static uint64_t bring_back(opened *from) {
     totals *state = &from->state;
     const tm_fold *fold = &state->fold;
     uint64_t digest = 0;
     for (int64_t record = 0; record < from->file.records; record++) {
-        tm_unit_name unit = name_of(record_of(&from->file, record));
+        tm_group_name group = name_of(record_of(&from->file, record));
         int64_t first;
-        if (unit.kind >> 1 >= METRICS || find_unit_in_memory(fold, &state->schemas, unit) >= 0) continue;
-        if (find_filed_unit(fold, unit, &first) != 0) continue;
-        int64_t length = unit_length(&from->file, first);
+        if (group.kind >> 1 >= METRICS || find_group_in_memory(fold, &state->schemas, group) >= 0) continue;
+        if (find_filed_group(fold, group, &first) != 0) continue;
+        int64_t length = group_length(&from->file, first);
         if (length < 0 || fold->counters->cells + length > from->file.records) continue;
         for (int64_t done = 0; done >= 0 && done < length; make_room_in_indexes(state))
-            done = tm_load_unit(fold, 0, first, length, done, COMBINATIONS);
+            done = tm_load_group(fold, 0, first, length, done, COMBINATIONS);
         digest = join(digest, (uint64_t)length);
     }
     return join(digest, tm_digest_state(fold, &state->dimensions, state->schemas.uids));
 }
 
 static uint64_t run(const uint8_t *data, int64_t size) {
-    int64_t count = size / (int64_t)sizeof(tm_unit_block);
+    int64_t count = size / (int64_t)sizeof(tm_cell_block);
     if (count == 0) return 0;
     int64_t last = blocks_of(data)[count - 1].count;
-    if (last < 1 || last > UNIT_BLOCK_RECORDS) return 0;
-    opened from = open_file(data, count, (count - 1) * UNIT_BLOCK_RECORDS + last);
+    if (last < 1 || last > CELL_BLOCK_RECORDS) return 0;
+    opened from = open_file(data, count, (count - 1) * CELL_BLOCK_RECORDS + last);
     from.state.fold.files = &from.file;
     from.state.fold.file_count = 1;
     uint64_t digest = join((uint64_t)tm_find_damaged_block(&from.file, 0, count), merge(&from.file));
@@ -98,15 +98,15 @@ static uint64_t run(const uint8_t *data, int64_t size) {
 
 /* Seal the blocks anew. */
 static void repair(uint8_t *data, int64_t size) {
-    int64_t count = size / (int64_t)sizeof(tm_unit_block);
-    tm_unit_block block;
+    int64_t count = size / (int64_t)sizeof(tm_cell_block);
+    tm_cell_block block;
     for (int64_t number = 0; number < count; number++) {
         uint8_t *at = data + number * (int64_t)sizeof block;
         memcpy(&block, at, sizeof block);
-        if (number < count - 1) block.count = UNIT_BLOCK_RECORDS;
+        if (number < count - 1) block.count = CELL_BLOCK_RECORDS;
         block.checksum = block_checksum(&block, number);
         memcpy(at, &block, sizeof block);
     }
 }
 
-const fuzz_target UNIT_FILES = {"unit_files", run, repair};
+const fuzz_target CELL_FILES = {"cell_files", run, repair};
