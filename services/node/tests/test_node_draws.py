@@ -276,7 +276,7 @@ async def test_a_reservation_that_outlasts_nothing_leaves_no_note(site):
 def no_background(monkeypatch):
     """Leave each recount of late events to the caller that needs it."""
     monkeypatch.setattr(LedgerKeeper, "_early", lambda *_: [])
-    monkeypatch.setattr(LedgerKeeper, "not_just_recounted", lambda *_: [])
+    monkeypatch.setattr(LedgerKeeper, "claim_for_background", lambda *_: [])
 
 
 @pytest.mark.usefixtures("no_background")
@@ -312,7 +312,7 @@ async def test_a_take_waits_for_raw_events_while_other_accounts_go_on(site, monk
         return await run(self)
 
     monkeypatch.setattr(Measurement, "run", slowly)
-    monkeypatch.setattr(LedgerKeeper, "not_just_recounted", lambda *_: [])
+    monkeypatch.setattr(LedgerKeeper, "claim_for_background", lambda *_: [])
     await site.client.grant("acme", "api", 500, starts_at=at(5, 10), expires_at=at(5, 25))
     async with AsyncClient(site.node.address) as other:
         take = asyncio.ensure_future(other.take("acme", "calls", 1))
@@ -383,7 +383,7 @@ async def test_an_account_with_a_long_history_rests_between_the_recounts_for_its
         await site.client.subscribe(account, "rolling")
     await site.go_to(6, 2)
     monkeypatch.setattr(ledger_keeper, "expected_work", lambda *_: 10**9)
-    for name in ("_REST_FACTOR", "_REST_S_MAX"):
+    for name in ("_COOLDOWN_FACTOR", "_COOLDOWN_S_MAX"):
         monkeypatch.setattr(ledger_keeper, name, 10**9)
     assert await site.client.take("acme", "calls", 1, timestamp=at(5, 9))
     assert await site.client.take("acme", "calls", 1, timestamp=at(5, 9))

@@ -75,7 +75,7 @@ async def test_a_take_waits_for_a_recount_that_has_given_way(site, monkeypatch):
         Plan("small", dict.fromkeys(("api", "sms"), Allowance(80, rollover=Rollover())))
     )
     monkeypatch.setattr(ledger_keeper, "_URGENT_WORK", 1)
-    monkeypatch.setattr(ledger_keeper.LedgerKeeper, "not_just_recounted", lambda *_: [])
+    monkeypatch.setattr(ledger_keeper.LedgerKeeper, "claim_for_background", lambda *_: [])
     await client.subscribe("acme", "small", when=at(1, 1))
     ledger = site.node._store.store.partitions[0].judged.ledger
     assert len(ledger.stale()) == 1

@@ -30,7 +30,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
         UnavailableError: it belongs to another cluster, or the coordinator's state is gone; nothing was
             changed.
     """
-    mark = cluster.cluster_id.encode()
+    cluster_id = cluster.cluster_id.encode()
     if not has_cluster(disk):
         if disk.at("wal").list():
             raise UnavailableError(
@@ -38,7 +38,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
             )
         temporary = _CLUSTER_FILE + ".new"
         file = disk.create(temporary)
-        file.write_sync(0, [mark])
+        file.write_sync(0, [cluster_id])
         file.close()
         disk.rename(temporary, _CLUSTER_FILE)
         disk.sync_dir()
@@ -46,7 +46,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
     file = disk.open(_CLUSTER_FILE)
     found = file.read(0, file.size()).tobytes()
     file.close()
-    if found != mark:
+    if found != cluster_id:
         raise UnavailableError(
             "the store's data and the coordinator's state belong to different clusters; nothing was "
             "changed. Check the settings data_dir, coordinator and coordinator_prefix. If etcd was lost and "

@@ -31,11 +31,11 @@ UNBOUNDED = -1  # of the setting
 SMALL_BYTES = 16 * 1024 * 1024  # with less memory, files are read and written all the time
 UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # state that can't spill may always take so much
 # The shares, as divisors.
-_CELLS_SHARE = 2
-_IDS_SHARE = 4
-_ALERTS_SHARE = 8
-_FOOTERS_SHARE = 16
-_ROOM_LEAST_SHARE = 8
+_CELLS_DIVISOR = 2
+_IDS_DIVISOR = 4
+_ALERTS_DIVISOR = 8
+_FOOTERS_DIVISOR = 16
+_SPILLABLE_MIN_DIVISOR = 8
 
 
 def memory_of(setting: int) -> int | None:
@@ -95,7 +95,7 @@ def warning_of(setting: int) -> str:
 def cells_of(setting: int) -> int | None:
     """Return the share of cells and sets; None: no bound."""
     memory = memory_of(setting)
-    return None if memory is None else memory // _CELLS_SHARE
+    return None if memory is None else memory // _CELLS_DIVISOR
 
 
 def unspillable_of(setting: int) -> int | None:
@@ -104,31 +104,31 @@ def unspillable_of(setting: int) -> int | None:
     return None if memory is None else max(memory, UNSPILLABLE_LEAST_BYTES)
 
 
-def spillable_bytes(memory_bytes: int, limit_bytes: int | None, unshared_bytes: int) -> int:
+def spillable_bytes(memory_bytes: int, limit_bytes: int | None, other_bytes: int) -> int:
     """Return the bytes that the shares divide.
 
     Args:
         memory_bytes: by the setting.
         limit_bytes: that all state has to fit into; None: no bound.
-        unshared_bytes: of the state that belongs to no share.
+        other_bytes: of the state that belongs to no share.
     """
-    left = memory_bytes if limit_bytes is None else min(limit_bytes - unshared_bytes, memory_bytes)
-    return max(left, memory_bytes // _ROOM_LEAST_SHARE, 1)
+    left = memory_bytes if limit_bytes is None else min(limit_bytes - other_bytes, memory_bytes)
+    return max(left, memory_bytes // _SPILLABLE_MIN_DIVISOR, 1)
 
 
 def ids_of(setting: int) -> int | None:
     """Return the share of remembered event ids; None: no bound."""
     memory = memory_of(setting)
-    return None if memory is None else memory // _IDS_SHARE
+    return None if memory is None else memory // _IDS_DIVISOR
 
 
 def alerts_of(setting: int) -> int | None:
     """Return the share of alert records; None: no bound."""
     memory = memory_of(setting)
-    return None if memory is None else memory // _ALERTS_SHARE
+    return None if memory is None else memory // _ALERTS_DIVISOR
 
 
 def footers_of(setting: int) -> int | None:
     """Return the share of parsed footers of archive files; None: no bound."""
     memory = memory_of(setting)
-    return None if memory is None else memory // _FOOTERS_SHARE
+    return None if memory is None else memory // _FOOTERS_DIVISOR

@@ -135,7 +135,7 @@ class StoreNode:
         )
         parts.copies.adopt(opened.foundings, opened.outdated)
         await check_revision(
-            ports.coordinator, parts.store.partitions.values(), marks=config.copies_coordinator
+            ports.coordinator, parts.store.partitions.values(), flags_outdated=config.copies_coordinator
         )
         if config.copies_coordinator:
             self._copy_keeper = CopyKeeper(config.node_id, ports, opened.disk, self.failed)

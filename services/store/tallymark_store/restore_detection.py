@@ -43,35 +43,37 @@ async def begin_life(
     """
     key = life_key(node_id)
     item = await coordinator.get(key)
-    noted = 0 if item is None else decode_value(Life, item).number
+    recorded = 0 if item is None else decode_value(Life, item).number
     outdated: set[int] = set()
-    put_back: list[int] = []
-    if not file.is_new and file.life < noted:
+    restored: list[int] = []
+    if not file.is_new and file.life < recorded:
         for number in sorted(file.states):
             own = (Member(node_id, file.states[number].copy_id),)
-            wish = await coordinator.get(assignment_key(number))
-            is_assigned_alone = wish is not None and decode_value(Assignment, wish).nodes == (node_id,)
-            if is_assigned_alone and _is_only_copy(number, own, found, foundings):
+            assignment = await coordinator.get(assignment_key(number))
+            is_assigned_alone = assignment is not None and decode_value(Assignment, assignment).nodes == (
+                node_id,
+            )
+            if is_assigned_alone and _is_only_replica(number, own, found, foundings):
                 report(
                     f"partition {number}: the data directory is older than this store's record at the "
                     "coordinator; there is no "
                     f"other replica, so the events that were acknowledged later are lost"
                 )
-                put_back.append(number)
+                restored.append(number)
             else:
                 outdated.add(number)
-    if put_back:
-        histories.note_restored(put_back)  # before the number is raised: nothing would tell afterwards
+    if restored:
+        histories.note_restored(restored)  # before the number is raised: nothing would tell afterwards
     states = {
         number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
         for number, state in file.states.items()
     }
-    file.begin_life(max(file.life, noted) + 1, states)
+    file.begin_life(max(file.life, recorded) + 1, states)
     await coordinator.put(key, msgspec.msgpack.encode(Life(file.life)))
     return frozenset(outdated)
 
 
-def _is_only_copy(
+def _is_only_replica(
     number: int, own: tuple[Member, ...], found: Recovered, foundings: Mapping[int, Membership]
 ) -> bool:
     """Return whether a partition never had other members than this copy, as far as the log says."""

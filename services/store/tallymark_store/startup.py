@@ -79,7 +79,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
     with contextlib.ExitStack() as resources:
         ports.disk.lock("LOCK")  # recovery writes; two processes on one log would destroy it
         resources.callback(ports.disk.unlock)
-        disk, reserve = await _reserve_room(config, ports)
+        disk, reserve = await _reserve_space(config, ports)
         recovering = await _due_recovery(config, ports, disk)
         if recovering is None:
             cluster = await _find_cluster(config, ports)
@@ -88,7 +88,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
         check_cluster(disk, cluster)
         _report_constants(config, ports, cluster)
         identity = Identity(config.node_id, f"{ports.rng.getrandbits(64):016x}", cluster.cluster_id)
-        await _wait_for_namesake(config, ports.coordinator, disk)
+        await _wait_for_free_node_id(config, ports.coordinator, disk)
         foundings = await _read_foundings(ports.coordinator, None if recovering is None else recovering.copy)
         file = _open_replicas(disk)
         resources.callback(file.close)
@@ -174,11 +174,13 @@ async def _read_foundings(coordinator: Coordinator, copy: Copy | None) -> dict[i
     }
 
 
-async def check_revision(coordinator: Coordinator, partitions: Iterable[Partition], *, marks: bool) -> None:
+async def check_revision(
+    coordinator: Coordinator, partitions: Iterable[Partition], *, flags_outdated: bool
+) -> None:
     """Refuse a coordinator that has seen less than the log: its state was lost, or restored from a backup.
 
     Revisions only rise. So uids that such a coordinator gives to new metrics stand for other metrics in the
-    log. With `marks`, the other roles are told: the log is known to be of the coordinator's cluster.
+    log. With `flags_outdated`, the other roles are told: the log is known to be of the coordinator's cluster.
 
     Raises:
         UnavailableError: it has seen less, or can't be reached.
@@ -188,7 +190,7 @@ async def check_revision(coordinator: Coordinator, partitions: Iterable[Partitio
     now = await coordinator.txn([], [Get(RECOVERY)])
     revision = now.revision + (await read_base(coordinator)).base
     if revision < seen:
-        if marks:
+        if flags_outdated:
             await mark_outdated(coordinator, next(iter(now.results[0]), None))
         raise UnavailableError(
             f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's "
@@ -198,7 +200,7 @@ async def check_revision(coordinator: Coordinator, partitions: Iterable[Partitio
         )
 
 
-async def _reserve_room(config: StoreConfig, ports: Ports) -> tuple[Disk, Reserve | None]:
+async def _reserve_space(config: StoreConfig, ports: Ports) -> tuple[Disk, Reserve | None]:
     """On a copy-on-write file system, keep room for the files that must be written however full the disk is."""
     if ports.disk.overwrite_bytes() is None:
         return ports.disk, None
@@ -224,7 +226,7 @@ def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> No
         )
 
 
-async def _wait_for_namesake(config: StoreConfig, coordinator: Coordinator, disk: Disk) -> None:
+async def _wait_for_free_node_id(config: StoreConfig, coordinator: Coordinator, disk: Disk) -> None:
     """With an empty data directory, wait until no store of this name is registered.
 
     The registration of a process that has died ends with its lease. A process that lives would lose its

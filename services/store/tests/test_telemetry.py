@@ -141,7 +141,7 @@ def test_a_refused_archive_is_1_in_a_series_that_is_always_there():
     There is none where archiving is off.
     """
     store = _store([_partition(0), _partition(1)], [_replica(Role.LEADER), _replica(Role.LEADER)])
-    archiver = SimpleNamespace(counters=Counters(), archives=_Archives(), keeper=None)
+    archiver = SimpleNamespace(counters=Counters(), archives=_Archives(), uploader=None)
     found = _figures(store, archiver=archiver, memory_bytes=1 << 30)
     name = "tallymark_partition_archive_refused"
     assert [found[name, (("partition", label),)] for label in ("0", "1")] == [0, 1]
@@ -173,7 +173,7 @@ def test_the_home_of_an_archive_has_figures():
         counters=Counters(),
         archives=_Archives(),
         files=SimpleNamespace(fetched_bytes=3, cache=SimpleNamespace(bytes=9)),
-        keeper=SimpleNamespace(sent_bytes=5, waiting_bytes=2, failures=1),
+        uploader=SimpleNamespace(sent_bytes=5, waiting_bytes=2, failures=1),
     )
     found = _figures(_store([_partition(0)], [_replica(Role.LEADER)]), archiver=archiver)
     start = "tallymark_store_archive_home_"

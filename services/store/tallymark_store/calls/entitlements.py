@@ -228,7 +228,7 @@ class EntitlementCalls:
             record = with_waiting_changes(partition.judged.ledger, change, zone, now_ns)
             self._changes.append(partition, record, entry, now_ns)
             if partition.judged.ledger.features:
-                store.ledger_keeper.post(partition)
+                store.ledger_keeper.write_pending(partition)
 
     def _billing(self, partition: Partition, account: int, at_ns: int | None = None) -> BillingResult:
         months = partition.judged.ledger.billings.months_of(account)

@@ -280,7 +280,7 @@ class SubscriptionCalls:
         self._changes.append(partition, change, entry, now_ns, next_microsecond(now_ns))
         if ledger.features:
             # No take may see a new grant without the month's usage.
-            self._store.ledger_keeper.post(partition, are_all_urgent=True)
+            self._store.ledger_keeper.write_pending(partition, are_all_urgent=True)
 
     async def _migrate(
         self, partition: Partition, step: MigrationStep, record: PlanRecord

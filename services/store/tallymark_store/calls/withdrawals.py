@@ -25,6 +25,7 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, Un
 from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, Withdrawn
 from tallymark_store.engine.store import Store
 from tallymark_store.partition import judge, withdrawn_takes
+from tallymark_store.partition.chunk_table import chunk_words
 from tallymark_store.partition.dedup import NEW, REPEAT
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, exceptions_of
@@ -80,7 +81,7 @@ class WithdrawalCalls:
         status = validate_payload(payload, 0, len(payload), columns)
         if status != OK:
             raise explain(status, "payload")
-        chunks = judge.chunk_words(payload, columns)
+        chunks = chunk_words(payload, columns)
         if len(chunks) != 1:
             raise InvalidRequestError("only one chunk can be withdrawn at a time")
         now_ns = self._store.wall_ns(partition.partition)
@@ -103,7 +104,7 @@ class WithdrawalCalls:
             del stored[at]
             if reason == Reason.DUPLICATE:
                 stored[at] = original
-        for at in (at for one in usage for at in one.places):
+        for at in (at for one in usage for at in one.positions):
             stored.pop(at, None)
         copies, missing, is_needed = self._copies(
             partition, {first + at: event for at, event in stored.items()}

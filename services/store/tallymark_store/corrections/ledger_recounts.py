@@ -67,7 +67,8 @@ class LedgerRecounts:
                 try:
                     if partition.epoch and partition.error is None:
                         await self._recount_undamaged(
-                            partition, store.ledger_keeper.not_just_recounted(partition.judged.ledger.stale())
+                            partition,
+                            store.ledger_keeper.claim_for_background(partition.judged.ledger.stale()),
                         )
                 except TallymarkError as error:  # no room, no leadership, or damage
                     _log.info("partition %d: recounts are delayed: %s", number, error)

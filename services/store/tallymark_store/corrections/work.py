@@ -393,7 +393,7 @@ class Work:
         if refunds := partition.judged.refunds:
             records.append_correction(partition, _following(step, refunds=refunds))
         if partition.judged.ledger.features:
-            self._store.ledger_keeper.post(partition)
+            self._store.ledger_keeper.write_pending(partition)
 
     def _step(
         self,

@@ -39,21 +39,21 @@ class _WaitingCall:
 
     Attributes:
         positions: by partition, the position of the first record that the caller lacks.
-        news: done once the call has to be looked at again.
-        is_over: whether the caller has made another call since.
+        woken: done once the call has to be looked at again.
+        is_superseded: whether the caller has made another call since.
     """
 
-    __slots__ = ("is_over", "news", "positions")
+    __slots__ = ("is_superseded", "positions", "woken")
 
-    def __init__(self, positions: dict[int, int], news: asyncio.Future[None]) -> None:
+    def __init__(self, positions: dict[int, int], woken: asyncio.Future[None]) -> None:
         self.positions = positions
-        self.news = news
-        self.is_over = False
+        self.woken = woken
+        self.is_superseded = False
 
     def wake(self) -> None:
         """Have the call looked at again."""
-        if not self.news.done():
-            self.news.set_result(None)
+        if not self.woken.done():
+            self.woken.set_result(None)
 
 
 class AlertTail:
@@ -81,10 +81,10 @@ class AlertTail:
         self._fold_soon = fold_soon
         self._offload = offload
         self._by_caller: dict[Hashable, _WaitingCall] = {}
-        self._turn = 0  # with which of its partitions the next answer begins
+        self._rotation = 0  # with which of its partitions the next answer begins
         self._is_closed = False
 
-    # ------------------------------------------------------------ news
+    # ------------------------------------------------------------ alerts
 
     def folded(self, partition: Partition) -> None:
         """Wake the calls that wait for a partition's records: one or more of its records were folded."""
@@ -121,7 +121,7 @@ class AlertTail:
         _check(call)
         before = None if caller is None else self._by_caller.get(caller)
         if before is not None:
-            before.is_over = True
+            before.is_superseded = True
             before.wake()
         for load in self._loaders(call):
             await self._offload(load)
@@ -135,10 +135,10 @@ class AlertTail:
         self._add(waiting, caller)
         try:
             async with asyncio.timeout(call.wait_ms / 1000):
-                while not (result.parts or result.refused or waiting.is_over):
-                    await waiting.news
-                    waiting.news = loop.create_future()
-                    if not waiting.is_over:
+                while not (result.parts or result.refused or waiting.is_superseded):
+                    await waiting.woken
+                    waiting.woken = loop.create_future()
+                    if not waiting.is_superseded:
                         result = self._collect(call)
         except TimeoutError:
             pass
@@ -182,7 +182,7 @@ class AlertTail:
         if self._is_closed:
             raise UnavailableError("the store is stopping", code=ErrorCode.CLOSED)
         refused: dict[int, WireError] = {}
-        led: list[_News] = []
+        led: list[_NewAlerts] = []
         parts = []
         for number, position in call.positions.items():
             try:
@@ -191,21 +191,21 @@ class AlertTail:
                 refused[number] = to_wire(error)
                 continue
             self._fold_soon(partition)  # its records may have been committed while no call waited
-            news = _news(partition, position)
-            if news.length > 0:
-                led.append(news)
-            elif call.skips and news.start > position:
-                parts.append(TailPart(number, [], news.start, news.start))
+            alerts = _new_alerts(partition, position)
+            if alerts.length > 0:
+                led.append(alerts)
+            elif call.skips and alerts.start > position:
+                parts.append(TailPart(number, [], alerts.start, alerts.start))
         if led:
-            self._turn += 1
-            first = self._turn % len(led)
+            self._rotation += 1
+            first = self._rotation % len(led)
             led = led[first:] + led[:first]
-            shares = divide_limit([news.length for news in led], call.limit)
-            parts += [news.part(share) for news, share in zip(led, shares, strict=True) if share]
+            quotas = divide_limit([alerts.length for alerts in led], call.limit)
+            parts += [alerts.part(count) for alerts, count in zip(led, quotas, strict=True) if count]
         return TailResult(parts, refused)
 
 
-class _News(NamedTuple):
+class _NewAlerts(NamedTuple):
     """What a partition has for a caller: records that follow each other without a gap.
 
     Attributes:
@@ -221,22 +221,22 @@ class _News(NamedTuple):
     number: int
     length: int
 
-    def part(self, share: int) -> TailPart:
-        """Return the answer with the first `share` of the records."""
-        alerts = self.partition.fold.alerts.at(range(self.number, self.number + share))
+    def part(self, count: int) -> TailPart:
+        """Return the answer with the first `count` of the records."""
+        alerts = self.partition.fold.alerts.at(range(self.number, self.number + count))
         alerts = named_alerts(self.partition.judged, alerts)
         start = self.start if self.start > self.asked else -1
         return TailPart(self.partition.partition, alerts, self.start + self.length, start)
 
 
-def _news(partition: Partition, position: int) -> _News:
+def _new_alerts(partition: Partition, position: int) -> _NewAlerts:
     fold = partition.fold
     positions, count = fold.alerts.positions, fold.alerts.count
     number = max(positions.number(position), fold.alerts.first)
     if number > count:  # the caller is ahead
-        return _News(partition, position, position, number, 0)
+        return _NewAlerts(partition, position, position, number, 0)
     end = positions.run_end(number, count)
-    return _News(partition, position, positions.position(number), number, end - number)
+    return _NewAlerts(partition, position, positions.position(number), number, end - number)
 
 
 def divide_limit(counts: list[int], limit: int) -> list[int]:
@@ -244,17 +244,17 @@ def divide_limit(counts: list[int], limit: int) -> list[int]:
 
     The shares sum to the limit, or to the sum of the counts if that is less. No share is above its count.
     """
-    shares = [0] * len(counts)
+    quotas = [0] * len(counts)
     left = limit
-    open_ends = [k for k, count in enumerate(counts) if count]
-    while left and open_ends:
-        each = left // len(open_ends)
-        for k in open_ends if each else open_ends[:left]:
-            share = min(max(each, 1), counts[k] - shares[k])
-            shares[k] += share
-            left -= share
-        open_ends = [k for k in open_ends if shares[k] < counts[k]]
-    return shares
+    unfilled = [k for k, count in enumerate(counts) if count]
+    while left and unfilled:
+        each = left // len(unfilled)
+        for k in unfilled if each else unfilled[:left]:
+            added = min(max(each, 1), counts[k] - quotas[k])
+            quotas[k] += added
+            left -= added
+        unfilled = [k for k in unfilled if quotas[k] < counts[k]]
+    return quotas
 
 
 def _check(call: StoreTail) -> None:

@@ -26,7 +26,7 @@ from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.metrics.schemas import PayloadMetrics
-from tallymark_store.partition import judge
+from tallymark_store.partition.chunk_table import PRODUCER_WORD, chunk_words
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Prepared, as_array
 from tallymark_store.partition.restrictions import Mask
@@ -95,26 +95,31 @@ class CheckedPayload(NamedTuple):
     data: Bytes
     columns: Ints
     metrics: PayloadMetrics
-    second: list[tuple[int, str]]  # see `DerivedMetrics.of`
+    derived: list[tuple[int, str]]  # see `DerivedMetrics.of`
 
 
-def may_be_fresh(request: AppendRequest, placed: CheckedPayload) -> bool:
+def may_be_fresh(request: AppendRequest, checked: CheckedPayload) -> bool:
     """Return whether `judge.prepare_fresh` may try a payload."""
-    return request.kind == _EVENTS and not placed.second and len(request.payload) <= limits.FRESH_BYTES_MAX
+    return request.kind == _EVENTS and not checked.derived and len(request.payload) <= limits.FRESH_BYTES_MAX
 
 
 def refused_for_memory(
-    request: AppendRequest, partition: Partition, placed: CheckedPayload, now_ns: int
+    request: AppendRequest, partition: Partition, checked: CheckedPayload, now_ns: int
 ) -> Mask | None:
     """Return the events that a partition's restrictions refuse; None if there is none."""
     restrictions, judged = partition.restrictions, partition.judged
     if restrictions is None:
         return None
     if isinstance(request, OwnAppend) and not request.is_restricted:
-        restrictions.admit(account_numbers(placed.data, placed.columns))
+        restrictions.admit(account_numbers(checked.data, checked.columns))
         return None
     refused = restrictions.refused_events(
-        partition.fold, judged.schemas, placed[:2], placed.metrics.slots, placed.second, judged.stamp(now_ns)
+        partition.fold,
+        judged.schemas,
+        checked[:2],
+        checked.metrics.slots,
+        checked.derived,
+        judged.stamp(now_ns),
     )
     return refused if refused.any() else None
 
@@ -124,7 +129,7 @@ def producers_of(request: AppendRequest) -> frozenset[int]:
     data, columns = as_array(request.payload), np.zeros(COLUMNS, dtype=np.int64)
     if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
         return frozenset()
-    return frozenset(judge.chunk_words(data, columns)[:, 0].tolist())
+    return frozenset(chunk_words(data, columns)[:, PRODUCER_WORD].tolist())
 
 
 def count_judged(counters: StoreCounters, prepared: Prepared, events: int) -> None:

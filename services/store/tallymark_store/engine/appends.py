@@ -165,7 +165,7 @@ class Appends:
         """
         partition, payload = self._led.leading(request.header.partition), request.payload
         if len(payload) > limits.FRESH_BYTES_MAX or not self._judge(request, partition, None, now_ns):
-            self._judge(request, partition, self._place(partition, as_array(payload)), now_ns)
+            self._judge(request, partition, self._validate(partition, as_array(payload)), now_ns)
 
     def _append(
         self, request: AppendRequest, check: PageCheck | None = None, *, is_resolved: bool = False
@@ -184,31 +184,31 @@ class Appends:
             and self._judge(request, partition, None, 0, check)
         ):
             return
-        placed = self._place(partition, as_array(payload))
+        checked = self._validate(partition, as_array(payload))
         schemas, ledger = partition.judged.schemas, partition.judged.ledger
-        known = [pair for pair in placed.second if schemas.slot_of(pair[1]) >= 0]
-        lacks_any = placed.metrics.has_unknown or len(known) < len(placed.second)
-        lacks_any |= request.kind == _TAKES and ledger.lacks_feature(schemas, placed.metrics.slots)
+        known = [pair for pair in checked.derived if schemas.slot_of(pair[1]) >= 0]
+        lacks_any = checked.metrics.has_unknown or len(known) < len(checked.derived)
+        lacks_any |= request.kind == _TAKES and ledger.lacks_feature(schemas, checked.metrics.slots)
         if not is_resolved and (not is_current or lacks_any):
-            self.run(self._resolve(request, partition, placed))
+            self.run(self._append_after_catalogs(request, partition, checked))
         elif request.kind == _LOOK_UPS:
-            self._look_up(request, partition, placed, check)
+            self._look_up(request, partition, checked, check)
         elif (
             request.kind == _TAKES
-            and (stale := stale_chains(ledger, schemas, *placed[:2], placed.metrics.slots))
+            and (stale := stale_chains(ledger, schemas, *checked[:2], checked.metrics.slots))
             and not self._ledger_keeper.recount_briefly(partition, stale)
         ):
-            self.run(self._after_recounts(request, partition, placed))
+            self.run(self._append_after_recounts(request, partition, checked))
         else:
-            self._judge(request, partition, placed._replace(second=known), check=check)
+            self._judge(request, partition, checked._replace(derived=known), check=check)
 
-    def _place(self, partition: Partition, data: Bytes) -> CheckedPayload:
+    def _validate(self, partition: Partition, data: Bytes) -> CheckedPayload:
         columns = np.zeros(COLUMNS, dtype=np.int64)
         status = core.validate_payload(data, len(data), 0, len(data), columns)
         if status != OK:
             raise explain(status, "payload")
-        second = self._derived_metrics.of(data, columns) if self._derived_metrics.are_possible else []
-        return CheckedPayload(data, columns, partition.judged.schemas.metrics_of(data, columns), second)
+        derived = self._derived_metrics.of(data, columns) if self._derived_metrics.are_possible else []
+        return CheckedPayload(data, columns, partition.judged.schemas.metrics_of(data, columns), derived)
 
     # ------------------------------------------------------------ judged and written
 
@@ -216,36 +216,37 @@ class Appends:
         self,
         request: AppendRequest,
         partition: Partition,
-        placed: CheckedPayload | None,
+        checked: CheckedPayload | None,
         at_ns: int = 0,
         check: PageCheck | None = None,
     ) -> bool:
         """Judge a payload, write its record to the log's buffer, and have it answered.
 
-        Without `placed`, only a payload whose chunks and events are all new is judged. Return False for
+        Without `checked`, only a payload whose chunks and events are all new is judged. Return False for
         another one, with nothing changed. `at_ns` is for `append_at`. With `check`, raise WouldWaitError in
         place of waiting for the disk.
         """
-        if placed is None and partition.restrictions is not None:
+        if checked is None and partition.restrictions is not None:
             return False
         number = partition.partition
         header, payload = request.header, request.payload
         # Judging first and finding no room then would mean to take every id out of the index again.
-        n = 0 if placed is None else int(placed.columns[C_EVENTS])  # a fresh record has no verdicts
-        most = batch_bytes_max(len(payload), n)
+        n = 0 if checked is None else int(checked.columns[C_EVENTS])  # a fresh record has no verdicts
+        record_bytes_max = batch_bytes_max(len(payload), n)
         self._wal.check_room(
-            most if placed is None else most * (1 + len(placed.second)), may_wait=check is None
+            record_bytes_max if checked is None else record_bytes_max * (1 + len(checked.derived)),
+            may_wait=check is None,
         )
         now_ns = at_ns or self._clock.wall_ns(number)
         index = self._wal.partitions[number]
         base = index.log_end
         try:
-            if placed is None:
+            if checked is None:
                 prepared = judge.prepare_fresh(partition, index, payload, header.checksum, now_ns)
                 if prepared is None:
                     return False
             else:
-                prepared = self._prepare(request, partition, index, placed, now_ns, check)
+                prepared = self._prepare(request, partition, index, checked, now_ns, check)
             item = prepared.item
             if item is not None:
                 meta = RecordMeta(
@@ -264,7 +265,7 @@ class Appends:
         except BaseException as error:
             # Whatever it was, the log does not hold these events: their ids must not stand for anything.
             judge.roll_back(
-                partition, base, partition.judged.found.array if placed is None else placed.columns
+                partition, base, partition.judged.found.array if checked is None else checked.columns
             )
             if isinstance(error, IdFileError):
                 # Without it nobody can say which events are new: others have to, if there are others.
@@ -281,15 +282,15 @@ class Appends:
                 committer.sync_soon()
             if partition.judged.ledger.features and partition.judged.ledger.has_work and not at_ns:
                 # The answer waits for the overage and the alerts, so whoever has it can read them.
-                self._ledger_keeper.post(partition, base)
+                self._ledger_keeper.write_pending(partition, base)
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
         count_judged(self._counters, prepared, n)
         outcomes = prepared.answer.chunks
-        if placed is not None and outcomes is not None:
-            slots = placed.metrics.slots
-            usage = new_usage(partition, index, placed.data, placed.columns, slots, outcomes)
+        if checked is not None and outcomes is not None:
+            slots = checked.metrics.slots
+            usage = new_usage(partition, index, checked.data, checked.columns, slots, outcomes)
             if usage:
-                self.run(self._answer_with(request, partition, prepared, usage))
+                self.run(self._store_new_usage(request, partition, prepared, usage))
                 return True
         may_answer = header.is_async and not prepared.relies_on_commit
         if may_answer or prepared.commit_offset <= partition.high_watermark:
@@ -307,36 +308,36 @@ class Appends:
         request: AppendRequest,
         partition: Partition,
         index: PartitionIndex,
-        placed: CheckedPayload,
+        checked: CheckedPayload,
         now_ns: int,
         check: PageCheck | None,
     ) -> Prepared:
-        payload, without_memory = request.payload, refused_for_memory(request, partition, placed, now_ns)
-        if partition.restrictions is not None and without_memory is None and may_be_fresh(request, placed):
+        payload, without_memory = request.payload, refused_for_memory(request, partition, checked, now_ns)
+        if partition.restrictions is not None and without_memory is None and may_be_fresh(request, checked):
             fresh = judge.prepare_fresh(partition, index, bytes(payload), request.header.checksum, now_ns)
             if fresh is not None:
                 return fresh
         prepared = judge.prepare(
             partition,
             index,
-            placed.data,
-            placed.columns,
+            checked.data,
+            checked.columns,
             request.header.checksum,
-            placed.metrics,
+            checked.metrics,
             now_ns,
             functools.partial(self._read_verdicts, partition.partition),
             takes=request.kind == _TAKES,
             without_memory=without_memory,
             check=check,
         )
-        if placed.second and prepared.item is not None:
+        if checked.derived and prepared.item is not None:
             # The record's payload, not the request's: the judge leaves out what events of erased accounts
             # say.
             data, columns = as_array(prepared.item.data), as_columns(prepared.item.columns)
-            return add_derived_events(partition, prepared, data, columns, placed.second)
+            return add_derived_events(partition, prepared, data, columns, checked.derived)
         return prepared
 
-    async def _answer_with(
+    async def _store_new_usage(
         self, request: AppendRequest, partition: Partition, prepared: Prepared, usage: list[NewUsage]
     ) -> None:
         """Store the new usage that reuses the ids of voided events (`partition.reused_ids`), then respond.
@@ -365,23 +366,23 @@ class Appends:
             task.cancel()
 
     def _look_up(
-        self, request: AppendRequest, partition: Partition, placed: CheckedPayload, check: PageCheck | None
+        self, request: AppendRequest, partition: Partition, checked: CheckedPayload, check: PageCheck | None
     ) -> None:
         """Answer what would become of events, and store none."""
         number = partition.partition
         index = self._wal.partitions[number]
-        answer = self._looked_up(partition, placed, request.header.checksum, check)
+        answer = self._looked_up(partition, checked, request.header.checksum, check)
         if index.log_end <= partition.high_watermark:
             request.appended(answer)
         else:  # the answer may rely on an event that isn't committed yet
             self._committer.pending[number].append(PendingResponse(index.log_end, request, answer))
 
     def _looked_up(
-        self, partition: Partition, placed: CheckedPayload, checksum: int, check: PageCheck | None = None
+        self, partition: Partition, checked: CheckedPayload, checksum: int, check: PageCheck | None = None
     ) -> Appended:
         number = partition.partition
         index = self._wal.partitions[number]
-        data, columns, metrics, _ = placed
+        data, columns, metrics, _ = checked
         read = functools.partial(self._read_verdicts, number)
         now_ns = self._clock.wall_ns(number)
         answer = judge.prepare(
@@ -391,7 +392,7 @@ class Appends:
             return answer
         for usage in new_usage(partition, index, data, columns, metrics.slots, answer.chunks):
             answer = merged(
-                answer, usage, self._looked_up(partition, self._place(partition, usage.payload), 0)
+                answer, usage, self._looked_up(partition, self._validate(partition, usage.payload), 0)
             )
         return answer
 
@@ -439,7 +440,9 @@ class Appends:
         view = parse_batch(body, 0, len(body))
         return LoggedVerdicts(meta.base_offset, view.verdicts, view.originals)
 
-    async def _resolve(self, request: AppendRequest, partition: Partition, placed: CheckedPayload) -> None:
+    async def _append_after_catalogs(
+        self, request: AppendRequest, partition: Partition, checked: CheckedPayload
+    ) -> None:
         """Have the codes that the partition lacks read from the coordinator, then judge."""
         try:
             await self._catalog.wait_revision(request.header.metrics_revision)
@@ -448,11 +451,11 @@ class Appends:
                 # Before it is asked what is missing: a metric that was deleted since may have a successor.
                 self._records.refresh_schemas(self._led.leading(partition.partition))
             codes = [
-                *metric_codes(placed.data, placed.columns),
-                *(c for _, c in self._derived_metrics.of(placed.data, placed.columns)),
+                *metric_codes(checked.data, checked.columns),
+                *(c for _, c in self._derived_metrics.of(checked.data, checked.columns)),
             ]
             if request.kind == _TAKES or any(kind_of(code) is MetricKind.GRANTS for code in codes):
-                await self._learn_features(partition.partition)
+                await self._write_missing_features(partition.partition)
             for code in codes:
                 record = self._catalog.get(code)
                 if record is not None and partition.judged.schemas.slot_of(code) < 0:
@@ -466,8 +469,8 @@ class Appends:
         except Exception as error:
             self._refuse(request, error)
 
-    async def _after_recounts(
-        self, request: AppendRequest, partition: Partition, placed: CheckedPayload
+    async def _append_after_recounts(
+        self, request: AppendRequest, partition: Partition, checked: CheckedPayload
     ) -> None:
         """Judge takes once the balances of all their accounts are exact.
 
@@ -476,13 +479,13 @@ class Appends:
         """
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas
-            chains = chains_of(ledger, schemas, *placed[:2], placed.metrics.slots)
-            await self._ledger_keeper.wait_exact(partition, chains, may_rest=False)
+            chains = chains_of(ledger, schemas, *checked[:2], checked.metrics.slots)
+            await self._ledger_keeper.wait_exact(partition, chains, waits_for_cooldown=False)
             self._append(request, is_resolved=True)
         except Exception as error:
             self._refuse(request, error)
 
-    async def _learn_features(self, number: int) -> None:
+    async def _write_missing_features(self, number: int) -> None:
         """Write the features that a partition lacks: without its feature an event would grant nothing.
 
         Raises:

@@ -139,8 +139,8 @@ class ControlRecords:
         slot = partition.judged.schemas.slot_of_uid(record.uid)
         known = None if slot < 0 else partition.judged.schemas.record(slot)
         before = [] if known is None else known.parts
-        seals_anew = known is not None and known.schema.grace_seconds != record.schema.grace_seconds
-        if record.deleted or not (record.parts or before or seals_anew):
+        has_new_grace = known is not None and known.schema.grace_seconds != record.schema.grace_seconds
+        if record.deleted or not (record.parts or before or has_new_grace):
             return record
         require_version(partition, rules.V5_METRIC_PARTS)
         open_ns, sealing_ns = 0, None
@@ -312,8 +312,8 @@ class ControlRecords:
                     partition, msgspec.structs.replace(known, version=known.version + 1, deleted=True)
                 )
         for uid, record in current.items():
-            place = ledger.place_of(uid)
-            is_due = place < 0 or ledger.features[place].version < record.version
+            feature_index = ledger.place_of(uid)
+            is_due = feature_index < 0 or ledger.features[feature_index].version < record.version
             if is_due and partition.judged.rules.version >= rules.version_for(record):
                 self.append_feature(partition, record)
 

@@ -42,9 +42,9 @@ class DerivedMetrics:
         found = self._found.get(key)
         if found is None:
             found = [
-                (place, second)
-                for place, code in enumerate(metric_codes(payload, columns))
-                for second in self._counting.get(code, ())
+                (metric_index, derived)
+                for metric_index, code in enumerate(metric_codes(payload, columns))
+                for derived in self._counting.get(code, ())
             ]
             if len(self._found) >= _REMEMBERED_MAX:
                 self._found.clear()

@@ -31,18 +31,18 @@ class Estimates:
         self._offload = offload
         self._known: dict[tuple[int, int], Estimator] = {}  # by partition and place
 
-    def of(self, partition: Partition, place: int) -> Estimator:
+    def of(self, partition: Partition, feature_index: int) -> Estimator:
         """Return the estimator of a feature. It serves until the caller's next `await`."""
-        found = self._known.get((partition.partition, place))
+        found = self._known.get((partition.partition, feature_index))
         if found is None or not found.is_current(partition):
-            found = self._known[partition.partition, place] = Estimator(partition, place)
+            found = self._known[partition.partition, feature_index] = Estimator(partition, feature_index)
         return found
 
     def forget(self, number: int) -> None:
         """Drop the estimators of a partition that this store leads no longer."""
         self._known = {key: one for key, one in self._known.items() if key[0] != number}
 
-    async def wait_readable(self, partition: Partition, place: int, accounts: list[int]) -> None:
+    async def wait_readable(self, partition: Partition, feature_index: int, accounts: list[int]) -> None:
         """Wait until some accounts' recent days are folded, and can be read without waiting for the disk.
 
         The pace rests on complete days, so the events of the present need no fold. An entitlement is on
@@ -58,6 +58,8 @@ class Estimates:
                 await self._folding.wait_applied(partition)
         if partition.fold.state.spilled.files:
             try:
-                self._check_pages(self.of(partition, place).wanted_groups(accounts, self._clock.now_ns()))
+                self._check_pages(
+                    self.of(partition, feature_index).wanted_groups(accounts, self._clock.now_ns())
+                )
             except WouldWaitError as error:
                 await self._offload(error.wait)

@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0  # between two polls for due work
 _AGAIN_S: Final = 0.02  # after a look that has found something: more may be due
-_POSTED_MAX: Final = 16_384  # postings in one record
+_PENDING_EVENTS_MAX: Final = 16_384  # postings in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # between two recounts that late events of one account cause
 _EARLY_MAX: Final = 50  # in that time
 _EARLY_WORK: Final = 2_000  # `Replay.work` of these recounts, in all partitions together
@@ -52,9 +52,9 @@ _BRIEF_WORK: Final = 300  # `Replay.work` of the recounts that a take or a check
 # The same in each attempt of `wait_exact`. It rises, since late events may arrive whenever a caller gives
 # way.
 _ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
-_REST_FACTOR: Final = 4  # a chain rests for so many times as long as its recount took
-_REST_S_MAX: Final = 2.0
-_RESTS: Final = "late events keep an account with a long history waiting for its recount: try again"
+_COOLDOWN_FACTOR: Final = 4  # a chain rests for so many times as long as its recount took
+_COOLDOWN_S_MAX: Final = 2.0
+_COOLING_DOWN: Final = "late events keep an account with a long history waiting for its recount: try again"
 _RETRY_MS: Final = 1  # the callers' own backoffs part the takes of other accounts from those of that account
 
 Chain = tuple[int, int]  # an account, and the place of a feature
@@ -103,9 +103,11 @@ class LedgerKeeper:
         self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
         self._early_work = 0  # of the recounts that late events have caused since the next field's instant
         self._early_since_s = -math.inf
-        self._rests: dict[Chain, float] = {}  # the ends of rests, on the loop's clock
+        self._cooldown_ends: dict[Chain, float] = {}  # the ends of rests, on the loop's clock
 
-    def post(self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False) -> None:
+    def write_pending(
+        self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False
+    ) -> None:
         """Write the recounts that a partition's last record has made urgent, and store the postings as events. What can't be stored now waits.
 
         `offset` is that of the record if it has events. A few of their accounts are recounted at once as
@@ -126,7 +128,7 @@ class LedgerKeeper:
         """Write alerts on the pace, and store their postings. Raises TallymarkError."""
         self.check_leading(partition)
         self._records.append_ledger_change(partition, alerts)
-        self.post(partition)
+        self.write_pending(partition)
 
     def recount_briefly(self, partition: Partition, chains: Sequence[Chain], work: int = _BRIEF_WORK) -> bool:
         """Write the due recounts of some chains, if they need at most some work.
@@ -147,7 +149,7 @@ class LedgerKeeper:
         return not any(ledger.is_stale(*chain) for chain in due)
 
     async def wait_exact(
-        self, partition: Partition, chains: Sequence[Chain], *, may_rest: bool = True
+        self, partition: Partition, chains: Sequence[Chain], *, waits_for_cooldown: bool = True
     ) -> None:
         """Wait until no recount of some chains is due. That holds until the caller's next `await`.
 
@@ -163,16 +165,22 @@ class LedgerKeeper:
             if self.recount_briefly(partition, chains, work):
                 return
             while due := [chain for chain in chains if ledger.is_stale(*chain)]:
-                if (rest_s := max(self._rests.get(chain, 0.0) for chain in due) - loop.time()) <= 0:
+                if (
+                    cooldown_s := max(self._cooldown_ends.get(chain, 0.0) for chain in due) - loop.time()
+                ) <= 0:
                     break
-                if not may_rest:
-                    raise BackpressureError(_RESTS, details={"retry_after_ms": _RETRY_MS})
-                await asyncio.sleep(rest_s)
+                if not waits_for_cooldown:
+                    raise BackpressureError(_COOLING_DOWN, details={"retry_after_ms": _RETRY_MS})
+                await asyncio.sleep(cooldown_s)
             long, began_s = [one for one in due if expected_work(ledger, *one) > _BRIEF_WORK], loop.time()
             await self.catch_up(partition, due)
             now_s = loop.time()
-            self._rests = {chain: end_s for chain, end_s in self._rests.items() if end_s > now_s}
-            self._rests |= dict.fromkeys(long, now_s + min(_REST_FACTOR * (now_s - began_s), _REST_S_MAX))
+            self._cooldown_ends = {
+                chain: end_s for chain, end_s in self._cooldown_ends.items() if end_s > now_s
+            }
+            self._cooldown_ends |= dict.fromkeys(
+                long, now_s + min(_COOLDOWN_FACTOR * (now_s - began_s), _COOLDOWN_S_MAX)
+            )
         raise UnavailableError("the account's past keeps changing while its balance is recounted: try again")
 
     def check_leading(self, partition: Partition) -> None:
@@ -210,14 +218,14 @@ class LedgerKeeper:
                 found.append(chain)
         return found
 
-    def not_just_recounted(self, chains: Sequence[Chain]) -> list[Chain]:
+    def claim_for_background(self, chains: Sequence[Chain]) -> list[Chain]:
         """Return the accounts that a pass in the background may recount now, and have their next late events wait for the next pass."""
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         found = [
             chain
             for chain in chains
             if recent.get(chain, -math.inf) <= now_s - RECOUNT_INTERVAL_S
-            and self._rests.get(chain, -math.inf) <= now_s
+            and self._cooldown_ends.get(chain, -math.inf) <= now_s
         ]
         if len(found) < len(chains):
             self.recounts_due.set()
@@ -252,39 +260,41 @@ class LedgerKeeper:
         ended, unread = EndedMonths(ledger, partition.fold.month_records), dict[Chain, range]()
         rest: list[Chain] = []
         done = 0
-        for place in sorted({place for _, place in due}):
+        for feature_index in sorted({feature_index for _, feature_index in due}):
             now_ns = partition.judged.stamp(self._leader_clock.wall_ns(partition.partition))
-            sealed_ns = self.sealed_ns(partition, ledger.features[place])
+            sealed_ns = self.sealed_ns(partition, ledger.features[feature_index])
             found = []
-            for account in (account for account, own in due if own == place):
+            for account in (account for account, own in due if own == feature_index):
                 if done >= work:
-                    rest.append((account, place))
+                    rest.append((account, feature_index))
                     continue
                 rows = measured.get(account, ())
                 try:
                     one = replay(
                         ledger,
                         account,
-                        place,
+                        feature_index,
                         now_ns,
                         sealed_ns,
                         rows,
                         gives_up=gives_up,
-                        ended=ended if (account, place) in loaded else None,
+                        ended=ended if (account, feature_index) in loaded else None,
                         last_month=last_month,
                     )
                 except UnreadMonthsError as error:
-                    unread[account, place] = error.months
+                    unread[account, feature_index] = error.months
                     continue
                 done += one.work
-                if one.recount.shedding is not None or ledger.is_stale(account, place):
+                if one.recount.shedding is not None or ledger.is_stale(account, feature_index):
                     found.append(one)
             if not found:
                 continue
-            change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
+            change = Recount(ledger.features[feature_index].uid, [one.recount for one in found], sealed_ns)
             self._records.append_ledger_change(partition, change)
-            unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
-        while ledger.features and ledger.pending_events and self._post_some(partition):
+            unmeasured |= {
+                (one.recount.account, feature_index): one.unmeasured for one in found if one.unmeasured
+            }
+        while ledger.features and ledger.pending_events and self._write_pending_events(partition):
             pass
         return Recounted(unmeasured, rest, done, unread)
 
@@ -298,10 +308,10 @@ class LedgerKeeper:
         ]
         return self._records.sealing_ns(partition) - min(graces) * SECOND_NS if graces else 0
 
-    def _post_some(self, partition: Partition) -> bool:
+    def _write_pending_events(self, partition: Partition) -> bool:
         """Write one record. Return False where the catalog has yet to learn of a metric."""
         pending_events = partition.judged.ledger.pending_events
-        waiting = pending_events.waiting[:_POSTED_MAX]
+        waiting = pending_events.waiting[:_PENDING_EVENTS_MAX]
         end, rows = pending_events.posted + len(waiting), event_rows(waiting)
         keys = metric_keys(rows)
         found = {key: self._code_of(partition, key) for key in sorted(set(keys.tolist()))}
@@ -321,9 +331,9 @@ class LedgerKeeper:
 
     def _code_of(self, partition: Partition, key: int) -> str | None:
         """Return the code of the metric of some postings, which the log then has; "": it is deleted; None: it isn't known yet."""
-        place, is_alert = divmod(key, 2)
+        feature_index, is_alert = divmod(key, 2)
         feature, schemas, catalog = (
-            partition.judged.ledger.features[place],
+            partition.judged.ledger.features[feature_index],
             partition.judged.schemas,
             self._catalog,
         )
@@ -378,7 +388,7 @@ class LedgerKeeper:
         except TallymarkError as error:  # no room, no leadership, or a failed log
             _log.info("partition %d: writing a review is delayed: %s", partition.partition, error)
             return False
-        self.post(partition)
+        self.write_pending(partition)
         return review is not None
 
     def close(self) -> None:

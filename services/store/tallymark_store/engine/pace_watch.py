@@ -77,10 +77,12 @@ class PaceWatch:
     async def check(self) -> int:
         """Make a pass. Return when a day ends, so that time alone changes some pace."""
         next_ns = TIME_END_NS
-        for partition, place in self._watched():
+        for partition, feature_index in self._watched():
             try:
-                await self._check_feature(partition, place)
-                next_ns = min(next_ns, self._estimates.of(partition, place).day_end(self._now_ns(partition)))
+                await self._check_feature(partition, feature_index)
+                next_ns = min(
+                    next_ns, self._estimates.of(partition, feature_index).day_end(self._now_ns(partition))
+                )
             except TallymarkError as error:  # no room, no leadership, or a failed log
                 _log.info("partition %d: alerts on the pace are delayed: %s", partition.partition, error)
         self._due_ns = self._clock.monotonic_ns() + _INTERVAL_NS
@@ -88,30 +90,30 @@ class PaceWatch:
 
     def _watched(self) -> list[tuple[Partition, int]]:
         return [
-            (partition, place)
+            (partition, feature_index)
             for partition in self._led()
             if partition.judged.rules.version >= V13_PACE_ALERTS
-            for place in partition.judged.ledger.versions.beginnings
-            if partition.judged.ledger.features[place].feature.alert_on_pace
+            for feature_index in partition.judged.ledger.versions.beginnings
+            if partition.judged.ledger.features[feature_index].feature.alert_on_pace
         ]
 
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._clock.now_ns())
 
-    async def _check_feature(self, partition: Partition, place: int) -> None:
-        cursor, generation = 0, partition.epoch
-        while cursor >= 0 and partition.epoch == generation:
-            accounts, cursor = accounts_from(partition, place, cursor)
+    async def _check_feature(self, partition: Partition, feature_index: int) -> None:
+        cursor, epoch = 0, partition.epoch
+        while cursor >= 0 and partition.epoch == epoch:
+            accounts, cursor = accounts_from(partition, feature_index, cursor)
             while len(accounts):
-                await self._estimates.wait_readable(partition, place, accounts.tolist())
-                if partition.epoch != generation or (partition, place) not in self._watched():
+                await self._estimates.wait_readable(partition, feature_index, accounts.tolist())
+                if partition.epoch != epoch or (partition, feature_index) not in self._watched():
                     return
                 ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
-                rows = self._estimates.of(partition, place).rows(accounts, now_ns, with_pace=True)
+                rows = self._estimates.of(partition, feature_index).rows(accounts, now_ns, with_pace=True)
                 accounts, rows = accounts[len(rows) :], rows[rows[:, AccountRow.RUNS_OUT_NS] != 0]
                 numbers = (one & limits.ACCOUNT_ID_MAX for one in rows[:, AccountRow.ACCOUNT].tolist())
                 found = map(PaceAlert, numbers, *rows[:, _FIELDS].T.tolist())
-                if due := [one for one in found if is_due(ledger.notes, place, one, now_ns)]:
-                    self._write(partition, PaceAlerts(ledger.features[place].uid, due))
+                if due := [one for one in found if is_due(ledger.notes, feature_index, one, now_ns)]:
+                    self._write(partition, PaceAlerts(ledger.features[feature_index].uid, due))
                 await asyncio.sleep(0)
             await asyncio.sleep(0)

@@ -11,13 +11,13 @@ from typing import Final
 
 from tallymark_store.engine.store import Store
 
-PARTITIONS_A_STEP: Final = 8  # a pause has a step for each so many partitions
-EVENTS_A_PAUSE: Final = 1_000  # so many events end a pause; fewer can't fill memory or disk
+PARTITIONS_PER_STEP: Final = 8  # a pause has a step for each so many partitions
+BUSY_EVENTS: Final = 1_000  # so many events end a pause; fewer can't fill memory or disk
 
 
 def idle_factor(partition_count: int) -> int:
     """Return by how many times a quiet store's pauses are longer than a busy store's."""
-    return max(partition_count // PARTITIONS_A_STEP, 1)
+    return max(partition_count // PARTITIONS_PER_STEP, 1)
 
 
 class PollInterval:
@@ -38,6 +38,6 @@ class PollInterval:
         store = self._store
         for _ in range(idle_factor(len(store.partitions))):
             await asyncio.sleep(step_s)
-            if work != self._work or store.wal.full or store.events_folded - self._events >= EVENTS_A_PAUSE:
+            if work != self._work or store.wal.full or store.events_folded - self._events >= BUSY_EVENTS:
                 break
         self._work, self._events = work, store.events_folded

@@ -172,7 +172,7 @@ class Store:
             folding=self.folding,
             committer=committer,
             # See below.
-            on_urgent_recounts=lambda partition: self.ledger_keeper.post(partition),  # noqa: PLW0108
+            on_urgent_recounts=lambda partition: self.ledger_keeper.write_pending(partition),  # noqa: PLW0108
             on_feature=lambda: self.ledger_keeper.watch(),  # noqa: PLW0108
         )
         self._led: LedPartitions = LedPartitions(
@@ -360,7 +360,7 @@ class Store:
         if partition.judged.ledger.features:
             self.ledger_keeper.watch()
             if not partition.history_due and self.replicas[number].accepts_appends:
-                self.ledger_keeper.post(partition)
+                self.ledger_keeper.write_pending(partition)
         self.progress.notify()
 
     def raise_rules(self, partition: Partition) -> None:

@@ -32,9 +32,9 @@ Words = npt.NDArray[np.uint64]
 Ends = npt.NDArray[np.int64]
 
 _RECENT_MIN: Final = 4_096  # names that the dictionary may always hold
-_RECENT_SHARE: Final = 8  # beyond that, one in so many of the table's names
+_RECENT_DIVISOR: Final = 8  # beyond that, one in so many of the table's names
 _ENTRY_BYTES: Final = 200  # of a name in the dictionary, roughly
-_MARK: Final = b"\0"  # begins the text of a forgotten name; no name has this character
+_TOMBSTONE: Final = b"\0"  # begins the text of a forgotten name; no name has this character
 _PERSON: Final = b"tallymark.gone"
 
 
@@ -90,7 +90,7 @@ def listed(table: Table, prefix: bytes, after: bytes, limit: int) -> list[tuple[
     found = (
         (name, number)
         for number, name in table.names()
-        if name > after and name.startswith(prefix) and not name.startswith(_MARK)
+        if name > after and name.startswith(prefix) and not name.startswith(_TOMBSTONE)
     )
     return heapq.nsmallest(limit, found)
 
@@ -102,7 +102,7 @@ class AccountNames:
         self._table = table
         self._sorted = table.numbers.data  # the table's numbers, quick to search
         self._recent: dict[int, bytes] = {}  # folded, and newer than the table's arrays
-        self._ahead: deque[tuple[int, NamesChange]] = deque()  # with the offset of the record
+        self._pending: deque[tuple[int, NamesChange]] = deque()  # with the offset of the record
         self._overlay: dict[int, bytes] = {}  # what the changes ahead have made of numbers
 
     def __len__(self) -> int:
@@ -112,7 +112,7 @@ class AccountNames:
     @property
     def end(self) -> int:
         """The offset behind the last record that isn't folded; 0 where every record is."""
-        return self._ahead[-1][0] + 1 if self._ahead else 0
+        return self._pending[-1][0] + 1 if self._pending else 0
 
     @property
     def memory_bytes(self) -> int:
@@ -142,7 +142,7 @@ class AccountNames:
     def name_of(self, number: int) -> str:
         """Return the name of a number; "" where it has none."""
         text = self._text(number)
-        return "" if text is None or text.startswith(_MARK) else text.decode()
+        return "" if text is None or text.startswith(_TOMBSTONE) else text.decode()
 
     def find(
         self, name: bytes, partition_count: int, more: Mapping[int, bytes] = MappingProxyType({})
@@ -157,7 +157,7 @@ class AccountNames:
                 return number, False
             if text == name:
                 return number, True
-            if text == _mark(name):
+            if text == _tombstone(name):
                 return number, False  # it was forgotten, and gets its number back
         raise AssertionError("there are more numbers than names")
 
@@ -169,41 +169,41 @@ class AccountNames:
 
     def apply(self, change: NamesChange, offset: int) -> None:
         """Take in the change of the record at `offset`, which is behind all earlier ones."""
-        self._ahead.append((offset, change))
+        self._pending.append((offset, change))
         self._overlay.update(self._effects(change))
 
     def advance(self, end_offset: int) -> None:
         """Move changes into the table: the records below an offset are committed and folded."""
-        if not self._ahead or self._ahead[0][0] >= end_offset:
+        if not self._pending or self._pending[0][0] >= end_offset:
             return
         changes = []
-        while self._ahead and self._ahead[0][0] < end_offset:
-            changes.append(self._ahead.popleft()[1])
+        while self._pending and self._pending[0][0] < end_offset:
+            changes.append(self._pending.popleft()[1])
         self._overlay = {}
         for change in changes:
             self._recent.update(self._effects(change))
-        for _, change in self._ahead:
+        for _, change in self._pending:
             self._overlay.update(self._effects(change))
-        if len(self._recent) > max(_RECENT_MIN, len(self._table.numbers) // _RECENT_SHARE):
+        if len(self._recent) > max(_RECENT_MIN, len(self._table.numbers) // _RECENT_DIVISOR):
             self.table()
 
     def roll_back(self) -> None:
         """Drop the changes of all records that are not folded."""
-        self._ahead.clear()
+        self._pending.clear()
         self._overlay.clear()
 
     def _effects(self, change: NamesChange) -> dict[int, bytes]:
         effects = dict(change.registered)
         for number in change.forgotten:
             text = effects.get(number) or self._text(number)
-            if text is not None and not text.startswith(_MARK):
-                effects[number] = _mark(text)
+            if text is not None and not text.startswith(_TOMBSTONE):
+                effects[number] = _tombstone(text)
         return effects
 
     def table(self) -> Table:
         """Return the names as of the folded offset."""
         if self._recent:
-            self._table = _joined(self._table, self._recent)
+            self._table = _merged(self._table, self._recent)
             self._sorted = self._table.numbers.data
             self._recent = {}
         return self._table
@@ -254,32 +254,32 @@ class AccountNames:
         return int.from_bytes(state.digest(), "little")
 
 
-def _mark(name: bytes) -> bytes:
+def _tombstone(name: bytes) -> bytes:
     """Return what stays of a forgotten name: a hash by which the name is recognised when it returns."""
-    return _MARK + hashlib.blake2b(name, digest_size=16, person=_PERSON).digest()
+    return _TOMBSTONE + hashlib.blake2b(name, digest_size=16, person=_PERSON).digest()
 
 
-def _joined(table: Table, recent: Mapping[int, bytes]) -> Table:
+def _merged(table: Table, recent: Mapping[int, bytes]) -> Table:
     """Return a table with further names, some of which replace others."""
     added = sorted(recent.items())
     numbers = np.array([number for number, _ in added], dtype=np.uint64)
     lengths = np.array([len(text) for _, text in added], dtype=np.int64)
-    places = np.searchsorted(table.numbers, numbers)
+    rows = np.searchsorted(table.numbers, numbers)
     starts = np.concatenate([np.zeros(1, np.int64), table.ends])
     replaced = np.zeros(len(table.numbers), dtype=bool)
     pieces: list[bytes | memoryview] = []
     old, done = memoryview(table.texts), 0
-    for (number, text), place in zip(added, places.tolist(), strict=True):
-        pieces += (old[done : int(starts[place])], text)
-        done = int(starts[place])
-        if place < len(table.numbers) and int(table.numbers[place]) == number:
-            replaced[place] = True
-            done = int(starts[place + 1])
+    for (number, text), row in zip(added, rows.tolist(), strict=True):
+        pieces += (old[done : int(starts[row])], text)
+        done = int(starts[row])
+        if row < len(table.numbers) and int(table.numbers[row]) == number:
+            replaced[row] = True
+            done = int(starts[row + 1])
     pieces.append(old[done:])
     kept_numbers, kept_lengths = table.numbers[~replaced], np.diff(starts)[~replaced]
-    places = np.searchsorted(kept_numbers, numbers)
+    rows = np.searchsorted(kept_numbers, numbers)
     return Table(
-        np.insert(kept_numbers, places, numbers),
-        np.insert(kept_lengths, places, lengths).cumsum(),
+        np.insert(kept_numbers, rows, numbers),
+        np.insert(kept_lengths, rows, lengths).cumsum(),
         b"".join(pieces),
     )

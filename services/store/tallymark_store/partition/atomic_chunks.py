@@ -15,10 +15,10 @@ import numpy.typing as npt
 
 from tallymark_protocol.chunks.layout import FLAG_TOGETHER
 from tallymark_protocol.errors import Reason
+from tallymark_store.partition.chunk_table import FLAGS_WORD
 from tallymark_store.partition.dedup import NEW
 from tallymark_store.partition.prepared import Bytes, Ints, Words
 
-_FLAGS_WORD: Final = 4  # of a chunk table's entry
 _ACCEPTED: Final = int(Reason.ACCEPTED)
 _REFUSED: Final = int(Reason.REFUSED_TOGETHER)
 _STORED: Final = [_ACCEPTED, int(Reason.DUPLICATE), int(Reason.GRANTED_BEFORE)]  # by this chunk, or before it
@@ -32,12 +32,12 @@ def flagged(chunks: Words, verdicts: Bytes) -> list[int]:
 
 def are_together(chunks: Words) -> npt.NDArray[np.bool_]:
     """Return by chunk of a chunk table whether its events stand together."""
-    found: npt.NDArray[np.bool_] = (chunks[:, _FLAGS_WORD] & np.uint64(FLAG_TOGETHER)) != 0
+    found: npt.NDArray[np.bool_] = (chunks[:, FLAGS_WORD] & np.uint64(FLAG_TOGETHER)) != 0
     return found
 
 
 def refuse_incomplete(
-    numbers: list[int], starts: Ints, counts: Ints, verdicts: Bytes, judged: Callable[[Bytes], object]
+    numbers: list[int], starts: Ints, counts: Ints, verdicts: Bytes, dry_run: Callable[[Bytes], object]
 ) -> None:
     """Refuse every event of a flagged chunk that has an event which can't be stored.
 
@@ -46,12 +46,12 @@ def refuse_incomplete(
         starts: by chunk, the place of its first event in the payload.
         counts: by chunk, how many events it has.
         verdicts: of the payload's events, from before they are judged; refused events get theirs here.
-        judged: judges the events that have no verdict yet, and remembers nothing.
+        dry_run: judges the events that have no verdict yet, and remembers nothing.
     """
     ranges = [slice(int(starts[c]), int(starts[c] + counts[c])) for c in numbers]
     while True:
         found = verdicts.copy()
-        judged(found)
+        dry_run(found)
         is_refused = ~np.isin(found, _STORED)
         for events in ranges:
             if is_refused[events].any() and (found[events] == _ACCEPTED).any():

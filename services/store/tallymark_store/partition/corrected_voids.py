@@ -6,8 +6,6 @@ had voided the event, and the caller looks the event up again.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 
 from tallymark_protocol.chunks.payload import parse_properties
@@ -15,10 +13,8 @@ from tallymark_protocol.chunks.single_events import metric_numbers, read_event
 from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.errors import Reason
 from tallymark_store.fold.billing.corrections import are_among
+from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints
-
-if TYPE_CHECKING:
-    from tallymark_store.partition.partition import Partition
 
 
 def refuse_corrected(

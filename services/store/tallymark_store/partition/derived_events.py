@@ -15,12 +15,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-import google_crc32c
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.library import core
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.payload import (
     C_ACCOUNT,
@@ -35,10 +33,8 @@ from tallymark_protocol.chunks.payload import (
     C_PROPERTY_ENDS,
     C_TEXT_BYTES,
     C_TEXT_ENDS,
-    COLUMNS,
-    OK,
-    explain,
 )
+from tallymark_store.partition.built_payloads import header_of, validated
 from tallymark_store.partition.dedup import chunk_entries
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, Prepared
@@ -58,7 +54,11 @@ _WIDTHS: Final = {  # of the columns from accounts to properties
 
 
 def add_derived_events(
-    partition: Partition, prepared: Prepared, payload: Bytes, columns: Ints, second: Sequence[tuple[int, str]]
+    partition: Partition,
+    prepared: Prepared,
+    payload: Bytes,
+    columns: Ints,
+    derived: Sequence[tuple[int, str]],
 ) -> Prepared:
     """Add to a judged record the accepted events that count for second metrics.
 
@@ -67,23 +67,22 @@ def add_derived_events(
         prepared: by the judge, with a record.
         payload: that was judged.
         columns: where the payload's columns lie.
-        second: each place in the payload's metric table whose events count again, with the second metric's
+        derived: each place in the payload's metric table whose events count again, with the second metric's
             code.
     """
     item = prepared.item
     assert item is not None, "a payload of repeats only makes no record"
-    rows, metrics = _chosen(payload, columns, item.verdicts, [place for place, _ in second])
+    rows, metrics = _source_events(
+        payload, columns, item.verdicts, [metric_index for metric_index, _ in derived]
+    )
     added = len(rows)
     if not added:
         return prepared
     base, append_ns, n = item.base_offset, item.append_ns, int(columns[C_EVENTS])
     entry = lay.CHUNK_ENTRY.pack(PRODUCER, base, append_ns, 0, added, 0, 0)
-    codes = [code.encode() for _, code in second]
-    data = np.frombuffer(_longer(payload, columns, entry, codes, rows, metrics), dtype=np.uint8)
-    placed = np.zeros(COLUMNS, dtype=np.int64)
-    status = core.validate_payload(data, len(data), 0, len(data), placed)
-    if status != OK:
-        raise explain(status, "payload with events for a derived metric")
+    codes = [code.encode() for _, code in derived]
+    extended = _with_added_events(payload, columns, entry, codes, rows, metrics)
+    data, new_columns, checksum = validated(extended, "payload with events for a derived metric")
     verdicts = item.verdicts
     if verdicts is not None:
         verdicts = np.concatenate((verdicts, np.zeros(added, dtype=np.uint8)))
@@ -92,15 +91,15 @@ def add_derived_events(
     return msgspec.structs.replace(
         prepared,
         commit_offset=base + n + added,
-        item=FoldItem(base + n + added, base, append_ns, data, placed, verdicts, None),
-        record=[pack_batch_prefix(google_crc32c.value(data), n + added, verdicts, prepared.originals), data],
+        item=FoldItem(base + n + added, base, append_ns, data, new_columns, verdicts, None),
+        record=[pack_batch_prefix(checksum, n + added, verdicts, prepared.originals), data],
         chunks=np.concatenate((prepared.chunks, chunk)),
-        may_alert=partition.judged.schemas.metrics_of(data, placed).thresholds > 0,
+        may_alert=partition.judged.schemas.metrics_of(data, new_columns).thresholds > 0,
     )
 
 
-def _chosen(
-    payload: Bytes, columns: Ints, verdicts: Bytes | None, places: Sequence[int]
+def _source_events(
+    payload: Bytes, columns: Ints, verdicts: Bytes | None, metric_indexes: Sequence[int]
 ) -> tuple[Ints, npt.NDArray[np.uint16]]:
     """Return the positions of the events that count again, and the places of their second metrics in the longer table."""
     n, metrics = int(columns[C_EVENTS]), int(columns[C_METRICS])
@@ -109,12 +108,12 @@ def _chosen(
         of_event = _column(payload, columns, lay.COLUMN_METRIC).view("<u2")
     if verdicts is not None:
         of_event = np.where(verdicts == 0, of_event, np.uint16(metrics))  # no event has this place
-    found = [np.flatnonzero(of_event == place) for place in places]
-    second = [np.full(len(rows), metrics + number, dtype=np.uint16) for number, rows in enumerate(found)]
-    return np.concatenate(found), np.concatenate(second)
+    found = [np.flatnonzero(of_event == metric_index) for metric_index in metric_indexes]
+    derived = [np.full(len(rows), metrics + number, dtype=np.uint16) for number, rows in enumerate(found)]
+    return np.concatenate(found), np.concatenate(derived)
 
 
-def _longer(
+def _with_added_events(
     payload: Bytes,
     columns: Ints,
     entry: bytes,
@@ -123,7 +122,6 @@ def _longer(
     metrics: npt.NDArray[np.uint16],
 ) -> bytes:
     """Return a payload with one more chunk, more codes, and the events at `rows` once more, under `metrics`."""
-    header = list(lay.PAYLOAD_HEADER.unpack(payload[: lay.PAYLOAD_HEADER_BYTES].tobytes()))
     ends = payload[columns[C_METRIC_ENDS] : columns[C_METRIC_BYTES]].view("<u4")
     end = int(ends[-1])
     more_ends = end + np.cumsum([len(code) for code in codes])
@@ -152,15 +150,14 @@ def _longer(
     parts.append(payload[columns[C_ID_BYTES] : columns[C_TEXT_ENDS]])
     texts = _texts(payload, columns, rows)
     parts += texts
-    header[2] += len(rows)
-    header[3] += 1
-    header[4] = header[4] & ~(15 << 4 * lay.COLUMN_METRIC) | lay.PLAIN << 4 * lay.COLUMN_METRIC
-    header[5] += len(codes)
-    header[7] += sum(map(len, codes))
-    header[11] += texts[-1].nbytes if texts else 0
-    body = b"".join(part if isinstance(part, bytes) else part.tobytes() for part in parts)
-    header[1] = lay.PAYLOAD_HEADER_BYTES + len(body)
-    return lay.PAYLOAD_HEADER.pack(*header) + body
+    header = header_of(payload).with_encoding(lay.COLUMN_METRIC, lay.PLAIN)
+    return header._replace(
+        event_count=header.event_count + len(rows),
+        chunk_count=header.chunk_count + 1,
+        metric_count=header.metric_count + len(codes),
+        metric_bytes=header.metric_bytes + sum(map(len, codes)),
+        text_bytes=header.text_bytes + (texts[-1].nbytes if texts else 0),
+    ).with_body(b"".join(part if isinstance(part, bytes) else part.tobytes() for part in parts))
 
 
 def _column(payload: Bytes, columns: Ints, column: int) -> Bytes:

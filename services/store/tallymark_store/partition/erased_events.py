@@ -11,11 +11,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-import google_crc32c
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.library import core
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks.payload import (
     C_ACCOUNT,
@@ -28,8 +26,6 @@ from tallymark_protocol.chunks.payload import (
     C_PROPERTY_SETS,
     C_TEXT_BYTES,
     C_TEXT_ENDS,
-    COLUMNS,
-    OK,
     metric_codes,
     parse_properties,
 )
@@ -43,21 +39,20 @@ from tallymark_protocol.definitions.senders import IMPERSONAL_KEYS
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.erased_accounts import Erased
+from tallymark_store.partition.built_payloads import BuiltPayload, header_of, rewritten
 from tallymark_store.partition.prepared import Bytes, Ints
 
 Mask = npt.NDArray[np.bool_]
 
 
-class Withheld(NamedTuple):
+class Redacted(NamedTuple):
     """A payload without the content of late events."""
 
-    payload: Bytes
-    columns: Ints
-    checksum: int
-    is_late: Mask  # by event
+    built: BuiltPayload
+    is_erased: Mask  # by event
 
 
-def may_have_late(erased: Erased, payload: Bytes, columns: Ints) -> bool:
+def has_erased_account(erased: Erased, payload: Bytes, columns: Ints) -> bool:
     """Return whether a checked payload has an event of an erased account."""
     start = int(columns[C_ACCOUNT])
     is_plain = columns[C_ACCOUNT_ENCODING] == lay.PLAIN
@@ -65,24 +60,22 @@ def may_have_late(erased: Erased, payload: Bytes, columns: Ints) -> bool:
     return bool((erased.accounts.take(erased.accounts.searchsorted(accounts), mode="clip") == accounts).any())
 
 
-def withheld(erased: Erased, payload: Bytes, columns: Ints) -> Withheld | None:
+def redacted(erased: Erased, payload: Bytes, columns: Ints) -> Redacted | None:
     """Return a checked payload without the content of its late events; None where it has no such event."""
-    if not may_have_late(erased, payload, columns):
+    if not has_erased_account(erased, payload, columns):
         return None
-    is_late = (erased.offsets_of(account_numbers(payload, columns)) >= 0) & ~_of_ledgers(payload, columns)
-    if not is_late.any():
+    is_erased = (erased.offsets_of(account_numbers(payload, columns)) >= 0) & ~_of_report_logs(
+        payload, columns
+    )
+    if not is_erased.any():
         return None
-    data = np.frombuffer(_without_content(payload, columns, is_late), np.uint8)
-    placed = np.zeros(COLUMNS, np.int64)
-    status = core.validate_payload(data, len(data), 0, len(data), placed)
-    assert status == OK, "a valid payload stays valid without ids, properties and texts"
-    return Withheld(data, placed, int(google_crc32c.value(data)), is_late)
+    return Redacted(rewritten(_without_content(payload, columns, is_erased)), is_erased)
 
 
-def _of_ledgers(payload: Bytes, columns: Ints) -> Mask:
+def _of_report_logs(payload: Bytes, columns: Ints) -> Mask:
     """Return which events are entries of a sender's ledger that name no customer."""
-    is_ledger = np.array([kind_of(code) is MetricKind.SENT for code in metric_codes(payload, columns)])
-    found: Mask = is_ledger[metric_numbers(payload, columns)]
+    is_report_log = np.array([kind_of(code) is MetricKind.SENT for code in metric_codes(payload, columns)])
+    found: Mask = is_report_log[metric_numbers(payload, columns)]
     sets = property_numbers(payload, columns)
     impersonal = [
         number
@@ -92,29 +85,32 @@ def _of_ledgers(payload: Bytes, columns: Ints) -> Mask:
     return found & np.isin(sets, impersonal)
 
 
-def _without_content(payload: Bytes, columns: Ints, is_late: Mask) -> bytes:
-    sets = np.where(is_late, 0, property_numbers(payload, columns))
+def _without_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
+    sets = np.where(is_erased, 0, property_numbers(payload, columns))
     is_used = np.zeros(1 + int(columns[C_PROPERTY_SETS]), np.bool_)
     is_used[sets] = True
     is_used[0] = False  # stands for no set
     set_ends, set_bytes = _kept(payload, columns[C_PROPERTY_ENDS], columns[C_PROPERTY_BYTES], is_used[1:])
-    id_ends, id_bytes = _kept(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_late)
-    text_ends, text_bytes = _kept(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_late)
-    header = list(lay.PAYLOAD_HEADER.unpack(payload[: lay.PAYLOAD_HEADER_BYTES].tobytes()))
+    id_ends, id_bytes = _kept(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_erased)
+    text_ends, text_bytes = _kept(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_erased)
     parts: list[npt.NDArray[Any]] = [
         payload[lay.PAYLOAD_HEADER_BYTES : columns[C_PROPERTY_ENDS]],
         set_ends[is_used[1:]],
         set_bytes,
         payload[columns[C_ACCOUNT] : columns[C_PROPERTIES]],
     ]
-    header[4] &= ~(15 << 4 * lay.COLUMN_PROPERTIES)
+    header = header_of(payload).with_encoding(
+        lay.COLUMN_PROPERTIES, lay.PLAIN if is_used.any() else lay.ABSENT
+    )
     if is_used.any():
-        header[4] |= lay.PLAIN << 4 * lay.COLUMN_PROPERTIES
         parts.append(is_used.cumsum()[sets].astype("<u4"))
     body = b"".join(part.tobytes() for part in (*parts, id_ends, id_bytes, text_ends, text_bytes))
-    header[1] = lay.PAYLOAD_HEADER_BYTES + len(body)
-    header[8:12] = int(is_used.sum()), len(set_bytes), len(id_bytes), len(text_bytes)
-    return lay.PAYLOAD_HEADER.pack(*header) + body
+    return header._replace(
+        property_count=int(is_used.sum()),
+        property_bytes=len(set_bytes),
+        id_bytes=len(id_bytes),
+        text_bytes=len(text_bytes),
+    ).with_body(body)
 
 
 def _kept(payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask) -> tuple[npt.NDArray[np.uint32], Bytes]:
@@ -124,4 +120,4 @@ def _kept(payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask) -> tuple[n
         return np.zeros(0, "<u4"), payload[:0]
     lengths = np.diff(ends, prepend=0)
     content = payload[bytes_at : bytes_at + ends[-1]]
-    return (lengths * is_kept).cumsum().astype("<u4"), content[np.repeat(is_kept, lengths)]
+    return np.where(is_kept, lengths, 0).cumsum().astype("<u4"), content[np.repeat(is_kept, lengths)]

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
@@ -35,8 +35,6 @@ from tallymark_protocol.chunks.layout import (
     TIME_ABSENT,
 )
 from tallymark_protocol.chunks.payload import (
-    C_CHUNK_TABLE,
-    C_CHUNKS,
     C_EVENTS,
     C_ID_ENCODING,
     C_TIME_ENCODING,
@@ -47,16 +45,27 @@ from tallymark_protocol.chunks.single_events import metric_numbers, sent_times
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.rules.audit import AUDIT_CODE
-from tallymark_store.fold.metrics.schemas import PayloadMetrics, SchemaArrays
+from tallymark_store.fold.metrics.schemas import PayloadMetrics
 from tallymark_store.partition import (
     atomic_chunks,
     erased_events,
-    inherited_chunks,
     retried_chunks,
     sealed_changes,
 )
+from tallymark_store.partition.built_payloads import BuiltPayload
+from tallymark_store.partition.chunk_table import (
+    CHECKSUM_WORD,
+    FIRST_SENT_WORD,
+    PRODUCER_WORD,
+    SEQUENCE_WORD,
+    chunk_words,
+    counts_of,
+)
 from tallymark_store.partition.corrected_voids import refuse_corrected
 from tallymark_store.partition.dedup import LOOK_UP_ONLY, NEW, NOTHING_EXPIRED_NS, chunk_entries
+from tallymark_store.partition.event_ids import EventIds, ids_of
+from tallymark_store.partition.legacy_rules import renews_ids
+from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import (
     NO_OFFSETS,
     Bytes,
@@ -72,17 +81,20 @@ from tallymark_store.partition.prepared import (
 )
 from tallymark_store.partition.refusals import Refusal
 from tallymark_store.partition.restrictions import Mask
-from tallymark_store.partition.takes import Room, answer_with_rooms, judge_grants, judge_takes, lone_room
+from tallymark_store.partition.takes import (
+    Remaining,
+    judge_grants,
+    judge_single_take,
+    judge_takes,
+    takes_answer,
+)
 from tallymark_store.wal import PartitionIndex
 from tallymark_store.wal.format import pack_batch_prefix
 from tallymark_store.wal.pages import PageCheck
 
-if TYPE_CHECKING:
-    from tallymark_store.partition.partition import Partition
-
-_PAYLOAD_SIZES: Final = struct.Struct(
-    "<8xIIIH2xI"
-)  # events, chunks, encodings, metrics, bytes of their codes
+# Of a payload's header: event count, chunk count, encodings, metric count, and bytes of the metric codes.
+_PAYLOAD_SIZES: Final = struct.Struct("<8xIIIH2xI")
+_METRIC_COUNT: Final = slice(20, 22)  # the bytes of the metric count in that header
 _MOMENT: Final = struct.Struct("<6q")  # `tm_moment` in the core
 
 _ACCEPTED = int(Reason.ACCEPTED)
@@ -90,11 +102,8 @@ _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
 _ACCOUNT_ERASED = int(Reason.ACCOUNT_ERASED)
 _MEMORY_FULL = int(Reason.MEMORY_FULL)
 
-# The words of a chunk table's entry that the producer windows judge by: producer, sequence, checksum | count
-# << 32, and when it was first sent. An entry is five words; the fifth has flags (see `layout`).
-_JUDGED_WORDS = np.array([0, 1, 3, 2])
-_ENTRY_WORDS = CHUNK_ENTRY_BYTES // 8
-_HIGH_WORD = np.uint64(32)  # by which the count in the fourth word is shifted
+# The words of a chunk table's entry in the order in which `ProducerWindows.judge` expects them.
+_JUDGED_WORDS = np.array([PRODUCER_WORD, SEQUENCE_WORD, CHECKSUM_WORD, FIRST_SENT_WORD])
 
 # Log time may be ahead of the leader's clock by so much without making a difference.
 _AHEAD_NS = 1_000_000_000
@@ -112,7 +121,7 @@ def prepare_fresh(
     payload: bytes,
     checksum: int,
     now_ns: int,
-    room: Room | None = None,
+    remaining: Remaining | None = None,
 ) -> Prepared | None:
     """Judge a small payload whose chunks and events are all new, as most payloads are, by one call of the core.
 
@@ -125,23 +134,24 @@ def prepare_fresh(
         payload: the gateway's bytes, which nobody has checked yet.
         checksum: of the payload.
         now_ns: the leader's clock.
-        room: what the payload's only event leaves of the feature that it takes from.
+        remaining: what the payload's only event leaves of the feature that it takes from.
     """
     judged = partition.judged
     schemas = judged.schemas
     append_ns = max(now_ns, judged.last_append_ns)  # log time never decreases
     n, chunk_count, encodings, metric_count, metric_bytes = _PAYLOAD_SIZES.unpack_from(payload)
     table = PAYLOAD_HEADER_BYTES + CHUNK_ENTRY_BYTES * chunk_count
-    metrics = schemas.known_metrics.get(
-        payload[20:22] + payload[table : table + 4 * metric_count + metric_bytes]
-    )
+    metric_table = (
+        payload[_METRIC_COUNT] + payload[table : table + 4 * metric_count + metric_bytes]
+    )  # led by its count
+    metrics = schemas.known_metrics.get(metric_table)
     if metrics is None or n > limits.FRESH_EVENTS_MAX or append_ns - now_ns > _AHEAD_NS:
         return None
     if judged.ledger.features and judged.ledger.has_grants(schemas, metrics.slots):
         return None
     if metrics.has_voids and partition.has_corrections:
         return None
-    if judged.erased.end and _may_have_late(partition, payload):
+    if judged.erased.end and _may_have_erased_account(partition, payload):
         return None
     floor = table_low = 0
     if encodings >> 4 * COLUMN_ID:  # there are ids
@@ -164,7 +174,7 @@ def prepare_fresh(
     end = base + n
     found = judged.found.words
     return Prepared(
-        Appended(None, base) if room is None else answer_with_rooms(None, base, [room]),
+        Appended(None, base) if remaining is None else takes_answer(None, base, [remaining]),
         end,
         False,
         FoldItem(end, base, append_ns, payload, bytes(found), None, None),
@@ -176,12 +186,12 @@ def prepare_fresh(
     )
 
 
-def _may_have_late(partition: Partition, payload: bytes) -> bool:
+def _may_have_erased_account(partition: Partition, payload: bytes) -> bool:
     """Return whether an unchecked payload is malformed, or has an event of an erased account."""
     data, columns = as_array(payload), np.empty(COLUMNS, dtype=np.int64)
     if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
         return True
-    return erased_events.may_have_late(partition.judged.erased, data, columns)
+    return erased_events.has_erased_account(partition.judged.erased, data, columns)
 
 
 def prepare(
@@ -219,9 +229,9 @@ def prepare(
         check: gets the blocks of ids that would be read from files. If it raises, nothing is remembered.
     """
     erased = partition.judged.erased
-    late = erased_events.withheld(erased, payload, columns) if erased.end else None
-    if late is not None:
-        payload, columns, checksum = late.payload, late.columns, late.checksum
+    redacted = erased_events.redacted(erased, payload, columns) if erased.end else None
+    if redacted is not None:
+        payload, columns, checksum = redacted.built
     n = int(columns[C_EVENTS])
     slots = metrics.slots
     base = index.log_end
@@ -234,10 +244,10 @@ def prepare(
         moved = _with_moved_changes(partition, index, payload, columns, slots, append_ns, check)
         if moved is not None:
             payload, columns, checksum = moved
-    if takes and n == 1 and stores and late is None and without_memory is None:
-        room = lone_room(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
-        if room is not None:
-            fresh = prepare_fresh(partition, index, payload.tobytes(), checksum, now_ns, room)
+    if takes and n == 1 and stores and redacted is None and without_memory is None:
+        remaining = judge_single_take(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
+        if remaining is not None:
+            fresh = prepare_fresh(partition, index, payload.tobytes(), checksum, now_ns, remaining)
             if fresh is not None:
                 return fresh
     chunks = chunk_words(payload, columns)
@@ -246,18 +256,18 @@ def prepare(
     firsts += base - counts
     judged, new = judge_chunks(partition, chunks, base, append_ns, now_ns)
     verdicts = np.zeros(n, dtype=np.uint8)
-    if late is not None:
-        verdicts[late.is_late] = _ACCOUNT_ERASED
+    if redacted is not None:
+        verdicts[redacted.is_erased] = _ACCOUNT_ERASED
     has_repeats = new != len(chunks)
     if has_repeats:
-        retried_chunks.mark(verdicts, judged.verdicts, firsts - base, counts)
+        retried_chunks.write_verdicts(verdicts, judged.verdicts, firsts - base, counts)
     if metrics.has_voids:
         refuse_corrected(partition, payload, columns, slots, verdicts)
     originals, stored = NO_OFFSETS, 0
-    rooms: list[Room] = []
+    remaining_after: list[Remaining] = []
     refused: list[Refusal] = []
     if takes:
-        originals, stored, rooms = _judge_takes(
+        originals, stored, remaining_after = _judge_takes(
             partition, index, payload, columns, slots, append_ns, verdicts, without_memory, check, refused
         )
     elif new:
@@ -279,9 +289,9 @@ def prepare(
                 check=check,
             )
 
-        if standing_together := atomic_chunks.flagged(chunks, judged.verdicts):
+        if atomic := atomic_chunks.flagged(chunks, judged.verdicts):
             atomic_chunks.refuse_incomplete(
-                standing_together,
+                atomic,
                 firsts - base,
                 counts,
                 verdicts,
@@ -289,22 +299,22 @@ def prepare(
             )
         originals, stored = judge_new(verdicts, stores=stores)
     if stored == n:
-        answer = answer_with_rooms(None, base, rooms)
+        answer = takes_answer(None, base, remaining_after)
     elif not has_repeats:
         outcomes = [
             ChunkOutcome(first, exceptions_of(verdicts, originals, first - base, count))
             for first, count in zip(firsts.tolist(), counts.tolist(), strict=True)
         ]
-        answer = answer_with_rooms(outcomes, base, rooms)
+        answer = takes_answer(outcomes, base, remaining_after)
     else:
         found = LoggedVerdicts(base, verdicts, originals)
-        stored_counts = inherited_chunks.recognise(partition, chunks, counts, judged)
-        outcomes, rests_on = retried_chunks.answer(
-            partition, index, judged, firsts, counts, stored_counts, found, read_verdicts
+        stored_counts = retried_chunks.recognise_inherited(partition.judged, chunks, counts, judged)
+        outcomes, earlier_end = retried_chunks.answer(
+            partition.judged.outcomes, index, judged, firsts, counts, stored_counts, found, read_verdicts
         )
-        answer = answer_with_rooms(outcomes, base, rooms)
+        answer = takes_answer(outcomes, base, remaining_after)
         if not new:
-            return Prepared(answer, rests_on, rests_on > 0)
+            return Prepared(answer, earlier_end, earlier_end > 0)
         is_new = judged.verdicts == NEW
         chunks, firsts = chunks[is_new], firsts[is_new]
     low = high = append_ns
@@ -316,7 +326,7 @@ def prepare(
     return Prepared(
         answer=answer,
         commit_offset=base + n,
-        relies_on_commit=len(originals) > 0 or (has_repeats and retried_chunks.rest_on_others(judged)),
+        relies_on_commit=len(originals) > 0 or (has_repeats and retried_chunks.rely_on_earlier(judged)),
         record=[pack_batch_prefix(checksum, n, logged, originals), payload],
         min_time_ns=low,
         max_time_ns=high,
@@ -337,16 +347,16 @@ def _with_moved_changes(
     slots: Ints,
     append_ns: int,
     check: PageCheck | None,
-) -> sealed_changes.Moved | None:
+) -> BuiltPayload | None:
     judged = partition.judged
 
-    def are_duplicates(data: Bytes, placed: Ints, chosen: sealed_changes.Mask) -> sealed_changes.Mask:
+    def are_duplicates(data: Bytes, located: Ints, chosen: Mask) -> Mask:
         verdicts = np.where(chosen, _ACCEPTED, _PERIOD_SEALED).astype(np.uint8)
-        if placed[C_ID_ENCODING] == PLAIN:
-            ids = ids_of(data, placed, slots, judged.schemas.arrays, verdicts)
+        if located[C_ID_ENCODING] == PLAIN:
+            ids = ids_of(data, located, slots, judged.schemas.arrays, verdicts)
             floor = judged.times.floor(index, append_ns)
             _look_up(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False, check=check)
-        found: sealed_changes.Mask = verdicts == Reason.DUPLICATE
+        found: Mask = verdicts == Reason.DUPLICATE
         return found
 
     sealing_ns = judged.rules.sealing_ns(append_ns)
@@ -381,19 +391,6 @@ def roll_back(partition: Partition, base: int, columns: Ints) -> None:
         partition.judged.dedup.truncate(base)
 
 
-def chunk_words(data: Bytes, columns: Ints) -> Words:
-    """Return the chunk table of a placed payload, a row of words an entry (a copy: payloads are not aligned)."""
-    start = int(columns[C_CHUNK_TABLE])
-    table = data[start : start + CHUNK_ENTRY_BYTES * int(columns[C_CHUNKS])].tobytes()
-    return np.frombuffer(table, dtype=np.uint64).reshape(-1, _ENTRY_WORDS)
-
-
-def counts_of(chunks: Words) -> Ints:
-    """Return how many events each chunk of a chunk table has."""
-    counts: Ints = (chunks[:, 3] >> _HIGH_WORD).view(np.int64)
-    return counts
-
-
 def judge_chunks(
     partition: Partition, chunks: Words, base: int, append_ns: int, now_ns: int
 ) -> tuple[JudgedChunks, int]:
@@ -406,7 +403,7 @@ def judge_chunks(
         # old to be told from a repeat. But the windows have each chunk that was stored in the last 20
         # minutes. So a chunk that they lack, and that was first sent less than 15 minutes ago by the clock,
         # is not in the log.
-        first_sent = sent[:, 3].view(np.int64)
+        first_sent = sent[:, -1].view(np.int64)
         oldest_ns = now_ns - limits.CHUNK_RETRY_NS_MAX
         is_recent = (first_sent >= oldest_ns) & (first_sent <= now_ns + _DATED_AHEAD_NS)
         is_recent |= first_sent >= append_ns - limits.CHUNK_RETRY_NS_MAX
@@ -435,27 +432,27 @@ def _judge_each_event(
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
-    barred = _barred(partition, payload, columns, slots, append_ns, verdicts, without_memory)
-    if barred is None and not has_ids:
+    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    if rejected is None and not has_ids:
         return NO_OFFSETS, stored
     originals = NO_OFFSETS
     if has_ids:
         ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
         if ids.known:
-            if barred is not None:
-                ids.wants[(barred != 0) & (ids.wants != 0)] = LOOK_UP_ONLY
+            if rejected is not None:
+                ids.wants[(rejected != 0) & (ids.wants != 0)] = LOOK_UP_ONLY
             floor = partition.judged.times.floor(index, append_ns)
             base = index.log_end
             original = _look_up(partition, ids, verdicts, base=base, floor=floor, stores=stores, check=check)
             if not stores:
-                _find_repeats(ids, verdicts, original, base)
+                _find_repeats_in_payload(ids, verdicts, original, base)
             originals = original[original >= 0]
-    if barred is not None:
-        np.copyto(verdicts, barred, where=verdicts == _ACCEPTED)
+    if rejected is not None:
+        np.copyto(verdicts, rejected, where=verdicts == _ACCEPTED)
     return originals, len(verdicts) - int(np.count_nonzero(verdicts))
 
 
-def _barred(
+def _sealed_or_memory_full(
     partition: Partition,
     payload: Bytes,
     columns: Ints,
@@ -469,23 +466,23 @@ def _barred(
     earliest_ns = 0 if columns[C_TIME_ENCODING] == ABSENT else partition.judged.rules.announced.sealed_ns
     if not schemas.has_grace and not earliest_ns and without_memory is None:
         return None
-    barred = np.zeros(len(verdicts), dtype=np.uint8)
+    rejected = np.zeros(len(verdicts), dtype=np.uint8)
     if schemas.has_grace:
         sealing_ns = partition.judged.rules.sealing_ns(append_ns)
         billings = partition.judged.ledger.billings.native
         core.sealed_events(
-            payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, barred
+            payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, rejected
         )
-        barred *= _PERIOD_SEALED
+        rejected *= _PERIOD_SEALED
     if earliest_ns:
         times = sent_times(payload, columns)
         is_early = (times < earliest_ns) & (times != TIME_ABSENT)
         if is_early.any():  # an entry of the audit log may leave the coordinator years after its time
             is_entry = slots[metric_numbers(payload, columns)] == schemas.slot_of(AUDIT_CODE)
-            barred[is_early & ~is_entry] = _PERIOD_SEALED
+            rejected[is_early & ~is_entry] = _PERIOD_SEALED
     if without_memory is not None:
-        barred[without_memory & (barred == 0)] = _MEMORY_FULL
-    return barred
+        rejected[without_memory & (rejected == 0)] = _MEMORY_FULL
+    return rejected
 
 
 def _judge_takes(
@@ -499,7 +496,7 @@ def _judge_takes(
     without_memory: Mask | None,
     check: PageCheck | None,
     refused: list[Refusal],
-) -> tuple[Ints, int, list[Room]]:
+) -> tuple[Ints, int, list[Remaining]]:
     """Do what `_judge_each_event` does for events that take. Also return what each event leaves.
 
     A known id comes first: its event is stored, whatever is left now. Only then room is looked for, and only
@@ -508,57 +505,40 @@ def _judge_takes(
     schemas, ledger = partition.judged.schemas, partition.judged.ledger
     n = len(verdicts)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
-    barred = _barred(partition, payload, columns, slots, append_ns, verdicts, without_memory)
-    if barred is not None:
-        np.copyto(verdicts, barred, where=verdicts == _ACCEPTED)
+    rejected = _sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    if rejected is not None:
+        np.copyto(verdicts, rejected, where=verdicts == _ACCEPTED)
     if columns[C_ID_ENCODING] != PLAIN:
-        rooms = judge_takes(
+        remaining_after = judge_takes(
             ledger, payload, columns, schemas, slots, append_ns, verdicts, [(0, 0)] * n, refused
         )
-        return NO_OFFSETS, n - int(np.count_nonzero(verdicts)), rooms
+        return NO_OFFSETS, n - int(np.count_nonzero(verdicts)), remaining_after
     ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
     floor, base = partition.judged.times.floor(index, append_ns), index.log_end
-    looked = ids._replace(wants=np.where(ids.wants != 0, LOOK_UP_ONLY, 0).astype(np.uint8))
-    original = _look_up(partition, looked, verdicts, base=base, floor=floor, check=check)
+    looked_up = ids.look_up_only()
+    original = _look_up(partition, looked_up, verdicts, base=base, floor=floor, check=check)
     keys = [
         (lo, hi) if wants else (0, 0)
         for lo, hi, wants in zip(ids.keys_lo.tolist(), ids.keys_hi.tolist(), ids.wants.tolist(), strict=True)
     ]
-    rooms = judge_takes(ledger, payload, columns, schemas, slots, append_ns, verdicts, keys, refused)
+    remaining_after = judge_takes(
+        ledger, payload, columns, schemas, slots, append_ns, verdicts, keys, refused
+    )
     stored = of_accepted(ids, verdicts)
     original = np.maximum(original, _look_up(partition, stored, verdicts, base=base, floor=floor))
-    return original[original >= 0], n - int(np.count_nonzero(verdicts)), rooms
+    return original[original >= 0], n - int(np.count_nonzero(verdicts)), remaining_after
 
 
-def _find_repeats(ids: EventIds, verdicts: Bytes, original: Ints, base: int) -> None:
+def _find_repeats_in_payload(ids: EventIds, verdicts: Bytes, original: Ints, base: int) -> None:
     """Judge events that repeat others of their batch, where the index remembers none of them."""
-    places = np.flatnonzero((ids.wants != 0) & (verdicts == _ACCEPTED))
-    _, firsts, numbers = np.unique(ids.keys_lo[places], return_index=True, return_inverse=True)
-    before = places[firsts[numbers]]
-    repeats_one = (before != places) & (ids.keys_hi[before] == ids.keys_hi[places])
-    places, before = places[repeats_one], before[repeats_one]
-    is_same = ids.fingerprints[places] == ids.fingerprints[before]
-    verdicts[places] = np.where(is_same, int(Reason.DUPLICATE), int(Reason.CONFLICT))
-    original[places] = base + before
-
-
-class EventIds(NamedTuple):
-    """The ids of a batch, a place for each event; see `tm_event_keys` in the core."""
-
-    known: int  # how many events have one
-    wants: Bytes
-    keys_lo: Words
-    keys_hi: Words
-    fingerprints: Words
-
-
-def ids_of(data: Bytes, columns: Ints, slots: Ints, schemas: SchemaArrays, verdicts: Bytes) -> EventIds:
-    """Hash the ids of the accepted events of a placed payload, and the events themselves."""
-    n = len(verdicts)
-    wants = np.empty(n, dtype=np.uint8)
-    lo, hi, fingerprints = np.empty(n, np.uint64), np.empty(n, np.uint64), np.empty(n, np.uint64)
-    known = core.event_keys(data, columns, slots, schemas.native, verdicts, wants, lo, hi, fingerprints)
-    return EventIds(known, wants, lo, hi, fingerprints)
+    rows = np.flatnonzero((ids.wants != 0) & (verdicts == _ACCEPTED))
+    _, firsts, numbers = np.unique(ids.keys_lo[rows], return_index=True, return_inverse=True)
+    before = rows[firsts[numbers]]
+    is_repeat = (before != rows) & (ids.keys_hi[before] == ids.keys_hi[rows])
+    rows, before = rows[is_repeat], before[is_repeat]
+    is_same = ids.fingerprints[rows] == ids.fingerprints[before]
+    verdicts[rows] = np.where(is_same, int(Reason.DUPLICATE), int(Reason.CONFLICT))
+    original[rows] = base + before
 
 
 def of_accepted(ids: EventIds, verdicts: Bytes) -> EventIds:
@@ -583,13 +563,13 @@ def _look_up(
     window again.
     """
     if not stores:
-        ids = ids._replace(wants=np.where(ids.wants != 0, LOOK_UP_ONLY, 0).astype(np.uint8))
+        ids = ids.look_up_only()
     dedup = partition.judged.dedup
     original = np.full(len(verdicts), -1, dtype=np.int64)
     fingerprints = dedup.judge(
         ids.keys_lo, ids.keys_hi, ids.fingerprints, ids.wants, base, floor, verdicts, original, check
     )
     at = np.flatnonzero(original >= 0)
-    if stores and len(at) and base >= partition.judged.rules.ordered_from:
+    if stores and len(at) and renews_ids(partition.judged.rules, base):
         dedup.renew_record(ids.keys_lo[at], ids.keys_hi[at], fingerprints[at], base + at, original[at])
     return original

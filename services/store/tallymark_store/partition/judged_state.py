@@ -13,23 +13,22 @@ from tallymark_core.library import Found, core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import PLAIN
 from tallymark_protocol.chunks.payload import C_ID_ENCODING, COLUMNS
-from tallymark_protocol.definitions.features import FeatureRecord, decode_feature
-from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import Reason, RemoteProtocolError
 from tallymark_store.fold import Fold, SchemaTable, rules
 from tallymark_store.fold.billing.correction_steps import (
     Charges,
-    CorrectionChange,
     Step,
-    decode_correction,
     unpacked,
 )
 from tallymark_store.fold.digests import rules_digest_of
 from tallymark_store.fold.erased_accounts import NOBODY
 from tallymark_store.ledger import Ledger, ledger_digest
-from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
-from tallymark_store.partition import judge
-from tallymark_store.partition.account_names import AccountNames, NamesChange, decode_names
+from tallymark_store.ledger.records import LedgerChange
+from tallymark_store.partition import legacy_rules
+from tallymark_store.partition.account_names import AccountNames, NamesChange
+from tallymark_store.partition.chunk_table import chunk_words, counts_of
 from tallymark_store.partition.dedup import (
     CONFLICT,
     LOOK_UP_ONLY,
@@ -39,12 +38,13 @@ from tallymark_store.partition.dedup import (
     ProducerWindows,
     WindowTimes,
 )
+from tallymark_store.partition.event_ids import EventIds, ids_of
 from tallymark_store.partition.outcomes import Outcomes
-from tallymark_store.partition.prepared import Bytes, FoldItem, Ints
+from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints
 from tallymark_store.partition.record_runs import Run
 from tallymark_store.partition.refusals import Refusals
 from tallymark_store.partition.takes import logged_refusals
-from tallymark_store.wal import DamagedError, PartitionIndex, RecordKind, RecordMeta
+from tallymark_store.wal import DamagedError, PartitionIndex, RecordMeta
 from tallymark_store.wal.format import BatchView
 
 _REPEAT_VERDICT = int(Reason.REPEAT)
@@ -109,69 +109,58 @@ class JudgedState:
 
     def later_stamp(self, now_ns: int) -> int:
         """Return the append time for a record that changes grants or rates: no earlier event may be timed at the change."""
-        return max(now_ns, self.last_append_ns + any(record.tracking_uids for record in self.ledger.features))
+        if any(record.tracking_uids for record in self.ledger.features):
+            return max(now_ns, self.last_append_ns + 1)
+        return self.stamp(now_ns)
 
     def apply_control(self, item: FoldItem) -> None:
         """Take a control record of this leadership into the judge's state: it is in the log's buffer."""
         assert item.base_offset == self.end, "a leader judges at the log's end"
-        if isinstance(item.control, MetricRecord):
-            self._take_schema(item.control, item.base_offset)
-        elif isinstance(item.control, NamesChange):
-            self._take_names(item.control, item.base_offset, item.append_ns)
-        elif isinstance(item.control, FeatureRecord):
-            self.ledger.put_feature(item.control, item.base_offset, item.append_ns, self.rules.version)
-        elif isinstance(item.control, LedgerChange):
-            self.ledger.apply_change(item.control, item.base_offset, item.append_ns)
-        elif isinstance(item.control, CorrectionChange):
-            self._take_correction(item.control, item.base_offset, item.append_ns)
-        elif isinstance(item.control, rules.Change):
-            self._take_rules(item.control, item.base_offset, item.append_ns)
+        self._apply_change(item.control, item.base_offset, item.append_ns)
         self.last_append_ns = item.append_ns
         self.end = item.end_offset
 
     def apply_logged(
-        self, meta: RecordMeta, body: Bytes, view: BatchView | None, columns: Ints, index: PartitionIndex
+        self, meta: RecordMeta, content: BatchView | Control | None, columns: Ints, index: PartitionIndex
     ) -> None:
         """Take in the record of the log at `end`; `view` is its event batch, placed by `columns`, or None."""
         assert meta.base_offset == self.end, "records are judged in order"
-        if view is not None:
-            self._take_batch(view, columns, meta, index)
-        elif meta.kind == RecordKind.SCHEMA:
-            self._take_schema(shared_record(body.tobytes()), meta.base_offset)
-        elif meta.kind == RecordKind.RULES:
-            self._take_rules(rules.decode_change(body.tobytes()), meta.base_offset, meta.append_ns)
-        elif meta.kind == RecordKind.NAMES:
-            self._take_names(decode_names(body.tobytes()), meta.base_offset, meta.append_ns)
-        elif meta.kind == RecordKind.FEATURE:
-            self.ledger.put_feature(
-                decode_feature(body.tobytes()), meta.base_offset, meta.append_ns, self.rules.version
-            )
-        elif meta.kind == RecordKind.LEDGER:
-            self.ledger.apply_change(decode_ledger_change(body.tobytes()), meta.base_offset, meta.append_ns)
-        elif meta.kind == RecordKind.CORRECTION:
-            self._take_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
+        if isinstance(content, BatchView):
+            self._apply_batch(content, columns, meta, index)
+        else:
+            self._apply_change(content, meta.base_offset, meta.append_ns)
         self.last_append_ns = max(self.last_append_ns, meta.append_ns)
         self.end = meta.base_offset + meta.count
 
-    def _take_schema(self, record: MetricRecord, offset: int) -> None:
+    def _apply_change(self, change: Control | None, offset: int, append_ns: int) -> None:
+        if isinstance(change, MetricRecord):
+            self._apply_schema(change, offset)
+        elif isinstance(change, NamesChange):
+            self._apply_names(change, offset, append_ns)
+        elif isinstance(change, FeatureRecord):
+            self.ledger.put_feature(change, offset, append_ns, self.rules.version)
+        elif isinstance(change, LedgerChange):
+            self.ledger.apply_change(change, offset, append_ns)
+        elif isinstance(change, Step):
+            self.taken_out[offset] = unpacked(change.taken_out)
+            self.refunds = self.ledger.apply_correction(change, offset, append_ns)
+        elif isinstance(change, rules.Change):
+            self._apply_rules(change, offset, append_ns)
+
+    def _apply_schema(self, record: MetricRecord, offset: int) -> None:
         ledger = self.ledger
-        switches = bool(ledger.versions.rates) and ledger.learn(self.schemas)
+        has_rates = bool(ledger.versions.rates) and ledger.learn(self.schemas)
         before = ledger.sources
         self.schemas.put(record, offset)
-        if switches:
+        if has_rates:
             ledger.apply_schema(self.schemas, before, offset, self.last_append_ns)
 
-    def _take_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
+    def _apply_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
         self.rules = self.rules.after(change, offset, append_ns)
         self.ledger.use_rules(self.rules)
         self.ledger.apply_rules(offset, append_ns, self.rules.version)
 
-    def _take_correction(self, change: CorrectionChange, offset: int, append_ns: int) -> None:
-        if isinstance(change, Step):
-            self.taken_out[offset] = unpacked(change.taken_out)
-            self.refunds = self.ledger.apply_correction(change, offset, append_ns)
-
-    def _take_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
+    def _apply_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
         self.names.apply(change, offset)
         if change.erased:
             self.erased = self.erased.plus(change.erased, offset)
@@ -189,14 +178,14 @@ class JudgedState:
                     verdicts = np.zeros(meta.count, dtype=np.uint8)
                 self._apply_ids(run.data, columns, verdicts, originals, meta, index)
             if self.ledger.features:
-                self._take_logged_usage(run.data, columns, run.verdicts(number), meta)
+                self._apply_logged_usage(run.data, columns, run.verdicts(number), meta)
         self.last_append_ns = max(self.last_append_ns, run.append_ns)
         self.end = run.end_offset
 
-    def _take_batch(self, view: BatchView, columns: Ints, meta: RecordMeta, index: PartitionIndex) -> None:
+    def _apply_batch(self, view: BatchView, columns: Ints, meta: RecordMeta, index: PartitionIndex) -> None:
         verdicts = np.zeros(meta.count, dtype=np.uint8) if view.verdicts is None else view.verdicts.copy()
-        chunks = judge.chunk_words(view.data, columns)
-        counts = judge.counts_of(chunks)
+        chunks = chunk_words(view.data, columns)
+        counts = counts_of(chunks)
         starts = counts.cumsum() - counts
         new = verdicts[starts] != _REPEAT_VERDICT
         self.windows.insert(chunks[new], meta.base_offset + starts[new], meta.base_offset, meta.append_ns)
@@ -204,9 +193,9 @@ class JudgedState:
         if columns[C_ID_ENCODING] == PLAIN:
             self._apply_ids(view.data, columns, verdicts, view.originals, meta, index)
         if self.ledger.features:
-            self._take_logged_usage(view.data, columns, view.verdicts, meta)
+            self._apply_logged_usage(view.data, columns, view.verdicts, meta)
 
-    def _take_logged_usage(
+    def _apply_logged_usage(
         self, data: Bytes, columns: Ints, verdicts: Bytes | None, meta: RecordMeta
     ) -> None:
         if verdicts is not None and (
@@ -236,11 +225,11 @@ class JudgedState:
     ) -> None:
         """Remember the ids of a logged batch as the leader did that judged them."""
         hashed = verdicts
-        if len(originals) and meta.base_offset >= self.rules.ordered_from:  # repeats renew their ids
+        if len(originals) and legacy_rules.renews_ids(self.rules, meta.base_offset):
             repeated = (verdicts == _DUPLICATE) | (verdicts == _CONFLICT)
             hashed = np.where(repeated, np.uint8(_ACCEPTED), verdicts)
         slots = self.schemas.metrics_of(data, columns).slots
-        ids = judge.ids_of(data, columns, slots, self.schemas.arrays, hashed)
+        ids = ids_of(data, columns, slots, self.schemas.arrays, hashed)
         stored = ids.wants.nonzero()[0]
         repeats = stored[:0]
         if hashed is not verdicts:
@@ -257,7 +246,7 @@ class JudgedState:
 
     def _renew_ids(
         self,
-        ids: judge.EventIds,
+        ids: EventIds,
         repeats: Ints,
         verdicts: Bytes,
         originals: Ints,
@@ -326,7 +315,7 @@ class JudgedState:
             "producers' windows": self.windows.digest(applied, last_ns),
             "outcomes": self.outcomes.digest(applied),
         }
-        if fold.rules != rules.FIRST:  # without RULES records the digest is that of older releases
+        if legacy_rules.are_in_digest(fold.rules):
             digests["rules"] = rules_digest_of(fold)
         if names := self.names.digest():
             digests["names of accounts"] = names

@@ -39,13 +39,13 @@ class _RecordOutcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     base: int
     append_ns: int
     count: int  # of its events
-    places: bytes  # u32: which of them, ascending
+    positions: bytes  # u32: which of them, ascending
     reasons: bytes  # u8 each: an `errors.Reason`
     originals: bytes  # i64: as in the record
 
     @property
     def size(self) -> int:
-        return _ENTRY_BYTES + len(self.places) + len(self.reasons) + len(self.originals)
+        return _ENTRY_BYTES + len(self.positions) + len(self.reasons) + len(self.originals)
 
 
 class _SavedOutcomes(msgspec.Struct, frozen=True, array_like=True):
@@ -75,12 +75,17 @@ class Outcomes:
         """Keep a record's verdicts; None: all its events are accepted."""
         if verdicts is None:
             return
-        places = verdicts.nonzero()[0]
-        if not len(places):
+        positions = verdicts.nonzero()[0]
+        if not len(positions):
             return
-        held = b"" if originals is None else originals.astype("<i8").tobytes()
+        packed = b"" if originals is None else originals.astype("<i8").tobytes()
         entry = _RecordOutcomes(
-            base, append_ns, len(verdicts), places.astype("<u4").tobytes(), verdicts[places].tobytes(), held
+            base,
+            append_ns,
+            len(verdicts),
+            positions.astype("<u4").tobytes(),
+            verdicts[positions].tobytes(),
+            packed,
         )
         self._entries[base] = entry
         self._waiting.append(entry)
@@ -118,7 +123,7 @@ class Outcomes:
         if entry is None:
             return LoggedVerdicts(base, None, np.empty(0, np.int64))
         verdicts = np.zeros(entry.count, np.uint8)
-        verdicts[np.frombuffer(entry.places, "<u4")] = np.frombuffer(entry.reasons, np.uint8)
+        verdicts[np.frombuffer(entry.positions, "<u4")] = np.frombuffer(entry.reasons, np.uint8)
         return LoggedVerdicts(base, verdicts, np.frombuffer(entry.originals, "<i8"))
 
     def repeats_of(self, event: int) -> list[int]:
@@ -169,14 +174,14 @@ class Outcomes:
         outcomes._floor = part.floor
         before = -1
         for entry in part.entries:
-            places = np.frombuffer(entry.places, "<u4") if len(entry.places) % 4 == 0 else None
+            positions = np.frombuffer(entry.positions, "<u4") if len(entry.positions) % 4 == 0 else None
             if (
-                places is None
+                positions is None
                 or entry.base <= before
-                or len(places) != len(entry.reasons)
+                or len(positions) != len(entry.reasons)
                 or len(entry.originals) % 8
-                or len(places) == 0
-                or int(places.max()) >= entry.count
+                or len(positions) == 0
+                or int(positions.max()) >= entry.count
             ):
                 raise RemoteProtocolError("malformed outcomes of records")
             before = entry.base

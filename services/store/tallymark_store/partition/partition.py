@@ -13,12 +13,13 @@ state back (`demote`).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.payload import C_EVENTS, OK, explain, place_payload
+from tallymark_protocol.definitions.features import decode_feature
 from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
-from tallymark_protocol.errors import Reason, RemoteProtocolError, WireError
+from tallymark_protocol.errors import RemoteProtocolError, WireError
 from tallymark_store.fold import Fold, erased_values, rules
 from tallymark_store.fold.alerts.reached_totals import ReachedTotals, decode_reached
 from tallymark_store.fold.billing.correction_steps import CorrectionChange, decode_correction
@@ -28,7 +29,7 @@ from tallymark_store.ledger.updates.review_flags import mark_ledger_change
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
 from tallymark_store.partition.judged_state import JudgedState
-from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
+from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints, as_array, as_columns
 from tallymark_store.partition.record_runs import Run
 from tallymark_store.partition.refusals import Refusals
 from tallymark_store.partition.restrictions import Restrictions
@@ -38,10 +39,15 @@ from tallymark_store.wal.format import BatchView, parse_batch
 from tallymark_store.wal.pages import PageCheck
 
 _NEVER = 2**63 - 1
-_REPEAT_VERDICT = int(Reason.REPEAT)
-_ACCEPTED = int(Reason.ACCEPTED)
-_DUPLICATE = int(Reason.DUPLICATE)
-_CONFLICT = int(Reason.CONFLICT)
+_CONTROL_DECODERS: dict[int, Callable[[bytes], Control]] = {
+    RecordKind.SCHEMA: shared_record,
+    RecordKind.RULES: rules.decode_change,
+    RecordKind.NAMES: decode_names,
+    RecordKind.FEATURE: decode_feature,
+    RecordKind.LEDGER: decode_ledger_change,
+    RecordKind.CORRECTION: decode_correction,
+    RecordKind.THRESHOLDS: decode_reached,
+}
 
 
 class Partition:
@@ -88,7 +94,7 @@ class Partition:
 
         # The fold's state, as of `applied`.
         self.fold = Fold(partition, hash_seed=salt)
-        self.totals_lock = TotalsLock(self)
+        self.totals_lock = TotalsLock(lambda: self.fold)
         # The newest checkpoint has rotted, or may have: another one is due, and until then the log is kept.
         self.needs_log = False
         # By name, what is wrong with the files that only a backup can replace.
@@ -181,18 +187,8 @@ class Partition:
             return
         (item,) = items
         assert item.base_offset == self.applied, "records are folded in order"
-        if isinstance(item.control, MetricRecord):
-            self.fold.put_schema(item.control, item.base_offset)
-        elif isinstance(item.control, rules.Change):
-            self.fold.put_rules(item.control, item.base_offset, item.append_ns)
-        elif isinstance(item.control, CorrectionChange):
-            self.fold.put_correction(item.control, item.base_offset, item.append_ns)
-        elif isinstance(item.control, ReachedTotals):
-            self.fold.put_reached(item.control, item.base_offset, item.append_ns)
-        elif isinstance(item.control, LedgerChange):
-            mark_ledger_change(self.fold, item.control, item.base_offset)
-        elif isinstance(item.control, NamesChange):
-            self._fold_names(item.control, item.base_offset, item.append_ns, check)
+        if item.control is not None:
+            self._fold_change(item.control, item.base_offset, item.append_ns, check)
         elif len(item.data):
             self.fold.apply(
                 as_array(item.data),
@@ -204,12 +200,22 @@ class Partition:
             )
         self._advance(item.end_offset, item.append_ns)
 
-    def _fold_names(self, change: NamesChange, offset: int, append_ns: int, check: PageCheck | None) -> None:
-        if change.erased:
+    def _fold_change(self, change: Control, offset: int, append_ns: int, check: PageCheck | None) -> None:
+        if isinstance(change, MetricRecord):
+            self.fold.put_schema(change, offset)
+        elif isinstance(change, rules.Change):
+            self.fold.put_rules(change, offset, append_ns)
+        elif isinstance(change, CorrectionChange):
+            self.fold.put_correction(change, offset, append_ns)
+        elif isinstance(change, ReachedTotals):
+            self.fold.put_reached(change, offset, append_ns)
+        elif isinstance(change, LedgerChange):
+            mark_ledger_change(self.fold, change, offset)
+        elif isinstance(change, NamesChange) and change.erased:
             erased_values.erase(self.fold, change.erased, offset, append_ns, may_wait=check is None)
 
     def _fold_run(self, run: Run, check: PageCheck | None) -> None:
-        self.fold.apply_run(run.data, run.columns, run.places, check)
+        self.fold.apply_run(run.data, run.columns, run.batches, check)
         self._advance(run.end_offset, run.append_ns)
 
     def _advance(self, end_offset: int, append_ns: int) -> None:
@@ -234,25 +240,15 @@ class Partition:
                 doesn't.
         """
         assert meta.base_offset == self.applied, "records are folded in order"
-        view = self._placed(meta, body, columns)
+        content = _decoded(meta, body, columns)
         if self.judged.end == meta.base_offset:
-            self.judged.apply_logged(meta, body, view, columns, self.index)
+            self.judged.apply_logged(meta, content, columns, self.index)
         events = size = 0
-        if view is not None:
-            self.fold.apply(view.data, columns, view.verdicts, meta.base_offset, meta.append_ns, check)
-            events, size = meta.count, view.payload_length
-        elif meta.kind == RecordKind.SCHEMA:
-            self.fold.put_schema(shared_record(body.tobytes()), meta.base_offset)
-        elif meta.kind == RecordKind.RULES:
-            self.fold.put_rules(rules.decode_change(body.tobytes()), meta.base_offset, meta.append_ns)
-        elif meta.kind == RecordKind.CORRECTION:
-            self.fold.put_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
-        elif meta.kind == RecordKind.LEDGER:
-            mark_ledger_change(self.fold, decode_ledger_change(body.tobytes()), meta.base_offset)
-        elif meta.kind == RecordKind.THRESHOLDS:
-            self.fold.put_reached(decode_reached(body.tobytes()), meta.base_offset, meta.append_ns)
-        elif meta.kind == RecordKind.NAMES and self.judged.erased.end > meta.base_offset:
-            self._fold_names(decode_names(body.tobytes()), meta.base_offset, meta.append_ns, check)
+        if isinstance(content, BatchView):
+            self.fold.apply(content.data, columns, content.verdicts, meta.base_offset, meta.append_ns, check)
+            events, size = meta.count, content.payload_length
+        elif content is not None:
+            self._fold_change(content, meta.base_offset, meta.append_ns, check)
         self._advance(meta.base_offset + meta.count, meta.append_ns)
         return events, size
 
@@ -275,22 +271,7 @@ class Partition:
 
     def judge_logged(self, meta: RecordMeta, body: Bytes, columns: Ints) -> None:
         """Take the record at `judged.end`, ahead of the fold, into the judge's state; see `apply_logged`."""
-        self.judged.apply_logged(meta, body, self._placed(meta, body, columns), columns, self.index)
-
-    @staticmethod
-    def _placed(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | None:
-        """Return the event batch of a record, with its columns placed; None for a control record."""
-        if meta.kind != RecordKind.EVENTS:
-            return None
-        view = parse_batch(body, 0, len(body))
-        status = place_payload(view.data, view.payload_base, view.payload_length, columns)
-        if status != OK:
-            raise explain(status, "logged payload")
-        if view.event_count != meta.count or int(columns[C_EVENTS]) != meta.count:
-            raise RemoteProtocolError(
-                f"the batch at offset {meta.base_offset} does not hold {meta.count} events"
-            )
-        return view
+        self.judged.apply_logged(meta, _decoded(meta, body, columns), columns, self.index)
 
     # ------------------------------------------------------------ comparing replicas
 
@@ -301,6 +282,20 @@ class Partition:
         the high watermark.
         """
         return joined_digest(digest_of(self.fold), self.judged.digests(self.fold, self.index))
+
+
+def _decoded(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | Control | None:
+    """Return a record's content; None for a control record that changes no state here. Fills `columns`."""
+    if meta.kind != RecordKind.EVENTS:
+        decode = _CONTROL_DECODERS.get(meta.kind)
+        return None if decode is None else decode(body.tobytes())
+    view = parse_batch(body, 0, len(body))
+    status = place_payload(view.data, view.payload_base, view.payload_length, columns)
+    if status != OK:
+        raise explain(status, "logged payload")
+    if view.event_count != meta.count or int(columns[C_EVENTS]) != meta.count:
+        raise RemoteProtocolError(f"the batch at offset {meta.base_offset} does not hold {meta.count} events")
+    return view
 
 
 def joined_digest(totals: int, judge: Mapping[str, int]) -> str:

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import google_crc32c
 import numpy as np
 
-from tallymark_protocol.chunks.payload import COLUMNS, OK, explain, validate_payload
 from tallymark_protocol.messages import Appended
 from tallymark_store.ledger.storage.pending_events import payload_of
 from tallymark_store.ledger.storage.tables import Rows
+from tallymark_store.partition.built_payloads import validated
+from tallymark_store.partition.chunk_table import chunk_words
 from tallymark_store.partition.dedup import chunk_entries
-from tallymark_store.partition.judge import chunk_words
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import FoldItem, Prepared
 from tallymark_store.wal.format import pack_batch_prefix
@@ -25,16 +24,13 @@ def pending_event_record(
     judged, n = partition.judged, len(rows)
     base, append_ns = judged.end, judged.stamp(now_ns)
     payload = payload_of(rows, codes, end, append_ns, judged.ledger.month_of)
-    data, columns = np.frombuffer(payload, np.uint8), np.zeros(COLUMNS, np.int64)
-    status = validate_payload(data, 0, len(data), columns)
-    if status != OK:
-        raise explain(status, "payload of postings")
+    data, columns, checksum = validated(payload, "payload of pending events")
     return Prepared(
         answer=Appended(None, base),
         commit_offset=base + n,
         relies_on_commit=False,
         item=FoldItem(base + n, base, append_ns, data, columns, None, None),
-        record=[pack_batch_prefix(google_crc32c.value(payload), n, None, None), payload],
+        record=[pack_batch_prefix(checksum, n, None, None), payload],
         min_time_ns=int(rows["time"].min()),
         max_time_ns=int(rows["time"].max()),
         chunks=chunk_entries(chunk_words(data, columns), np.array([base], np.int64), base, append_ns),

@@ -29,7 +29,7 @@ class Run(NamedTuple):
 
     data: Bytes
     columns: Ints  # a row for each batch
-    places: Ints  # a row for each batch; see `Batch`
+    batches: Ints  # a row for each batch; see `Batch`
     end_offset: int
     append_ns: int  # of the last batch
     events: int
@@ -43,14 +43,14 @@ class Run(NamedTuple):
             RemoteProtocolError: a chunk table does not add up.
         """
         rows = np.empty((int(self.columns[:, C_CHUNKS].sum()), Chunk.WORDS), dtype=np.uint64)
-        count = core.chunks_of_run(self.data, self.places, len(self.places), self.columns, rows)
+        count = core.chunks_of_run(self.data, self.batches, len(self.batches), self.columns, rows)
         if count < 0:
             raise RemoteProtocolError("malformed logged payload: its chunk table does not add up")
         return rows[:count]
 
     def verdicts(self, number: int) -> Bytes | None:
         """Return a copy of a batch's verdicts; None: all its events are accepted."""
-        _, _, start, end = self.places[number, : Batch.VERDICTS_END + 1].tolist()
+        _, _, start, end = self.batches[number, : Batch.VERDICTS_END + 1].tolist()
         return None if start == end else self.data[start:end].copy()
 
 
@@ -60,7 +60,7 @@ def of_records(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
     Raises:
         RemoteProtocolError: a batch makes no sense to this version.
     """
-    places: list[tuple[int, ...]] = []
+    batches: list[tuple[int, ...]] = []
     start = 0
     counts = []
     originals = []
@@ -72,60 +72,68 @@ def of_records(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
             )
         counts.append(meta.count)
         originals.append(view.originals)
-        marks = start + BATCH_PREFIX_BYTES
-        marks_end = marks if view.verdicts is None else marks + view.event_count
-        places.append(
-            (start + view.payload_base, view.payload_length, marks, marks_end, *_stamp(meta)),
+        verdicts_start = start + BATCH_PREFIX_BYTES
+        verdicts_end = verdicts_start if view.verdicts is None else verdicts_start + view.event_count
+        batches.append(
+            (
+                start + view.payload_base,
+                view.payload_length,
+                verdicts_start,
+                verdicts_end,
+                *_last_fields(meta),
+            ),
         )
         start += len(body)
-    return _place(b"".join([body.data for _, body in records]), places, counts)._replace(originals=originals)
+    return _located_run(b"".join([body.data for _, body in records]), batches, counts)._replace(
+        originals=originals
+    )
 
 
 def of_items(items: Sequence[FoldItem]) -> Run:
     """Make a run of event batches that this store has appended."""
-    places: list[tuple[int, ...]] = []
+    batches: list[tuple[int, ...]] = []
     parts: list[Any] = []  # buffers of bytes
     start = 0
     counts = []
     for item in items:
         size = len(item.data)
         parts.append(item.data)
-        marks = marks_end = start + size
+        verdicts_start = verdicts_end = start + size
         if item.verdicts is not None:
             parts.append(item.verdicts)
-            marks_end = marks + len(item.verdicts)
-        places.append((start, size, marks, marks_end, *_stamp(item)))
+            verdicts_end = verdicts_start + len(item.verdicts)
+        batches.append((start, size, verdicts_start, verdicts_end, *_last_fields(item)))
         counts.append(item.end_offset - item.base_offset)
-        start = marks_end
-    return _place(b"".join(parts), places, counts)
+        start = verdicts_end
+    return _located_run(b"".join(parts), batches, counts)
 
 
-def _stamp(record: RecordMeta | FoldItem) -> tuple[int, int, int, int]:
+def _last_fields(record: RecordMeta | FoldItem) -> tuple[int, int, int, int]:
     """Return the later fields of a place."""
     return record.base_offset, record.append_ns, 0, 0
 
 
-def _place(data: bytes, places: list[tuple[int, ...]], counts: list[int]) -> Run:
-    table = np.array(places, dtype=np.int64)
+def _located_run(data: bytes, batches: list[tuple[int, ...]], counts: list[int]) -> Run:
+    table = np.array(batches, dtype=np.int64)
     assert table.shape[1] == Batch.WORDS
-    columns = np.zeros((len(places), COLUMNS), dtype=np.int64)
+    columns = np.zeros((len(batches), COLUMNS), dtype=np.int64)
     buffer = np.frombuffer(data, dtype=np.uint8)
     status = core.locate_run_columns(buffer, len(buffer), table, len(table), columns)
     if status != OK:
         raise explain(status, "logged payload")
     if columns[:, C_EVENTS].tolist() != counts:
         raise RemoteProtocolError(
-            f"the batches from offset {places[0][Batch.BASE_OFFSET]} on do not hold the events that their "
+            f"the batches from offset {batches[0][Batch.BASE_OFFSET]} on do not hold the events that their "
             "records say"
         )
     return Run(
         buffer,
         columns,
         table,
-        places[-1][Batch.BASE_OFFSET] + counts[-1],
-        places[-1][Batch.APPEND_NS],
+        batches[-1][Batch.BASE_OFFSET] + counts[-1],
+        batches[-1][Batch.APPEND_NS],
         sum(counts),
-        sum([place[Batch.PAYLOAD_BYTES] for place in places]),
+        sum([batch[Batch.PAYLOAD_BYTES] for batch in batches]),
     )
 
 

@@ -31,7 +31,7 @@ class Refusal(NamedTuple):
     """A refused event."""
 
     account: int
-    place: int  # of its feature
+    feature_index: int  # of its feature
     row: RefusalRow
 
 
@@ -92,8 +92,8 @@ class Refusals:
             self.since_ns = append_ns
         while self._pending and self._pending[0].offset < end_offset:
             _, refused, erased = self._pending.popleft()
-            for account, place, row in refused:
-                self._note(account, place, row)
+            for account, feature_index, row in refused:
+                self._note(account, feature_index, row)
             for key in [key for key in self._known if key[0] in erased] if erased else ():
                 del self._known[key]
 
@@ -101,18 +101,20 @@ class Refusals:
         """Forget the records that aren't folded."""
         self._pending.clear()
 
-    def _note(self, account: int, place: int, row: RefusalRow) -> None:
-        known = self._known.pop((account, place), None) or _Refused(0, min(self.since_ns, row.time_ns))
-        self._known[account, place] = _with_row(known, row)
+    def _note(self, account: int, feature_index: int, row: RefusalRow) -> None:
+        known = self._known.pop((account, feature_index), None) or _Refused(
+            0, min(self.since_ns, row.time_ns)
+        )
+        self._known[account, feature_index] = _with_row(known, row)
         if len(self._known) > limits.REFUSED_ACCOUNTS_MAX:
             _, dropped = self._known.popitem(last=False)
             self.since_ns = max(self.since_ns, _ROW.unpack_from(dropped.rows)[0])
 
     # ------------------------------------------------------------ reading
 
-    def of(self, account: int, place: int, feature: str) -> RefusalsResult:
+    def of(self, account: int, feature_index: int, feature: str) -> RefusalsResult:
         """Return an account's refusals of a feature."""
-        known = self._known.get((account, place)) or _Refused(0, self.since_ns)
+        known = self._known.get((account, feature_index)) or _Refused(0, self.since_ns)
         last = [
             RefusalRow(time_ns, amount, left, over, is_reservation, cap, None if rest < 0 else rest, value)
             for (time_ns, amount, left, over, is_reservation, rest), cap, value in zip(
@@ -127,19 +129,19 @@ class Refusals:
         ]
         return RefusalsResult(feature, known.number, known.since_ns, last, days)
 
-    def last_short_ns(self, account: int, place: int) -> int:
+    def last_short_ns(self, account: int, feature_index: int) -> int:
         """Return when an account was last refused by its balance, and not by a cap; 0 if that isn't known."""
-        known = self._known.get((account, place))
+        known = self._known.get((account, feature_index))
         if known is None or "" not in known.caps:
             return 0
         time_ns: int = _ROW.unpack_from(known.rows, known.caps.index("") * _ROW.size)[0]
         return time_ns
 
-    def counts(self, place: int, since_ns: int = 0) -> dict[int, RefusalCount]:
+    def counts(self, feature_index: int, since_ns: int = 0) -> dict[int, RefusalCount]:
         """Return by account the refusals of a feature; with `since_ns`, those from its UTC day on."""
         start_ns, found = since_ns - since_ns % DAY_NS, {}
-        for (account, own_place), known in self._known.items():
-            if own_place == place and (last_ns := _ROW.unpack_from(known.rows)[0]) >= start_ns:
+        for (account, own_index), known in self._known.items():
+            if own_index == feature_index and (last_ns := _ROW.unpack_from(known.rows)[0]) >= start_ns:
                 recent = (
                     count for first_ns, _, count in _DAY.iter_unpack(known.days) if first_ns >= start_ns
                 )

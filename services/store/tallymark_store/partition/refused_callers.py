@@ -31,10 +31,10 @@ class RefusedCallers:
             event: the offset of the stored event.
             caller: the offset of the refused caller's event: the same, or that of a repeat.
         """
-        place = partition.partition, event
-        refused = self._callers.pop(place, set())
+        key = partition.partition, event
+        refused = self._callers.pop(key, set())
         refused.add(caller)
-        self._callers[place] = refused
+        self._callers[key] = refused
         if len(self._callers) > EVENTS_MAX:
             del self._callers[next(iter(self._callers))]
         return refused.issuperset([event, *partition.judged.outcomes.repeats_of(event)])

@@ -57,8 +57,8 @@ class Restrictions:
         # By slot, with a last entry for unknown metrics: whether the events may bring new accounts; the slot
         # itself if they may bring new values, and the slot of a load's metric; else -1.
         self._has_accounts: Mask = np.zeros(1, np.bool_)
-        self._own: Ints = np.full(1, -1)
-        self._wholes: Ints = np.full(1, -1)
+        self._value_slots: Ints = np.full(1, -1)
+        self._parents: Ints = np.full(1, -1)
 
     @property
     def memory_bytes(self) -> int:
@@ -121,7 +121,7 @@ class Restrictions:
             append_ns: of the record.
         """
         data, columns = payload
-        self._learn(schemas)
+        self._read_schemas(schemas)
         refused = self._has_accounts[slots][metric_numbers(data, columns)]
         refused[refused] = self._refuse_accounts(account_numbers(data, columns)[refused])
         if fold.applied < self._since:
@@ -136,25 +136,25 @@ class Restrictions:
             return is_new
 
         # A load numbers its values apart from its metric's, but only values that neither has are new.
-        own, wholes = self._own[slots], self._wholes[slots]
-        wholes[own < 0] = -1
-        is_new = new_in(np.where(own < fold.schemas.count, own, wholes))
-        if (wholes >= 0).any():
-            is_new &= new_in(np.where(wholes >= 0, wholes, own))
-        for place, code in derived:
-            is_new |= new_in(np.where(np.arange(len(slots)) == place, schemas.slot_of(code), -1))
+        value_slots, parents = self._value_slots[slots], self._parents[slots]
+        parents[value_slots < 0] = -1
+        is_new = new_in(np.where(value_slots < fold.schemas.count, value_slots, parents))
+        if (parents >= 0).any():
+            is_new &= new_in(np.where(parents >= 0, parents, value_slots))
+        for metric_index, code in derived:
+            is_new |= new_in(np.where(np.arange(len(slots)) == metric_index, schemas.slot_of(code), -1))
         return refused | is_new
 
-    def _learn(self, schemas: SchemaTable) -> None:
+    def _read_schemas(self, schemas: SchemaTable) -> None:
         if self._changes == schemas.changes:
             return
         self._changes = schemas.changes
         codes = [schemas.record(slot).schema.code for slot in range(schemas.count)]
-        wholes = {part_prefix(code): schemas.slot_of(code) for code in codes}
+        parents = {part_prefix(code): schemas.slot_of(code) for code in codes}
         voids = schemas.voids_slots
         of_accounts = [kind_of(code) in _OF_ACCOUNTS and code != AUDIT_CODE for code in codes]
         self._has_accounts = np.array([*of_accounts, False])
-        self._own = np.array(
+        self._value_slots = np.array(
             [*(-1 if slot in voids or not one else slot for slot, one in enumerate(of_accounts)), -1]
         )
-        self._wholes = np.array([*(wholes.get(code[:-MARK_DIGITS], -1) for code in codes), -1])
+        self._parents = np.array([*(parents.get(code[:-MARK_DIGITS], -1) for code in codes), -1])

@@ -6,7 +6,6 @@ Retried chunks stay in the record, marked as retries, so that the gateway's byte
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -14,11 +13,10 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
 from tallymark_protocol.messages import ChunkOutcome
 from tallymark_store.partition.dedup import NEW, REPEAT, REUSED, UNKNOWN
-from tallymark_store.partition.prepared import Bytes, Ints, JudgedChunks, LoggedVerdicts, exceptions_of
+from tallymark_store.partition.judged_state import JudgedState
+from tallymark_store.partition.outcomes import Outcomes
+from tallymark_store.partition.prepared import Bytes, Ints, JudgedChunks, LoggedVerdicts, Words, exceptions_of
 from tallymark_store.wal import PartitionIndex
-
-if TYPE_CHECKING:
-    from tallymark_store.partition.partition import Partition
 
 _REPEAT_VERDICT = int(Reason.REPEAT)
 _REUSED_ERROR = WireError(
@@ -35,20 +33,37 @@ _UNKNOWN_ERROR = WireError(
 )
 
 
-def mark(verdicts: Bytes, chunk_verdicts: Bytes, starts: Ints, counts: Ints) -> None:
+def write_verdicts(verdicts: Bytes, chunk_verdicts: Bytes, starts: Ints, counts: Ints) -> None:
     """Write REPEAT into the verdicts of all events whose chunk is not new."""
     for c in np.flatnonzero(chunk_verdicts != NEW).tolist():
         start = int(starts[c])
         verdicts[start : start + int(counts[c])] = _REPEAT_VERDICT
 
 
-def rest_on_others(judged: JudgedChunks) -> bool:
+def rely_on_earlier(judged: JudgedChunks) -> bool:
     """Say whether the answer for some chunk relies on a chunk that was stored before."""
     return bool(((judged.verdicts == REPEAT) | (judged.verdicts == REUSED)).any())
 
 
+def recognise_inherited(state: JudgedState, chunks: Words, counts: Ints, judged: JudgedChunks) -> Ints:
+    """Change the verdict from REUSED to REPEAT for retries of chunks that were stored before a move.
+
+    The producer windows record such a chunk with the events of all successor partitions, while a retry has
+    only this partition's events. The checksum covers the client's whole chunk, so it still tells a retry from
+    different content. Returns for each chunk the number of events with which it was stored.
+    """
+    is_inherited = (judged.verdicts == REUSED) & (judged.record_offsets < state.rules.inherited_end)
+    stored_counts = counts.copy()
+    for number in np.flatnonzero(is_inherited).tolist():
+        producer, sequence, _, checksum_and_count, _ = chunks[number].tolist()
+        checksum, count = state.windows.content_of(producer, sequence)
+        if checksum == checksum_and_count & 0xFFFFFFFF:
+            judged.verdicts[number], stored_counts[number] = REPEAT, count
+    return stored_counts
+
+
 def answer(
-    partition: Partition,
+    kept: Outcomes,
     index: PartitionIndex,
     judged: JudgedChunks,
     firsts: Ints,
@@ -87,7 +102,7 @@ def answer(
         if first >= base:
             found: LoggedVerdicts | None = own
         elif record < index.log_start:
-            found = partition.judged.outcomes.find(record)  # the log has dropped it, or never held it
+            found = kept.find(record)  # the log has dropped it, or never held it
         else:
             found = read_verdicts(record)
         if found is None:

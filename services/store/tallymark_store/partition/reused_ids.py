@@ -45,7 +45,8 @@ from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.atomic_chunks import are_together
-from tallymark_store.partition.judge import chunk_words, counts_of, ids_of
+from tallymark_store.partition.chunk_table import chunk_words, counts_of
+from tallymark_store.partition.event_ids import ids_of
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Words
 from tallymark_store.partition.remembered_ids import RememberedIds
@@ -60,7 +61,7 @@ class NewUsage(NamedTuple):
     """Events of a chunk that are new usage, and a payload that stores them."""
 
     chunk: int  # the number of their chunk in the payload in which they came
-    places: list[int]  # of the events in that chunk, ascending
+    positions: list[int]  # of the events in that chunk, ascending
     rows: list[int]  # of the events in the payload in which they came
     payload: Bytes
 
@@ -99,21 +100,21 @@ def new_usage(
     ):
         if not outcome.exceptions or is_together[number]:
             continue
-        places, reasons, originals = np.array(outcome.exceptions, np.int64).T
-        rows = start + places
+        positions, reasons, originals = np.array(outcome.exceptions, np.int64).T
+        rows = start + positions
         if outcome.is_shared:
             stored = _stored_offsets(partition, ids, payload, columns, slots)[
                 start : start + int(counts[number])
             ]
             own, rows = _own_repeats(originals, stored)
-            places, reasons, originals, rows = places[own], reasons[own], originals[own], start + rows
+            positions, reasons, originals, rows = positions[own], reasons[own], originals[own], start + rows
         uids = voids_uids[metrics[rows]]
         may_be_new = (reasons == _CONFLICT) | ((reasons == _DUPLICATE) & (times[rows] == TIME_ABSENT))
         chosen = np.flatnonzero(may_be_new & (originals >= 0) & (uids != 0))
         if not len(chosen):
             continue
-        places, rows, uids, originals = places[chosen], rows[chosen], uids[chosen], originals[chosen]
-        ends = outcome.base_offset + places
+        positions, rows, uids, originals = positions[chosen], rows[chosen], uids[chosen], originals[chosen]
+        ends = outcome.base_offset + positions
         is_voided = voided.before(accounts[rows], uids, originals, ends)
         events, kept = [], []
         for at in np.flatnonzero(is_voided | (originals < ids.floor)).tolist():
@@ -121,12 +122,12 @@ def new_usage(
             account, uid = int(accounts[row]), int(schemas.uids[slots[metrics[row]]])
             event_id = id_of_next(partition.judged.rules.origin(partition.partition, original), original)
             if is_voided[at]:
-                is_new = voided.counts_for_nothing(account, uid, int(uids[at]), original, end)
+                is_new = voided.has_no_amendment(account, uid, int(uids[at]), original, end)
             else:
                 is_new = 0 <= ids.offset_of(account, uid, encode_event_id(event_id)) < end
             if is_new and not read_event(payload, columns, row).id.startswith(_TAKE_ID):
                 events.append(read_whole(payload, columns, row, codes[int(metrics[row])], event_id))
-                kept.append((int(places[at]), row))
+                kept.append((int(positions[at]), row))
         found += _usage_of(chunks[number], number, events, kept, is_shared=outcome.is_shared)
     return found
 
@@ -146,11 +147,13 @@ def _own_repeats(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
 
     Return the numbers of these exceptions, and the places of their events among the partition's own.
     """
-    places: defaultdict[int, list[int]] = defaultdict(list)
-    for place in reversed(np.flatnonzero(stored >= 0).tolist()):
-        places[int(stored[place])].append(place)
+    positions: defaultdict[int, list[int]] = defaultdict(list)
+    for position in reversed(np.flatnonzero(stored >= 0).tolist()):
+        positions[int(stored[position])].append(position)
     pairs = [
-        (at, places[original].pop()) for at, original in enumerate(originals.tolist()) if places[original]
+        (at, positions[original].pop())
+        for at, original in enumerate(originals.tolist())
+        if positions[original]
     ]
     exceptions, own = np.array(pairs, np.int64).reshape(-1, 2).T
     return exceptions, own
@@ -164,9 +167,9 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
     if after.error is not None:
         outcome = after
     else:
-        own = set(usage.places)
+        own = set(usage.positions)
         exceptions = [exception for exception in before.exceptions if exception[0] not in own]
-        exceptions += [(usage.places[at], reason, original) for at, reason, original in after.exceptions]
+        exceptions += [(usage.positions[at], reason, original) for at, reason, original in after.exceptions]
         outcome = msgspec.structs.replace(before, exceptions=sorted(exceptions))
     chunks = list(answer.chunks)
     chunks[usage.chunk] = outcome
@@ -197,7 +200,7 @@ class _Voided:
         found: npt.NDArray[np.bool_] = (copies >= 0) & (copies < ends)
         return found
 
-    def counts_for_nothing(self, account: int, uid: int, voids_uid: int, offset: int, end: int) -> bool:
+    def has_no_amendment(self, account: int, uid: int, voids_uid: int, offset: int, end: int) -> bool:
         """Return whether no amended event stood in place of a voided one at an end.
 
         Args:
@@ -246,7 +249,7 @@ def _usage_of(
     core.blake2b_128(producer, sequence, b"moved" if is_shared else b"again", 5, key)
     found = []
     for made in encode_events(events, int(key[0]), 1, first_sent_ns).chunks:
-        places, rows = zip(*(kept[at] for at in made.body.indices), strict=True)
+        positions, rows = zip(*(kept[at] for at in made.body.indices), strict=True)
         payload = np.frombuffer(payload_of_chunk(made.data), np.uint8)
-        found.append(NewUsage(number, list(places), list(rows), payload))
+        found.append(NewUsage(number, list(positions), list(rows), payload))
     return found

@@ -11,29 +11,20 @@ was open when it arrived. A resent event gets whichever time makes it a duplicat
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 
-import google_crc32c
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import core
 from tallymark_protocol.chunks import layout as lay
-from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS, COLUMNS, OK
+from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS
 from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
 from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.fold.metrics.schemas import SchemaTable
+from tallymark_store.partition.built_payloads import BuiltPayload, header_of, rewritten
 from tallymark_store.partition.prepared import Bytes, Ints
 
 Mask = npt.NDArray[np.bool_]
-
-
-class Moved(NamedTuple):
-    """A payload whose late changes have other times."""
-
-    payload: Bytes
-    columns: Ints
-    checksum: int
 
 
 def moved(
@@ -45,7 +36,7 @@ def moved(
     append_ns: int,
     sealing_ns: int,
     are_duplicates: Callable[[Bytes, Ints, Mask], Mask],
-) -> Moved | None:
+) -> BuiltPayload | None:
     """Return a checked payload with its late changes at the first open instant; None where it has no such change.
 
     Args:
@@ -73,7 +64,7 @@ def moved(
     # By event: the first open instant, and the instant that was open before it.
     instants, late = np.zeros((len(metrics), 2), np.int64), np.flatnonzero(is_late)
     accounts = account_numbers(payload, columns)[late] if billings.count else np.zeros(len(late), np.uint64)
-    keys, places = np.unique(
+    keys, key_of_event = np.unique(
         np.column_stack([metrics[late].astype(np.uint64), accounts]), axis=0, return_inverse=True
     )
     found = []
@@ -81,7 +72,7 @@ def moved(
         record, months = schemas.record(int(slots[number])), billings.months_of(account)
         open_ns = months.open_since(record.schema, record.zone, sealing_ns)
         found.append((open_ns, max(months.period_at(record.schema, record.zone, open_ns - 1).start_ns, 0)))
-    instants[late] = np.array(found, np.int64)[places.reshape(-1)]
+    instants[late] = np.array(found, np.int64)[key_of_event.reshape(-1)]
     is_late &= ~are_duplicates(payload, columns, is_late)
     times = np.where(is_late, instants[:, 1], sent_times(payload, columns))
     earlier = _with_times(payload, columns, times)
@@ -89,17 +80,9 @@ def moved(
     return _with_times(payload, columns, np.where(is_late, instants[:, 0], times))
 
 
-def _with_times(payload: Bytes, columns: Ints, times: Ints) -> Moved:
+def _with_times(payload: Bytes, columns: Ints, times: Ints) -> BuiltPayload:
     start, end = columns[C_ACCOUNT + lay.COLUMN_TIME : C_ACCOUNT + lay.COLUMN_TIME + 2]
     parts = payload[lay.PAYLOAD_HEADER_BYTES : start], times.astype("<i8"), payload[end:]
     body = b"".join(part.tobytes() for part in parts)
-    header = list(lay.PAYLOAD_HEADER.unpack(payload[: lay.PAYLOAD_HEADER_BYTES].tobytes()))
-    header[1] = lay.PAYLOAD_HEADER_BYTES + len(body)
-    header[4] = header[4] & ~(15 << 4 * lay.COLUMN_TIME) | lay.PLAIN << 4 * lay.COLUMN_TIME
-    data, placed = (
-        np.frombuffer(lay.PAYLOAD_HEADER.pack(*header) + body, np.uint8),
-        np.zeros(COLUMNS, np.int64),
-    )
-    status = core.validate_payload(data, len(data), 0, len(data), placed)
-    assert status == OK, "a valid payload stays valid with other times"
-    return Moved(data, placed, int(google_crc32c.value(data)))
+    header = header_of(payload).with_encoding(lay.COLUMN_TIME, lay.PLAIN)
+    return rewritten(header.with_body(body))

@@ -60,7 +60,7 @@ def subscription_in(
     later = phases_from(timeline, outer.start_ns)[1:]
     state = _state_of(outer, later, now_ns)
     calendar = Calendar(ledger.billings.months_of(account), UTC)
-    places = {ledger.place_of(uid): one for uid, one in phase.overrides.items()}
+    overrides = {ledger.place_of(uid): one for uid, one in phase.overrides.items()}
     return SubscriptionInfo(
         account,
         partition.judged.names.name_of(account) or "",
@@ -71,9 +71,9 @@ def subscription_in(
         started_ns(timeline, phase),
         phase.quantity,
         {
-            ledger.features[place].feature.code: one
-            for place, one in places.items()
-            if not ledger.features[place].deleted
+            ledger.features[feature_index].feature.code: one
+            for feature_index, one in overrides.items()
+            if not ledger.features[feature_index].deleted
         },
         phase.trial_ends_ns,
         next((one.start_ns for one in later if (one.subscriptions() or [NO_PLAN])[0].plan != phase.plan), 0),

@@ -44,7 +44,7 @@ from tallymark_store.partition.refusals import Refusal
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
 # By `Standing.reach`, the reaches of the events that compete with an event.
-_RIVALS: Final = {
+_COMPETING_REACHES: Final = {
     PRESENT: (PRESENT, PRESENT | PAST),
     PAST: (PAST, PRESENT | PAST),
     PRESENT | PAST: (PRESENT, PAST, PRESENT | PAST),
@@ -53,17 +53,19 @@ _RIVALS: Final = {
 
 # An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, the
 # overage, and a cap that refuses.
-Room = tuple[int, int, int, CapRefusal | None]
-_NO_ROOM: Final = (0, TIME_END_NS, 0, None)
+Remaining = tuple[int, int, int, CapRefusal | None]
+_NOTHING_REMAINS: Final = (0, TIME_END_NS, 0, None)
 _REPEAT: Final = int(Reason.REPEAT)
 _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
 
 
-def answer_with_rooms(chunks: list[ChunkOutcome] | None, base_offset: int, rooms: list[Room]) -> Appended:
+def takes_answer(
+    chunks: list[ChunkOutcome] | None, base_offset: int, remaining_after: list[Remaining]
+) -> Appended:
     """Return the answer to a payload, with what each of its events leaves; no rooms: its events don't take."""
-    overs = {event: over for event, (_, _, over, _) in enumerate(rooms) if over}
-    caps = {event: cap for event, (_, _, _, cap) in enumerate(rooms) if cap is not None}
-    return Appended(chunks, base_offset, [room[:2] for room in rooms], overs, caps)
+    overs = {event: over for event, (_, _, over, _) in enumerate(remaining_after) if over}
+    caps = {event: cap for event, (_, _, _, cap) in enumerate(remaining_after) if cap is not None}
+    return Appended(chunks, base_offset, [remaining[:2] for remaining in remaining_after], overs, caps)
 
 
 # ---------------------------------------------------------------- grants
@@ -82,28 +84,32 @@ def judge_grants(
     """Refuse the accepted events of a payload that are no grants, that an account has already, or that start before `earliest_ns`."""
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new(data, columns, found, verdicts)
-    for number, (place, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
+    for number, (feature_index, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
         if earliest_ns and starts_ns < earliest_ns:
             events = found.events[found.pattern_of == number]
             verdicts[events[verdicts[events] == _ACCEPTED]] = int(Reason.PERIOD_SEALED)
-        elif starts_ns < append_ns and starts_ns < raw_events_ns(ledger, schemas, place, append_ns):
+        elif starts_ns < append_ns and starts_ns < raw_events_ns(ledger, schemas, feature_index, append_ns):
             for event in found.events[found.pattern_of == number].tolist():
                 account = read_event(data, columns, event).account
-                if verdicts[event] == _ACCEPTED and ledger.needs_raw_events(account, place, starts_ns):
+                if verdicts[event] == _ACCEPTED and ledger.needs_raw_events(
+                    account, feature_index, starts_ns
+                ):
                     verdicts[event] = int(Reason.INVALID_GRANT)
     for other in np.flatnonzero(found.pattern_of < 0).tolist():
         event = int(found.events[other])
-        verdicts[event] = _judge_other(ledger, read_event(data, columns, event), int(found.places[other]))
+        verdicts[event] = _judge_grant_change(
+            ledger, read_event(data, columns, event), int(found.places[other])
+        )
 
 
-def raw_events_ns(ledger: Ledger, schemas: SchemaTable, place: int, now_ns: int) -> int:
+def raw_events_ns(ledger: Ledger, schemas: SchemaTable, feature_index: int, now_ns: int) -> int:
     """Return the instant from which on the metrics of a feature keep all raw events."""
-    slots = [slot for slot in map(schemas.slot_of_uid, ledger.features[place].metrics) if slot >= 0]
+    slots = [slot for slot in map(schemas.slot_of_uid, ledger.features[feature_index].metrics) if slot >= 0]
     days = [schemas.record(slot).schema.retain_raw_days for slot in slots]
     return max((now_ns - count * DAY_NS for count in days if count is not None), default=0)
 
 
-def _judge_other(ledger: Ledger, event: SingleEvent, place: int) -> int:
+def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int) -> int:
     properties = parse_properties(event.properties)
     if "ends" in properties:
         return _ACCEPTED  # a reservation may end twice, or have expired before
@@ -111,10 +117,12 @@ def _judge_other(ledger: Ledger, event: SingleEvent, place: int) -> int:
     if (
         terms is None
         or not event.id
-        or (terms.overage_max is not None and ledger.features[place].tracking_uids is None)
+        or (terms.overage_max is not None and ledger.features[feature_index].tracking_uids is None)
     ):
         return int(Reason.INVALID_GRANT)
-    row = ledger.find(event.account, place, key_of(event.account, ledger.features[place].uid, terms.changes))
+    row = ledger.find(
+        event.account, feature_index, key_of(event.account, ledger.features[feature_index].uid, terms.changes)
+    )
     if row < 0:
         return int(Reason.UNKNOWN_GRANT)
     changes_credits = terms.amount is not None or terms.expires_ns is not None
@@ -134,7 +142,7 @@ def stale_chains(
         return []
     ledger.learn(schemas)
     if not core.touches_stale_chain(
-        data, columns, np.array(_places_of(ledger, slots), np.int64), ledger.tables.native
+        data, columns, np.array(_features_of(ledger, slots), np.int64), ledger.tables.native
     ):
         return []
     return [chain for chain in chains_of(ledger, schemas, data, columns, slots) if ledger.is_stale(*chain)]
@@ -145,13 +153,13 @@ def chains_of(
 ) -> list[tuple[int, int]]:
     """Return the accounts of a payload of takes, each with the place of a feature that it takes from."""
     ledger.learn(schemas)
-    places = _places_of(ledger, slots)
+    feature_indexes = _features_of(ledger, slots)
     accounts, metrics, _, _ = taking_columns(data, columns)
-    chains = {(account, places[metric]) for account, metric in zip(accounts, metrics, strict=True)}
+    chains = {(account, feature_indexes[metric]) for account, metric in zip(accounts, metrics, strict=True)}
     return sorted(chain for chain in chains if chain[1] >= 0)
 
 
-def _places_of(ledger: Ledger, slots: Ints) -> list[int]:
+def _features_of(ledger: Ledger, slots: Ints) -> list[int]:
     """Return for each metric the feature that its events take from or reserve; -1 for none."""
     return [
         ledger.holder_of(slot) if (drawing := ledger.drawing(slot)) is None else drawing.place
@@ -159,9 +167,9 @@ def _places_of(ledger: Ledger, slots: Ints) -> list[int]:
     ]
 
 
-def lone_room(
+def judge_single_take(
     ledger: Ledger, data: Bytes, columns: Ints, schemas: SchemaTable, slots: Ints, append_ns: int
-) -> Room | None:
+) -> Remaining | None:
     """Return what the only event of a payload leaves, as `judge_takes` does; None where that has to judge the event."""
     if ledger.lacks_feature(schemas, slots) or columns[C_TIME_ENCODING] != ABSENT:
         return None
@@ -170,12 +178,12 @@ def lone_room(
         return None  # the event reserves something
     event = read_event(data, columns, 0)
     cost = _cost(drawing, data, columns, 0, event.value)
-    standing = ledger.standing(event.account, drawing.place, append_ns, append_ns)
-    if cost < 0 or not _has_room(standing, 0, cost):
+    balance = ledger.standing(event.account, drawing.place, append_ns, append_ns)
+    if cost < 0 or not _fits(balance, 0, cost):
         return None
     if cost and (caps := ledger.caps) is not None and drawing.place in caps.places:
-        over = _overage_of(standing, 0, cost)
-        if standing.reserved or caps.judge(
+        over = _overage_of(balance, 0, cost)
+        if balance.reserved or caps.judge(
             event.account,
             drawing.place,
             cost,
@@ -187,7 +195,7 @@ def lone_room(
             counts=False,
         ):
             return None
-    return _room_after(standing, cost, 0)
+    return _remaining_after(balance, cost, 0)
 
 
 class _CapJudge:
@@ -197,13 +205,8 @@ class _CapJudge:
     """
 
     def __init__(self, ledger: Ledger, caps: Caps, data: Bytes, columns: Ints, append_ns: int) -> None:
-        self._ledger, self._caps, self._data, self._columns, self._append_ns = (
-            ledger,
-            caps,
-            data,
-            columns,
-            append_ns,
-        )
+        self._ledger, self._caps, self._append_ns = ledger, caps, append_ns
+        self._data, self._columns = data, columns
         self._numbers: list[int] = property_numbers(data, columns).tolist()
         self._held: set[tuple[int, int]] = set()  # the accounts and features whose reservations count
         self._properties = b""  # of the event that was judged last
@@ -212,25 +215,33 @@ class _CapJudge:
         self,
         event: int,
         account: int,
-        place: int,
-        standing: Standing,
+        feature_index: int,
+        balance: Standing,
         taken: int,
         cost: int,
         time_ns: int,
         *,
-        is_hold: bool,
+        is_reservation: bool,
         counts: bool,
     ) -> CapRefusal | None:
         """Return why a cap refuses an event, after earlier events have taken some amount; else count the event, if it `counts`."""
-        if standing.reserved and (account, place) not in self._held:
-            self._held.add((account, place))
-            self._ledger.count_reservations(account, place, self._append_ns)
+        if balance.reserved and (account, feature_index) not in self._held:
+            self._held.add((account, feature_index))
+            self._ledger.count_reservations(account, feature_index, self._append_ns)
         properties = property_set_at(self._data, self._columns, self._numbers[event])
-        if is_hold and (hold := hold_of(parse_properties(properties))) is not None:
+        if is_reservation and (hold := hold_of(parse_properties(properties))) is not None:
             properties, time_ns = property_set(hold.properties.items()), self._append_ns
-        over, self._properties = _overage_of(standing, taken, cost), properties
+        over, self._properties = _overage_of(balance, taken, cost), properties
         return self._caps.judge(
-            account, place, cost, over, time_ns, self._append_ns, properties, checks=True, counts=counts
+            account,
+            feature_index,
+            cost,
+            over,
+            time_ns,
+            self._append_ns,
+            properties,
+            checks=True,
+            counts=counts,
         )
 
     def cause(self, cap: CapRefusal) -> tuple[str, int | None, str]:
@@ -249,7 +260,7 @@ def judge_takes(
     verdicts: Bytes,
     keys: list[tuple[int, int]],
     refused: list[Refusal],
-) -> list[Room]:
+) -> list[Remaining]:
     """Refuse the accepted events of a payload for which too little is left, and return what each event leaves.
 
     Args:
@@ -308,96 +319,97 @@ def _judge_takes(
     keys: list[tuple[int, int]],
     refused: list[Refusal],
     only: Container[int] | None = None,
-) -> list[Room]:
-    rooms: list[Room] = []
+) -> list[Remaining]:
+    remaining_after: list[Remaining] = []
     # By account, feature and reach, what the rivals in this payload have used, and what they have reserved.
     taken: dict[tuple[int, int, int], tuple[int, int]] = {}
     known: set[tuple[int, int]] = set()
     if not ledger.learn(schemas):
         verdicts[verdicts == _ACCEPTED] = int(Reason.NO_FEATURE)
-        return [_NO_ROOM] * len(verdicts)
+        return [_NOTHING_REMAINS] * len(verdicts)
     drawings = [ledger.drawing(slot) for slot in slots.tolist()]
-    places = _places_of(ledger, slots)
+    feature_indexes = _features_of(ledger, slots)
     accounts, metrics, values, times = taking_columns(data, columns)
-    standings = ledger.standings(
-        np.array(accounts, np.uint64), np.array(places, np.int64)[metrics], append_ns
+    balances = ledger.standings(
+        np.array(accounts, np.uint64), np.array(feature_indexes, np.int64)[metrics], append_ns
     )
-    capped = frozenset() if ledger.caps is None else ledger.caps.places.intersection(places)
+    capped = frozenset() if ledger.caps is None else ledger.caps.places.intersection(feature_indexes)
     by_caps = _CapJudge(ledger, ledger.caps, data, columns, append_ns) if capped and ledger.caps else None
     renewals: dict[tuple[int, int], int] = {}  # by account and feature
-    events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, standings, strict=True)
+    events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, balances, strict=True)
     for event, (account, metric, value, sent_ns, verdict, key, present) in enumerate(events):
         if only is not None and account not in only:
             continue
-        drawing, place = drawings[metric], places[metric]
-        if place < 0:
+        drawing, feature_index = drawings[metric], feature_indexes[metric]
+        if feature_index < 0:
             if verdict == _ACCEPTED:
                 verdicts[event] = int(Reason.NO_FEATURE)
-            rooms.append(_NO_ROOM)
+            remaining_after.append(_NOTHING_REMAINS)
             continue
         if drawing is None:
-            cost, until_ns = _reserved(ledger, read_event(data, columns, event), place, append_ns, verdict)
+            cost, until_ns = _reserved(
+                ledger, read_event(data, columns, event), feature_index, append_ns, verdict
+            )
         else:
             if TIME_ABSENT != sent_ns < append_ns:
                 drawing = ledger.drawing_at(int(slots[metric]), sent_ns)
             cost, until_ns = _cost(drawing, data, columns, event, value), -1
+        is_reservation = until_ns >= 0
         time_ns = append_ns if sent_ns == TIME_ABSENT else sent_ns
-        standing = (
+        balance = (
             present
             if present is not None and time_ns >= append_ns
-            else ledger.standing(account, place, append_ns, time_ns)
+            else ledger.standing(account, feature_index, append_ns, time_ns)
         )
-        used, reserved = taken.get((account, place, standing.reach), (0, 0))
-        is_new, has_room, cap = (
-            verdict == _ACCEPTED and key not in known,
-            _has_room(standing, used + reserved, cost),
-            None,
-        )
-        if not has_room and (is_new or verdict == _REPEAT):
-            if (account, place) not in renewals:
-                renewals[account, place] = ledger.renewal(account, place, append_ns)
-            standing = standing._replace(resets_ns=min(standing.resets_ns, renewals[account, place]))
+        used, reserved = taken.get((account, feature_index, balance.reach), (0, 0))
+        is_new = verdict == _ACCEPTED and key not in known
+        fits = _fits(balance, used + reserved, cost)
+        cap = None
+        if not fits and (is_new or verdict == _REPEAT):
+            if (account, feature_index) not in renewals:
+                renewals[account, feature_index] = ledger.renewal(account, feature_index, append_ns)
+            balance = balance._replace(resets_ns=min(balance.resets_ns, renewals[account, feature_index]))
         # The answer to a repeated chunk names the cap too, in case that its event was refused.
-        if by_caps is not None and place in capped and cost > 0 and (is_new or verdict == _REPEAT):
+        if by_caps is not None and feature_index in capped and cost > 0 and (is_new or verdict == _REPEAT):
             cap = by_caps.refusal(
                 event,
                 account,
-                place,
-                standing,
+                feature_index,
+                balance,
                 used + reserved,
                 cost,
                 time_ns,
-                is_hold=until_ns >= 0,
-                counts=is_new and has_room,
+                is_reservation=is_reservation,
+                counts=is_new and fits,
             )
-            if cap is not None and not has_room:
-                cap = msgspec.structs.replace(cap, retry_ns=max(cap.retry_ns, standing.resets_ns))
+            if cap is not None and not fits:
+                cap = msgspec.structs.replace(cap, retry_ns=max(cap.retry_ns, balance.resets_ns))
         if is_new:
             if cost < 0:
                 verdicts[event] = int(Reason.VALUE_OUT_OF_RANGE)
-            elif has_room and cap is None:
-                uses, reserves = (cost, 0) if until_ns < 0 else (0, cost)
+            elif fits and cap is None:
+                uses, reserves = (0, cost) if is_reservation else (cost, 0)
                 used, reserved = used + uses, reserved + reserves
-                for reach in _RIVALS[standing.reach]:
-                    earlier = taken.get((account, place, reach), (0, 0))
-                    taken[account, place, reach] = (earlier[0] + uses, earlier[1] + reserves)
+                for reach in _COMPETING_REACHES[balance.reach]:
+                    earlier = taken.get((account, feature_index, reach), (0, 0))
+                    taken[account, feature_index, reach] = (earlier[0] + uses, earlier[1] + reserves)
                 if key != (0, 0):
                     known.add(key)
             else:
                 verdicts[event] = _LIMIT_REACHED
-                left, _, over, _ = _room_after(standing, used, reserved)
+                left, _, over, _ = _remaining_after(balance, used, reserved)
                 by_cap = ("", None, "") if cap is None or by_caps is None else by_caps.cause(cap)
-                row = RefusalRow(append_ns, cost, left, over, until_ns >= 0, *by_cap)
-                refused.append(Refusal(account, place, row))
-        left, resets_ns, over, _ = _room_after(standing, used, reserved)
-        is_held = until_ns >= 0 and not (is_new and (cap is not None or not has_room))
-        rooms.append((left, until_ns if is_held else resets_ns, over, cap))
-    return rooms
+                row = RefusalRow(append_ns, cost, left, over, is_reservation, *by_cap)
+                refused.append(Refusal(account, feature_index, row))
+        left, resets_ns, over, _ = _remaining_after(balance, used, reserved)
+        is_held = is_reservation and not (is_new and (cap is not None or not fits))
+        remaining_after.append((left, until_ns if is_held else resets_ns, over, cap))
+    return remaining_after
 
 
-def _has_room(standing: Standing, taken: int, cost: int) -> bool:
+def _fits(balance: Standing, taken: int, cost: int) -> bool:
     """Say whether an account may take a cost, after earlier events of the payload have taken some amount."""
-    left, _, over, overage_max, held, _, _ = standing
+    left, _, over, overage_max, held, _, _ = balance
     if cost <= left - held - taken:
         return True
     if left == NOTHING:
@@ -407,14 +419,14 @@ def _has_room(standing: Standing, taken: int, cost: int) -> bool:
     return cost <= max(left + max(overage_max - over, 0) - held - taken, 0)
 
 
-def _overage_of(standing: Standing, taken: int, cost: int) -> int:
+def _overage_of(balance: Standing, taken: int, cost: int) -> int:
     """Return the overage that a cost adds, together with that of reservations and of earlier events of the payload."""
-    return 0 if standing.left == UNLIMITED else max(standing.held + taken + cost - max(standing.left, 0), 0)
+    return 0 if balance.left == UNLIMITED else max(balance.held + taken + cost - max(balance.left, 0), 0)
 
 
-def _room_after(standing: Standing, used: int, reserved: int) -> Room:
+def _remaining_after(balance: Standing, used: int, reserved: int) -> Remaining:
     """Return what an account has left once events of a payload have used and reserved some amounts."""
-    left, resets_ns, over, _, held, _, _ = standing
+    left, resets_ns, over, _, held, _, _ = balance
     if left == UNLIMITED:
         return left, resets_ns, over, None
     if used <= left - held - reserved:
@@ -426,13 +438,13 @@ def _cost(drawing: Drawing, data: Bytes, columns: Ints, event: int, value: int) 
     """Return the cost of a payload's event; below 0 for a negative value, also where the event's rate is 0."""
     if value < 0 and not drawing.counts:
         return -1
-    has_prices = drawing.draw.by is not None
-    properties = parse_properties(read_event(data, columns, event).properties) if has_prices else {}
+    has_rates = drawing.draw.by is not None
+    properties = parse_properties(read_event(data, columns, event).properties) if has_rates else {}
     return event_cost(drawing.draw, value, properties, counts=drawing.counts)
 
 
 def _reserved(
-    ledger: Ledger, event: SingleEvent, place: int, append_ns: int, verdict: int
+    ledger: Ledger, event: SingleEvent, feature_index: int, append_ns: int, verdict: int
 ) -> tuple[int, int]:
     """Return what an event reserves, and until when: 0 where a reservation with its id has ended; -1 for no reservation."""
     hold = hold_of(parse_properties(event.properties))
@@ -440,6 +452,6 @@ def _reserved(
         return -1, 0  # which no event can take
     if verdict == _ACCEPTED:
         return hold.amount, append_ns + hold.for_ns
-    key = key_of(event.account, ledger.features[place].uid, event.id).tobytes()
-    present = ledger.reservations.find(event.account, place, key, append_ns)
+    key = key_of(event.account, ledger.features[feature_index].uid, event.id).tobytes()
+    present = ledger.reservations.find(event.account, feature_index, key, append_ns)
     return hold.amount, 0 if present is None else present.expires_ns

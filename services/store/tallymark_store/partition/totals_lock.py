@@ -19,13 +19,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable
-from typing import TYPE_CHECKING, Final, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final, TypeVar
 
 from tallymark_store.dedicated_threads import wait_despite_cancel
-
-if TYPE_CHECKING:
-    from tallymark_store.partition.partition import Partition
+from tallymark_store.fold import Fold
 
 T = TypeVar("T")
 
@@ -35,8 +33,8 @@ LOCKED_PARTITIONS_MAX: Final = 2  # of all partitions at once: each keeps a proc
 class TotalsLock:
     """The right to hold a partition's totals, for one function after the other."""
 
-    def __init__(self, partition: Partition) -> None:
-        self._partition = partition
+    def __init__(self, fold: Callable[[], Fold]) -> None:
+        self._fold = fold  # a function, because a partition's fold can be replaced
         self._lock = asyncio.Lock()
         self._released = asyncio.Event()  # of the present hold
         self._readers = 0  # threads that read the totals now
@@ -53,17 +51,17 @@ class TotalsLock:
         All but the fold call it inside `taken`.
         """
         self._readers += 1
-        self._partition.fold.state.held = True
+        self._fold().state.held = True
         self._released.clear()
         try:
             return await wait_despite_cancel(running)
         finally:
             self._readers -= 1
             if not self._readers:
-                self._partition.fold.state.held = False
+                self._fold().state.held = False
                 self._released.set()  # reads that wait come before the next function
 
     async def wait(self) -> None:
         """Wait until nobody holds the totals; nobody will for the rest of this turn of the loop."""
-        while self._partition.fold.state.held:
+        while self._fold().state.held:
             await self._released.wait()

@@ -18,8 +18,8 @@ from tallymark_protocol.definitions.voids import copy_properties, id_of_copy
 from tallymark_protocol.model import Event
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
+from tallymark_store.partition.chunk_table import PRODUCER_WORD, chunk_words, counts_of
 from tallymark_store.partition.derived_events import PRODUCER
-from tallymark_store.partition.judge import chunk_words, counts_of
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.wal import RecordMeta
 
@@ -35,7 +35,7 @@ def with_derived_events(
     """
     chunks = chunk_words(data, columns)
     counts = counts_of(chunks)
-    if int(chunks[-1][0]) != PRODUCER:
+    if int(chunks[-1, PRODUCER_WORD]) != PRODUCER:
         return [event]
     metrics, codes = metric_numbers(data, columns), metric_codes(data, columns)
     first_added = int(counts[:-1].sum())
@@ -44,14 +44,14 @@ def with_derived_events(
         same &= verdicts[:first_added] == 0
     # The events of a second metric have the order of their originals.
     rank = int(np.count_nonzero(same[:event]))
-    seconds = counting(codes[int(metrics[event])])
+    derived_codes = counting(codes[int(metrics[event])])
     added = metrics[first_added:]
-    twins = [
+    derived = [
         first_added + int(np.flatnonzero(added == number)[rank])
         for number in sorted_distinct(added).tolist()
-        if codes[number] in seconds
+        if codes[number] in derived_codes
     ]
-    return [event, *twins]
+    return [event, *derived]
 
 
 def undeclared_in(schemas: SchemaTable, slot: int, properties: Mapping[str, str], offset: int) -> list[str]:

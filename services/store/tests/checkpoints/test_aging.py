@@ -19,7 +19,7 @@ from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, P
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, checkpointer, spill_writer, spiller
 from tallymark_store.checkpoints.spilled_files import settling, write_cells
-from tallymark_store.engine.alert_tail import _news
+from tallymark_store.engine.alert_tail import _new_alerts
 from tallymark_store.fold import Fold, cold_groups
 from tallymark_store.fold.cell_floors import drop_cells
 from tallymark_store.fold.digests import digest_of
@@ -349,7 +349,7 @@ def test_replicas_delete_the_same_alert_records(kept_month: int) -> None:
         one.crash()
         alerts = one.fold.alerts
         assert (alerts.count, alerts.at(alerts.find(0, count))) == (count, kept)
-        assert alerts.at_time(0) == _news(one.partitions[0], 0).start == count - len(kept)
+        assert alerts.at_time(0) == _new_alerts(one.partitions[0], 0).start == count - len(kept)
         one.use(7)
     assert digest_of(years.fold) == digest_of(plain.fold)
 

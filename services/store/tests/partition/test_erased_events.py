@@ -11,7 +11,7 @@ from tallymark_protocol.chunks.payload import COLUMNS, OK, validate_payload
 from tallymark_protocol.chunks.single_events import read_event
 from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_store.fold.erased_accounts import NOBODY
-from tallymark_store.partition.erased_events import withheld
+from tallymark_store.partition.erased_events import redacted
 
 from ..payload_builder import event
 from ..store_driver import payload_of
@@ -47,15 +47,17 @@ def test_only_late_events_lose_their_content(seed: int) -> None:
         }
         sent.append(event(account, value=0, **fields))
         wanted.append(event(account, value=0) if is_late else sent[-1])
-    found = withheld(ERASED, *placed(sent))
+    found = redacted(ERASED, *placed(sent))
     is_late = [one["account"] in {3, 2**63 + 5} for one in sent]
     if not any(is_late):
         assert found is None
         return
-    assert found.is_late.tolist() == is_late
-    assert b"private" not in found.payload.tobytes()
+    assert found.is_erased.tolist() == is_late
+    assert b"private" not in found.built.payload.tobytes()
     for number in range(len(sent)):
-        assert read_event(found.payload, found.columns, number) == read_event(*placed(wanted), number)
+        assert read_event(found.built.payload, found.built.columns, number) == read_event(
+            *placed(wanted), number
+        )
 
 
 def test_a_ledger_takes_entries_that_name_no_customer() -> None:
@@ -65,5 +67,5 @@ def test_a_ledger_takes_entries_that_name_no_customer() -> None:
         event(3, "tallymark.sent.x", properties={"step": "planned", "customer": "cus_1"}),
         event(3, "usage", properties={"step": "planned", "end": "1"}),
     ]
-    assert withheld(ERASED, *placed(entries[:1])) is None
-    assert withheld(ERASED, *placed(entries)).is_late.tolist() == [False, True, True]
+    assert redacted(ERASED, *placed(entries[:1])) is None
+    assert redacted(ERASED, *placed(entries)).is_erased.tolist() == [False, True, True]

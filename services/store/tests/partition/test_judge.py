@@ -16,8 +16,8 @@ from tallymark_protocol.model import AggType, MetricSchema, PeriodType, UniqueTy
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_store.fold.metrics.schemas import SchemaTable
-from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import LOOK_UP_AND_REMEMBER
+from tallymark_store.partition.event_ids import ids_of
 
 from ..payload_builder import build_payload, event, place
 
@@ -120,7 +120,7 @@ def keys(schemas: SchemaTable, events: list[dict[str, Any]], verdicts: list[int]
     data, columns = place(build_payload(events))
     n = len(events)
     marks = np.array(verdicts or [0] * n, dtype=np.uint8)
-    ids = judge.ids_of(data, columns, schemas.metrics_of(data, columns).slots, schemas.arrays, marks)
+    ids = ids_of(data, columns, schemas.metrics_of(data, columns).slots, schemas.arrays, marks)
     assert ids.known == np.count_nonzero(ids.wants)
     return tuple(column.tolist() for column in ids[1:])
 

@@ -21,16 +21,16 @@ class ElapsedTime:
         self._last_ns = 0  # append time of the last record
         # (append time, total until then) of the first record, and of each record behind a larger step;
         # ascending in both.
-        self._leaps: deque[tuple[int, int]] = deque()
+        self._jumps: deque[tuple[int, int]] = deque()
 
     def note(self, append_ns: int) -> None:
         """Note the append time of the next record of the log."""
         step = append_ns - self._last_ns
-        if not self._leaps:
-            self._leaps.append((append_ns, 0))
+        if not self._jumps:
+            self._jumps.append((append_ns, 0))
         elif step > STEP_NS_MAX:
             self.total_ns += STEP_NS_MAX
-            self._leaps.append((append_ns, self.total_ns))
+            self._jumps.append((append_ns, self.total_ns))
         else:
             self.total_ns += step
         self._last_ns = append_ns
@@ -41,9 +41,9 @@ class ElapsedTime:
         Later calls must not ask for less.
         """
         then = self.total_ns - span_ns
-        while len(self._leaps) > 1 and self._leaps[1][1] <= then:
-            self._leaps.popleft()
-        if not self._leaps or then < self._leaps[0][1]:
+        while len(self._jumps) > 1 and self._jumps[1][1] <= then:
+            self._jumps.popleft()
+        if not self._jumps or then < self._jumps[0][1]:
             return 0
-        append_ns, total_ns = self._leaps[0]
+        append_ns, total_ns = self._jumps[0]
         return append_ns + then - total_ns

@@ -56,10 +56,10 @@ CONFLICT = 2
 """Verdict of `DedupIndex.judge`: the id is remembered, with another payload."""
 
 SHARD_COUNT = 64
-IDS_A_TURN = 64  # that are read in a moment, where a shard has fewer
+IDS_PER_ITERATION = 64  # that are read in a moment, where a shard has fewer
 STEPS = 4096  # of append time, in a window
 _SLOT_WORDS = 4
-_MARK_BIAS = 2  # a slot has its offset plus this
+_STAMP_BIAS = 2  # a slot has its offset plus this
 _ORIGIN = np.uint64(
     1 << 63
 )  # the bit in which the high half of an origin's key differs from that of its entry
@@ -70,7 +70,7 @@ _REFILL_MAX = 0.92
 _SLOTS_MAX = 2**31  # 64 GiB of address space; it costs nothing until it is used
 _SWEEP_SPENT_MIN = 16  # a shard is swept when one in this many of its entries is spent
 _PAUSED_ENTRIES_MIN = 16_384  # of a shard
-_PAUSE_S_AN_ENTRY = 60e-9  # about twice the time that an entry takes
+_PAUSE_S_PER_ENTRY = 60e-9  # about twice the time that an entry takes
 _NEVER = 2**64 - 1  # above every mark
 _OFFSET_WORD = 3  # of a slot, as of an entry of `ENTRY_DTYPE`: the offset
 
@@ -129,7 +129,7 @@ class DedupIndex:
 
     def shards_per_iteration(self) -> int:
         """Return how many shards may be read in one turn of the loop: one, unless all have next to nothing."""
-        return min(max(SHARD_COUNT * IDS_A_TURN // max(len(self), 1), 1), SHARD_COUNT)
+        return min(max(SHARD_COUNT * IDS_PER_ITERATION // max(len(self), 1), 1), SHARD_COUNT)
 
     def pause_s(self) -> float:
         """Return how long to rest between two shards of a sweep or a checkpoint.
@@ -137,7 +137,7 @@ class DedupIndex:
         A call takes several turns of the loop, and would wait for a large shard in each of them.
         """
         entries = len(self) // SHARD_COUNT
-        return entries * _PAUSE_S_AN_ENTRY if entries >= _PAUSED_ENTRIES_MIN else 0.0
+        return entries * _PAUSE_S_PER_ENTRY if entries >= _PAUSED_ENTRIES_MIN else 0.0
 
     def spill(self, end: int, files: Sequence[IdFile]) -> None:
         """Look entries below `end` up in `files` from now on; `sweep` gives their memory back.
@@ -186,8 +186,8 @@ class DedupIndex:
         assert floor_offset >= self._keep_offset, "a floor below what has been swept"
         assert base_offset >= floor_offset
         n = len(wants)
-        keys_lo, keys_hi, fingerprints = _plain(keys_lo), _plain(keys_hi), fingerprints.copy()
-        wants = _plain(wants)
+        keys_lo, keys_hi, fingerprints = _contiguous(keys_lo), _contiguous(keys_hi), fingerprints.copy()
+        wants = _contiguous(wants)
         assert len(keys_lo) == len(keys_hi) == len(fingerprints) == n
         assert len(verdict) == len(original) == n
         table_low = self.table_low
@@ -237,8 +237,8 @@ class DedupIndex:
             TableFullError: the reserved range is exhausted; the entries before are remembered.
         """
         n = len(offsets)
-        keys_lo, keys_hi, fingerprints = _plain(keys_lo), _plain(keys_hi), _plain(fingerprints)
-        offsets = _plain(offsets)
+        keys_lo, keys_hi, fingerprints = _contiguous(keys_lo), _contiguous(keys_hi), _contiguous(fingerprints)
+        offsets = _contiguous(offsets)
         assert len(keys_lo) == len(keys_hi) == len(fingerprints) == n
         arena = self._arena
         done = 0
@@ -284,15 +284,15 @@ class DedupIndex:
 
     def reserve(self, n: int) -> None:
         """Make room for about `n` more ids at once, before a bulk load; `judge` and `apply` grow by themselves."""
-        room = n // SHARD_COUNT
-        for shard in np.flatnonzero(self._arena.used + room > self._arena.limit).tolist():
-            self._rebuild(shard, room=room)
+        spare = n // SHARD_COUNT
+        for shard in np.flatnonzero(self._arena.used + spare > self._arena.limit).tolist():
+            self._rebuild(shard, spare=spare)
 
     def truncate(self, log_end: int) -> int:
         """Forget the entries with `offset >= log_end`; return how many. Reads the whole table."""
         assert log_end >= self.spilled_end, "entries in files are committed"
         arena = self._arena
-        lowest = _mark(max(log_end, 0))
+        lowest = _stamp(max(log_end, 0))
         return sum(core.truncate_ids(arena.native, shard, lowest) for shard in arena.filled())
 
     def sweep(self, floor_offset: int, max_shards: int, settled_end: int = 0) -> int:
@@ -313,7 +313,7 @@ class DedupIndex:
                 continue
             if self.has_renewals and settled_end > self._dropped_end[shard]:
                 core.drop_renewed_ids(
-                    arena.native, shard, _mark(int(self._dropped_end[shard])), _mark(settled_end)
+                    arena.native, shard, _stamp(int(self._dropped_end[shard])), _stamp(settled_end)
                 )
                 self._dropped_end[shard] = settled_end
             kept = self._count(shard, self.table_low, None)
@@ -331,13 +331,13 @@ class DedupIndex:
         """
         assert min_offset >= self.spilled_end, "these entries are in files"
         arena = self._arena
-        low, past = _mark(max(min_offset, self._keep_offset)), _mark(max(max_offset, 0))
+        low, past = _stamp(max(min_offset, self._keep_offset)), _stamp(max(max_offset, 0))
         filled = arena.filled(shard, shard + shards) if low < past else {}
-        room, end = self._scratch_for(sum(filled.values())), 0
+        buffer, end = self._scratch_for(sum(filled.values())), 0
         for number in filled:
-            end += _SLOT_WORDS * core.collect_ids(arena.native, number, low, past, room[end:])
-        words = room[:end].copy()
-        words[_OFFSET_WORD::_SLOT_WORDS] -= np.uint64(_MARK_BIAS)
+            end += _SLOT_WORDS * core.collect_ids(arena.native, number, low, past, buffer[end:])
+        words = buffer[:end].copy()
+        words[_OFFSET_WORD::_SLOT_WORDS] -= np.uint64(_STAMP_BIAS)
         return words.view(ENTRY_DTYPE)
 
     def load(self, entries: npt.NDArray[Any]) -> None:
@@ -361,13 +361,13 @@ class DedupIndex:
             IdFileError: a file is damaged.
         """
         arena = self._arena
-        low = _mark(max(floor_offset, self.table_low))
-        past = _mark(max(end_offset, 0))
+        low = _stamp(max(floor_offset, self.table_low))
+        past = _stamp(max(end_offset, 0))
         a = b = 0
         has_renewals = self.has_renewals or any(file.has_renewals for file in self._files)
-        for place, file in enumerate(self._files):
+        for number, file in enumerate(self._files):
             pass_over = (
-                partial(self._pass_over_renewed, self._files[place + 1 :], past) if has_renewals else None
+                partial(self._pass_over_renewed, self._files[number + 1 :], past) if has_renewals else None
             )
             sums = file.digest(
                 max(floor_offset, self._keep_offset), min(end_offset, self.spilled_end), pass_over
@@ -388,7 +388,7 @@ class DedupIndex:
         verdict, original, chosen = np.zeros(n, np.uint8), np.zeros(n, np.int64), np.zeros(n, np.int64)
         for file in later:
             file.judge(lo, hi, fingerprints, wants, 0, verdict, original, chosen)
-        arena, low = self._arena, _mark(self.table_low)
+        arena, low = self._arena, _stamp(self.table_low)
         if past > low:
             core.skip_renewed_ids(arena.native, words, wants, n, low, past)
 
@@ -415,15 +415,15 @@ class DedupIndex:
         return core.id_shard(self._arena.native, lo)
 
     def _count(self, shard: int, min_offset: int, max_offset: int | None) -> int:
-        past = _NEVER if max_offset is None else _mark(max(max_offset, 0))
-        return core.count_ids(self._arena.native, shard, _mark(min_offset), past)
+        past = _NEVER if max_offset is None else _stamp(max(max_offset, 0))
+        return core.count_ids(self._arena.native, shard, _stamp(min_offset), past)
 
-    def _rebuild(self, shard: int, room: int = 1) -> None:
+    def _rebuild(self, shard: int, spare: int = 1) -> None:
         """Write the shard anew without its spent entries, in the size that fits the others."""
         arena = self._arena
         kept = self._scratch_for(int(arena.used[shard]))
-        count = core.collect_ids(arena.native, shard, _mark(self.table_low), _NEVER, kept)
-        step = arena.size_for(shard, count, room)
+        count = core.collect_ids(arena.native, shard, _stamp(self.table_low), _NEVER, kept)
+        step = arena.size_for(shard, count, spare)
         arena.resize(shard, step)
         core.refill_ids(arena.native, shard, kept, count)
         arena.used[shard] = count
@@ -441,11 +441,11 @@ class DedupIndex:
 class WindowTimes:
     """Where a partition's window of remembered ids begins, by the log and by what is kept of dropped records."""
 
-    def __init__(self, window_ns: int, marks: I64 | None = None) -> None:
+    def __init__(self, window_ns: int, step_starts: I64 | None = None) -> None:
         self._window_ns = window_ns
         self._step_ns = max(window_ns // STEPS, 1)
         # (step, first offset appended in it), ascending in both; may reach into what is still in the log.
-        self._marks: I64 = np.empty((0, 2), np.int64) if marks is None else marks
+        self._step_starts: I64 = np.empty((0, 2), np.int64) if step_starts is None else step_starts
 
     def floor(self, index: PartitionIndex, append_ns: int) -> int:
         """Return the first offset in the window that ends at `append_ns`; the log's end if there is none."""
@@ -455,9 +455,9 @@ class WindowTimes:
         times = index.column("append_ns")
         row = int(times.searchsorted(step * self._step_ns, side="left"))
         if row == 0 and index.log_start > 0:
-            at = int(self._marks[:, 0].searchsorted(step, side="left"))
-            if at < len(self._marks):
-                return min(int(self._marks[at, 1]), index.log_start)
+            at = int(self._step_starts[:, 0].searchsorted(step, side="left"))
+            if at < len(self._step_starts):
+                return min(int(self._step_starts[at, 1]), index.log_start)
         return int(index.column("base_offset")[row]) if row < len(times) else index.log_end
 
     def below(self, index: PartitionIndex, offset: int) -> I64:
@@ -466,16 +466,16 @@ class WindowTimes:
         times, bases = index.column("append_ns", 0, rows), index.column("base_offset", 0, rows)
         steps, first = np.unique(times // self._step_ns, return_index=True)
         fresh = np.stack((steps, bases[first]), axis=1)
-        kept = self._marks[self._marks[:, 1] < index.log_start]
+        kept = self._step_starts[self._step_starts[:, 1] < index.log_start]
         if len(kept) and len(fresh) and kept[-1, 0] == fresh[0, 0]:
             fresh = fresh[1:]
         oldest = (index.append_ns_before(offset) - self._window_ns) // self._step_ns
-        marks = np.concatenate((kept, fresh))
-        return marks[marks[:, 0] >= oldest]
+        step_starts = np.concatenate((kept, fresh))
+        return step_starts[step_starts[:, 0] >= oldest]
 
     def drop(self, index: PartitionIndex, offset: int) -> None:
         """Keep the marks of everything below `offset`, which is committed: the log is about to drop it."""
-        self._marks = self.below(index, offset)
+        self._step_starts = self.below(index, offset)
 
 
 def stored_offsets(entries: npt.NDArray[Any]) -> I64:
@@ -491,10 +491,10 @@ def stored_offsets(entries: npt.NDArray[Any]) -> I64:
     return offsets
 
 
-def _plain(array: npt.NDArray[_Scalar]) -> npt.NDArray[_Scalar]:
+def _contiguous(array: npt.NDArray[_Scalar]) -> npt.NDArray[_Scalar]:
     """Return the array, or a copy if it is strided."""
     return array if array.flags.c_contiguous else array.copy()
 
 
-def _mark(offset: int) -> int:
-    return offset + _MARK_BIAS
+def _stamp(offset: int) -> int:
+    return offset + _STAMP_BIAS

@@ -54,7 +54,7 @@ SHARD_COUNT = 16
 CHUNK_WORDS = 6
 """The words of a remembered chunk; `tm_chunk` in the core has their names."""
 
-_MARK_BIAS = 2  # a slot has its first event's offset plus this
+_STAMP_BIAS = 2  # a slot has its first event's offset plus this
 
 ENTRY_DTYPE = np.dtype(
     [
@@ -156,7 +156,7 @@ class ProducerWindows:
         assert now_ns >= self._committed_ns or now_ns == NOTHING_EXPIRED_NS, "append time never decreases"
         assert record_base >= self._committed_end
         arena = self._arena
-        room = 64
+        spare = 64
         while True:
             new = core.judge_chunks(
                 arena.native, chunks, n, now_ns, record_base, verdict, first_offset, original_base
@@ -165,9 +165,10 @@ class ProducerWindows:
                 return new
             if new == NO_MEMORY:
                 raise MemoryError("there is no memory to judge the chunks of an append")
+            full_shard = -1 - new  # the core returns a full shard as a negative number
             # Two slots a chunk are enough for all of them; most calls need far fewer.
-            self._rebuild(-1 - new, room=min(room, 2 * n))
-            room *= 4
+            self._rebuild(full_shard, spare=min(spare, 2 * n))
+            spare *= 4
 
     def insert(self, chunks: U64, first_offset: I64, record_base: int, append_ns: int) -> None:
         """Remember the chunks of one record of the log; records come in log order.
@@ -190,7 +191,7 @@ class ProducerWindows:
             done = core.insert_chunks(arena.native, rows, done, len(rows))
             if done == len(rows):
                 return
-            self._rebuild(core.chunk_shard(arena.native, int(rows[done, 0])), room=2)
+            self._rebuild(core.chunk_shard(arena.native, int(rows[done, 0])), spare=2)
 
     def truncate(self, log_end: int) -> None:
         """Forget the chunks of records at or above `log_end`, a record boundary not below the committed end."""
@@ -213,7 +214,7 @@ class ProducerWindows:
             count, _ = self._collect(shard, rows[done:], log_end=max_offset)
             done += count
         out = out[:done]
-        out["first_offset"] -= _MARK_BIAS
+        out["first_offset"] -= _STAMP_BIAS
         if now_ns is not None:
             out = out[out["append_ns"] >= now_ns - PRODUCER_RETENTION_NS]
             _, inverse = np.unique(out["producer"], return_inverse=True)
@@ -283,7 +284,7 @@ class ProducerWindows:
         )
         return count, int(heads[0])
 
-    def _rebuild(self, shard: int, *, room: int = 0, log_end: int = 2**63 - 1) -> None:
+    def _rebuild(self, shard: int, *, spare: int = 0, log_end: int = 2**63 - 1) -> None:
         """Write the shard anew without entries that are dead for good, in the size that fits the others."""
         arena = self._arena
         used = int(arena.used[shard])
@@ -292,7 +293,7 @@ class ProducerWindows:
             self._scratch = np.empty((used + used // 4, CHUNK_WORDS), dtype=np.uint64)
         kept = self._scratch
         count, heads = self._collect(shard, kept, log_end)
-        arena.resize(shard, arena.size_for(shard, count + min(count, heads), room))
+        arena.resize(shard, arena.size_for(shard, count + min(count, heads), spare))
         arena.used[shard] = core.refill_chunks(arena.native, shard, kept, count)
 
 

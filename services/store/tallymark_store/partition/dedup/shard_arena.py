@@ -89,17 +89,17 @@ class ShardArena:
         """
         return {shard: used for shard, used in enumerate(self.used[first:end].tolist(), first) if used}
 
-    def size_for(self, shard: int, entries: int, room: int) -> int:
-        """The smallest step at which the shard holds `entries` with some slack, and `room` more.
+    def size_for(self, shard: int, entries: int, spare: int) -> int:
+        """The smallest step at which the shard holds `entries` with some slack, and `spare` more.
 
         Raises:
             TableFullError: the reserved range has no room for that.
         """
         for step, slots in enumerate(self._slots[shard]):
             limit = int(slots * self._load_max)
-            if entries + room <= limit and entries <= limit * self._refill_max:
+            if entries + spare <= limit and entries <= limit * self._refill_max:
                 return step
-        raise TableFullError(f"{entries + room} entries do not fit into one shard of the table")
+        raise TableFullError(f"{entries + spare} entries do not fit into one shard of the table")
 
     def resize(self, shard: int, step: int) -> None:
         """Set the shard's capacity; the caller has saved its slots and writes all of the new ones."""
