@@ -1,6 +1,6 @@
 """Serialises the ledger as of the folded offset, for checkpoints and for comparing replicas.
 
-`applied` is the folded offset, and `last_ns` is the append time of the record before that offset.
+`last_ns` is always the append time of the last folded record.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _count_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows]:
 
 
 def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
-    """Return the parts that a ledger without features may have."""
+    """Return the parts that can exist before any feature does: billing days, subscriptions and caps."""
     encoded = {
         "ledger.subscriptions": ledger.subscriptions.encode(applied),
         "ledger.caps": ledger.account_caps.encode(applied),
@@ -66,6 +66,7 @@ def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
 
 
 def _tracking_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+    """Return the parts for usage tracking: side rows, months and pending events."""
     if not any(record.tracking_uids for offset, record in ledger.feature_log if offset < applied):
         return {}
     posted, waiting = ledger.pending_events.earlier(applied)
@@ -80,7 +81,10 @@ def _tracking_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
 
 
 def _recount_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
-    """Return the parts of recounted features; none where there is none, so that digests are those of older releases."""
+    """Return the parts that recounts need.
+
+    There are none if no feature is recounted, so that the digest equals that of an older release.
+    """
     beginnings = {uid: one for uid, one in ledger.beginnings.items() if one.offset < applied}
     if not beginnings:
         return {}

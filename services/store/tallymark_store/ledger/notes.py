@@ -1,7 +1,7 @@
-"""Per-account facts that a recount needs and that the rows of grants and months don't keep.
+"""Notes: history about an account's feature that a recount needs, and that the rows of grants don't keep.
 
-Notes carry the offset of their record, so the notes of uncommitted records come last. They leave memory with
-their months (ADR 50).
+Each note has the offset of the log record that added it, so the notes of uncommitted records come last. A
+note about a month leaves memory when the month is shed (ADR 50).
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from tallymark_store.ledger.rules.rollover import Carried
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    offset: int  # of the record
+    offset: int  # of the log record that added the note
     account: int
-    place: int  # of the feature
+    place: int
 
 
 class FormerTerms(_Note, frozen=True, tag="terms"):
-    """What a grant was until it was changed."""
+    """The amount, overage limit and expiry that a grant had until it was changed at `until_ns`."""
 
-    grant: int  # the offset of the event that made it
+    grant: int  # the offset of the event that created the grant
     until_ns: int
     amount: int
     overage_max: int
@@ -33,70 +33,70 @@ class FormerTerms(_Note, frozen=True, tag="terms"):
 
 
 class Revised(_Note, frozen=True, tag="revised"):
-    """The amount of a grant's former terms has changed afterwards."""
+    """A retroactive change of the amount in a grant's `FormerTerms`."""
 
     grant: int
-    until_ns: int  # of the last terms concerned
+    until_ns: int  # the `until_ns` of the last `FormerTerms` that the revision changes
     difference: int
 
 
 class KeptWindow(_Note, frozen=True, tag="window"):
-    """A window that was drawn on when the account got its first billing day, and has kept its end."""
+    """A grant's window that the account's first billing day didn't cut short, because it had usage."""
 
-    grant: int  # as in `FormerTerms`; -1: the default allowance
+    grant: int  # the offset of the event that created the grant; -1: the default allowance
     start_ns: int
     end_ns: int
 
 
 class SealedMonth(_Note, frozen=True, tag="sealed"):
-    """A month as it was when a grace period closed it.
+    """The usage of a billing month at the time when it was sealed.
 
-    Only a month that a recount has changed since has this note.
+    Only a month that a recount has changed after the seal has this note.
     """
 
     start_ns: int
-    included: bytes  # 16 bytes, as the next field
+    included: bytes  # a 128-bit number, like `over`
     over: bytes
     hard: int
 
 
 class Rollover(_Note, frozen=True, tag="rollover"):
-    """What earlier months have left to the window that a plan grant's row has."""
+    """The amounts that earlier months have carried into the current window of a plan grant."""
 
-    grant: int  # its key
+    grant: int  # `PlanGrant.key`
     carried: Carried
 
 
 class Settled(_Note, frozen=True, tag="settled"):
-    """A reservation was settled after the end of something that it had reserved (`reserved_usage`)."""
+    """A reservation was settled after the end of a window that it had reserved from (`reserved_usage`)."""
 
     made_ns: int  # when the reservation was made
     used_ns: int  # the event time of its usage
-    amount: int  # reserved and used
+    amount: int  # the smaller of the reserved amount and the cost of the usage
 
 
 class Moved(_Note, frozen=True, tag="moved"):
-    """A join has moved the rest of a grant to another account.
+    """A join has moved what was left of a grant to another account.
 
-    Its amount and its expiry would change nothing there.
+    A later change of this grant's amount or expiry wouldn't reach the other account.
     """
 
-    grant: int  # as in `FormerTerms`
+    grant: int  # the offset of the event that created the grant
 
 
 class Suspended(_Note, frozen=True, tag="suspended"):
-    """An account's alert marks as they were when a pause or a trial suspended a plan grant (`suspended_marks`)."""
+    """An account's alert state at the time when a pause or a trial suspended a plan grant."""
 
-    grant: int  # its key
+    grant: int  # `PlanGrant.key`
     # `percent`, `percent_high`, `left` and `left_low` of the core's `tm_alert_state`.
     book: tuple[int, int, int, int]
 
 
 class PaceAlerted(_Note, frozen=True, tag="pace"):
-    """An account's last alert on its pace (`pace_alerts`)."""
+    """The last alert that warned an account that it would run out at its pace (`pace_alerts`)."""
 
     time_ns: int
-    granted: int  # by one-time grants, until then
+    granted: int  # the total of the account's one-time grants at that time; a top-up raises it
 
 
 Note = PaceAlerted | Suspended | Moved | Settled | FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
@@ -104,7 +104,7 @@ N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth, Settled, Moved, 
 
 
 def time_of(note: SealedMonth | Settled) -> int:
-    """Return an instant of the month to which a note belongs."""
+    """Return an instant within the billing month to which a note belongs."""
     return note.start_ns if isinstance(note, SealedMonth) else note.used_ns
 
 
@@ -117,14 +117,15 @@ class Notes:
     """The notes of one ledger.
 
     Attributes:
-        kept_accounts: the account of each `KeptWindow`, also of those that were taken back.
+        kept_accounts: the account of each `KeptWindow` ever added, even if the note was rolled back.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
-        """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
-        self._all: list[Note] = []  # in the order of the log; with some that were dropped
-        self._dropped: dict[int, int] = {}  # by the `id` of each of these, the offset that has dropped it
-        # By uncommitted records that drop notes: offset, chain, its former notes, and the dropped ones.
+        """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
+        self._all: list[Note] = []  # in log order; dropped notes stay until `commit` removes them
+        # by the `id()` of a dropped note, the offset of the record that dropped it
+        self._dropped: dict[int, int] = {}
+        # The undo log of drops: offset, chain, the chain's notes before the drop, and the dropped notes.
         self._drops: deque[tuple[int, tuple[int, int], list[Note], list[Note]]] = deque()
         self.kept_accounts: list[int] = []
         self._by_chain: dict[tuple[int, int], list[Note]] = {}
@@ -151,7 +152,7 @@ class Notes:
         return [note for note in self._by_chain.get((account, place), ()) if isinstance(note, kind)]
 
     def drop_before(self, offset: int, account: int, place: int, time_ns: int) -> None:
-        """Drop a chain's notes of the months before an instant, and each `Rollover` that a later one has replaced."""
+        """Drop a chain's notes about months before `time_ns`, and all but the latest `Rollover` of each grant."""
         notes = self._by_chain.get((account, place), [])
         latest = {note.grant: note for note in notes if isinstance(note, Rollover)}
         dropped: list[Note] = [
@@ -163,7 +164,7 @@ class Notes:
         self._drop(offset, account, place, dropped)
 
     def replace_alerted(self, note: PaceAlerted) -> None:
-        """Add a note of the log's last record, in place of the chain's earlier one."""
+        """Add a chain's `PaceAlerted` note, and drop the previous note of that kind."""
         self._drop(note.offset, note.account, note.place, [*self.of(note.account, note.place, PaceAlerted)])
         self.add(note)
 
@@ -175,7 +176,7 @@ class Notes:
             self._by_chain[account, place] = [note for note in notes if id(note) not in self._dropped]
 
     def carried(self, account: int, place: int, grant: int) -> Carried:
-        """Return what the latest `Rollover` of a grant has."""
+        """Return the rollover that was carried into the current window of a plan grant."""
         notes = reversed(self._by_chain.get((account, place), ()))
         return next((one.carried for one in notes if isinstance(one, Rollover) and one.grant == grant), ())
 
@@ -192,7 +193,7 @@ class Notes:
         return found
 
     def commit(self, end_offset: int) -> None:
-        """Forget, now or later, the notes that the committed records below an offset have dropped."""
+        """Trim the undo log below `end_offset`, and free the dropped notes once there are many."""
         if not self._drops:
             return
         while self._drops and self._drops[0][0] < end_offset:
@@ -201,7 +202,7 @@ class Notes:
             self._all, self._dropped = self.all, {}
 
     def roll_back(self, applied: int) -> None:
-        """Take back what the records from an offset on have added and dropped."""
+        """Undo the additions and drops of the records from an offset on."""
         while self._drops and self._drops[-1][0] >= applied:
             _, chain, self._by_chain[chain], dropped = self._drops.pop()
             for note in dropped:
@@ -213,7 +214,7 @@ class Notes:
                 of_chain.pop()
 
     def encode(self, applied: int) -> bytes:
-        """Return the notes as of the folded offset."""
+        """Serialise the notes as of the folded offset."""
         end = len(self._all)
         while end and self._all[end - 1].offset >= applied:
             end -= 1

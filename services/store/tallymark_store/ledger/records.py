@@ -19,25 +19,28 @@ from tallymark_store.ledger.rules.rollover import Carried
 
 
 class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fields=True, omit_defaults=True):
-    """An account has a billing day and a time zone from an instant on, in place of any that would begin then or later."""
+    """Sets an account's billing day and time zone from `from_ns` on.
+
+    It replaces any billing day that was to begin then or later.
+    """
 
     account: int
     from_ns: int
     day: int
-    zone: ZoneTable | int  # the clock changes, or their place among those that the log has already
-    set_ns: int = -1  # as in `Billing`; -1 before rules 12
-    clock_ns: int = 0  # as in `Billing`; 0 before rules 13
+    zone: ZoneTable | int  # the zone's clock changes, or the index of a zone that the log has already
+    set_ns: int = -1  # see `Billing.set_ns`; -1 before rules version 12
+    clock_ns: int = 0  # the time of day at which a month starts; 0 before rules version 13
 
 
 class Review(msgspec.Struct, frozen=True, tag="review", forbid_unknown_fields=True):
-    """Accounts may have reached a feature's alert thresholds through the passage of time alone."""
+    """Checks the alert thresholds of some accounts, which may have reached a threshold without any event."""
 
-    feature: int  # its uid
+    feature: int  # the feature's uid
     accounts: list[int]
 
 
 class DropPendingEvents(msgspec.Struct, frozen=True, tag="drop", forbid_unknown_fields=True):
-    """The postings below a number are of deleted features, and become no events."""
+    """Discards the pending events with numbers below `end`, whose features were deleted."""
 
     end: int
 
@@ -46,10 +49,7 @@ _Wide = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number
 
 
 class PlanUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a plan's grant has in its current window besides its amount.
-
-    The fields are those of `windows.PlanState`.
-    """
+    """The recounted `PlanState` of a plan grant, with the same fields."""
 
     carried: Carried
     overage_max: Word
@@ -58,7 +58,7 @@ class PlanUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class WindowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A grant in one window."""
+    """The recounted amount, usage and overage of one window of a grant."""
 
     start_ns: Word
     end_ns: Word
@@ -68,18 +68,18 @@ class WindowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class GrantUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The windows that a grant remembers."""
+    """The recounted current and previous windows of a grant."""
 
-    grant: int  # the offset of the event that made it; -1: the default allowance
+    grant: int  # the offset of the event that created the grant; -1: the default allowance
     present: WindowUse
     past: WindowUse | None
     plan: PlanUse | None = None
 
 
 class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A usage row. The other fields are those of the core's `tm_usage`."""
+    """A recounted usage row. The fields after `position` are those of `UsageRow`."""
 
-    position: Annotated[int, msgspec.Meta(ge=0)]  # in the chain
+    position: Annotated[int, msgspec.Meta(ge=0)]  # in the chain's list of usage rows
     start_ns: Word
     end_ns: Word
     last_ns: Word
@@ -90,55 +90,54 @@ class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class MonthUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An account's month."""
+    """The recounted usage of one billing month of an account."""
 
     start_ns: Word
     end_ns: Word
     included: _Wide
     over: _Wide
     hard: Word
-    keeps_former: bool  # a grace time has closed the month, so its figures until now get a note
+    keeps_former: bool  # the month is sealed: save its former usage in a `SealedMonth` note
 
 
 class Shedding(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a recount changes of a chain's shed months.
+    """A recount's changes to the shed months of a chain.
 
-    The tables lose the months before the summary's starting point.
+    Applying it removes the months before the summary's starting point from the tables.
     """
 
-    summary: bytes  # a `ShedSummary`
-    records: list[tuple[int, bytes]]  # each `EndedMonth` after its month
-    notes: list[SealedMonth | Settled]  # of months that return to the tables
+    summary: bytes  # an encoded `ShedSummary`
+    records: list[tuple[int, bytes]]  # pairs of a UTC month and its encoded `EndedMonth`
+    notes: list[SealedMonth | Settled]  # of shed months that move back into the tables
 
 
 class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
-    """An account's use of a feature, counted again. Of usage rows and months it has those that change."""
+    """The result of recounting one account's feature. `rows` and `months` list only those that change."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     grants: list[GrantUse]
-    row_count: int  # of the chain, to whose front the rows are added that it lacks
+    row_count: int  # the chain's usage rows after the recount; new rows are added at the front
     rows: list[RowUse]
     months: list[MonthUse]
-    overage: list[tuple[Word, Word]]  # changes of the overage: event time and value
-    measured_ns: Word  # as in the core's `tm_history`
+    overage: list[tuple[Word, Word]]  # changes of the overage, each an event time and a value
+    measured_ns: Word  # see `LedgerState.measured_ns`
     is_final: bool  # False: raw events have yet to be read, and another recount is due
-    withheld: list[tuple[Word, Word]] = []  # changes of the withheld overage, as in `overage`
-    shedding: Shedding | None = (
-        None  # from rules 13 on; with it, `row_count` may drop rows from the chain's end
-    )
-    until_ns: Word = TIME_END_NS  # no month differs from this instant on
+    withheld: list[tuple[Word, Word]] = []  # changes of the withheld overage, in the same form as `overage`
+    # From rules version 13 on. If it is set, a lower `row_count` drops rows from the end of the chain.
+    shedding: Shedding | None = None
+    until_ns: Word = TIME_END_NS  # the recount changes no month from this instant on
 
 
 class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=True):
-    """The leader has counted again what some accounts have used of a feature."""
+    """The results of the leader's recount of one feature for some accounts."""
 
-    feature: int  # its uid
+    feature: int  # the feature's uid
     accounts: list[AccountRecount]
-    sealed_ns: int = 0  # a grace time has closed the months that end before this instant
+    sealed_ns: int = 0  # the months that end before this instant are sealed
 
 
 class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Replaces the phases that start at an instant or later, and adds the facts from which the new ones follow."""
+    """Replaces a timeline's phases from `from_ns` on, and adds the facts from which the new phases derive."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     group: str
@@ -152,7 +151,7 @@ class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FrozenPlans(msgspec.Struct, frozen=True, array_like=True):
-    """The plan lines of a closed bill that doesn't store them, before a change reaches the bill."""
+    """The plan lines of a closed bill, saved before a backdated change would alter them."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     end_ns: Word
@@ -162,19 +161,19 @@ class FrozenPlans(msgspec.Struct, frozen=True, array_like=True):
 class SubscriptionChanges(
     msgspec.Struct, frozen=True, tag="subscriptions", forbid_unknown_fields=True, omit_defaults=True
 ):
-    """Accounts subscribe, cancel or are migrated.
+    """Changes the subscriptions of some accounts.
 
-    No event before the record is timed at its append time or later.
+    Every event that was stored before this record has an event time before the record's append time.
     """
 
     changes: list[TimelineChange]
-    plan: PlanRecord | None = None  # a version that the changes name, and no earlier record has
-    billing: SetBilling | None = None  # takes effect first
+    plan: PlanRecord | None = None  # a plan version that the changes refer to, if the log lacks it so far
+    billing: SetBilling | None = None  # is applied before `changes`
     frozen: list[FrozenPlans] = []
 
 
 class OwnCap(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A cap of one account."""
+    """A cap that was set for a single account, and not by its feature or plan."""
 
     cap: Cap
     expires_ns: Word  # 0: never
@@ -182,17 +181,17 @@ class OwnCap(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SetCaps(msgspec.Struct, frozen=True, tag="caps", forbid_unknown_fields=True):
-    """These are an account's own caps of a feature."""
+    """Replaces all of an account's own caps of a feature."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
-    feature: int  # its uid
+    feature: int  # the feature's uid
     caps: list[OwnCap]
 
 
 class PaceAlert(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An account is on course to run out.
+    """An alert that an account will run out at its current pace.
 
-    The amounts and the window are those of the core's `tm_account_row`.
+    The amounts and the window are copied from the core's `tm_account_row`.
     """
 
     account: Annotated[int, msgspec.Meta(ge=0)]
@@ -206,9 +205,9 @@ class PaceAlert(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PaceAlerts(msgspec.Struct, frozen=True, tag="pace", forbid_unknown_fields=True):
-    """The leader raises alerts on the pace of some accounts; from rules 13 on."""
+    """Raises pace alerts for some accounts. From rules version 13 on."""
 
-    feature: int  # its uid
+    feature: int  # the feature's uid
     alerts: list[PaceAlert]
 
 

@@ -113,26 +113,26 @@ class Ledger:
         self.is_unreviewed = False
         self.terms_ns = NEVER
         self._salt = salt
-        self._has_exact_caps = False  # by the log's rules
+        self._has_v13_rules = False  # by the log's rules
         self._places: dict[int, int] = {}  # of the features, by uid
         self.feature_rows = FeatureRows([], self.versions, NEVER)
         self.metrics = MetricUses()
         self.outlines = Outlines(self)
-        self._room: Ints = np.zeros(4, np.int64)  # what the core writes about one account
+        self._balance_buffer: Ints = np.zeros(4, np.int64)  # what the core writes about one account
 
     @property
     def begins_at(self) -> int:
-        """The offset of the first FEATURE record: events behind it use features up."""
+        """The offset of the first FEATURE record. Only later events draw on features."""
         return self.feature_log[0][0]
 
     # ------------------------------------------------------------ features
 
     def place_of(self, uid: int) -> int:
-        """Return the place of a feature, -1 if the partition has none with this uid."""
+        """Return the index of the feature with a uid; -1 if the partition has no such feature."""
         return self._places.get(uid, -1)
 
     def put_feature(self, record: FeatureRecord, offset: int, append_ns: int, version: int) -> None:
-        """Take the FEATURE record at an offset; `version` is that of the log's rules there."""
+        """Apply the FEATURE record at `offset`, where the log has the rules `version`."""
         is_new = self.place_of(record.uid) < 0
         if version >= V12_PLANS_AND_BILLS:
             self.feature_times[offset] = append_ns
@@ -142,28 +142,28 @@ class Ledger:
         self.apply_rules(offset, append_ns, version)
 
     def restore_features(self, records: list[tuple[int, FeatureRecord]]) -> None:
-        """Add FEATURE records with their offsets, whose other effects the ledger has."""
+        """Add FEATURE records with their offsets to `feature_log`, and rebuild what is derived from them."""
         if not self.feature_log:
             self.tables, self.caps = Tables(self._salt), None
             self.pending_events = PendingEvents(self.tables)
         self.feature_log += records
-        self._use_features()
+        self._refresh_features()
 
     def use_rules(self, rules: LogRules) -> None:
-        """Go by the rules at the log's end."""
+        """Adopt the rules that apply at the end of the log."""
         self.billings.use_rules(rules)
         if self.terms_ns != rules.terms_ns:
             self.terms_ns = rules.terms_ns
             if self.features:
-                self._use_features()
-        if self._has_exact_caps != (rules.version >= V13_EXACT_CAPS):
-            self._has_exact_caps = rules.version >= V13_EXACT_CAPS
-            self._use_caps()
+                self._refresh_features()
+        if self._has_v13_rules != (rules.version >= V13_EXACT_CAPS):
+            self._has_v13_rules = rules.version >= V13_EXACT_CAPS
+            self._refresh_caps()
 
     def apply_rules(self, offset: int, append_ns: int, version: int) -> None:
-        """Begin to recount the features with books, if the log's rules from an offset on say so.
+        """From rules version 12 on, start to recount each feature with usage tracking that isn't recounted.
 
-        What they have is their opening balance.
+        The current rows of such a feature become its opening balance.
         """
         if self.features:
             self.tables.use(billings=self.billings.native)
@@ -181,9 +181,9 @@ class Ledger:
         self.beginnings |= {
             self.features[place].uid: Beginning(offset, append_ns, has_opening=True) for place in places
         }
-        self._use_features()
+        self._refresh_features()
 
-    def _use_features(self) -> None:
+    def _refresh_features(self) -> None:
         self.features = list({record.uid: record for _, record in self.feature_log}.values())
         self._places = {record.uid: place for place, record in enumerate(self.features)}
         self.versions = Versions(self.feature_log, self.feature_times, self.beginnings)
@@ -194,10 +194,10 @@ class Ledger:
         self.metrics.schema_changes = -1
         self.outlasting.forget_all()
         self.is_unreviewed = True
-        self._use_caps()
+        self._refresh_caps()
 
-    def _use_caps(self) -> None:
-        """Find the features that some account may have a cap for."""
+    def _refresh_caps(self) -> None:
+        """Find the features for which any account may have a cap, and invalidate all accounts' rules."""
         uids = {
             one.uid for one in self.features if one.feature.caps or (one.plan and one.plan.allowance.caps)
         }
@@ -207,34 +207,34 @@ class Ledger:
         if uids and self.caps is None and self.feature_log:
             self.caps = Caps(self.tables, self.subscriptions, self.billings, self.account_caps, self._salt)
         if self.caps is not None:
-            self.caps.use_features(self.features, uids, is_exact=self._has_exact_caps)
+            self.caps.use_features(self.features, uids, is_exact=self._has_v13_rules)
 
     def restore_counts(self, counts: Rows, texts: Bytes) -> None:
-        """Take the counts of a checkpoint. They may be of caps that were removed since."""
+        """Load the counts of caps from a checkpoint. They may belong to caps that have been removed."""
         self.caps = Caps(self.tables, self.subscriptions, self.billings, self.account_caps, self._salt)
         self.caps.counts.fill(counts, texts)
-        self._use_caps()
+        self._refresh_caps()
 
     def follow_caps(self, account: int, uids: set[int]) -> None:
-        """Take notice that an account's caps may have changed; `uids` are those of features with caps."""
+        """Invalidate an account's cap rules after a change. `uids` are features that may have got caps."""
         places = {
             place
             for place in map(self.place_of, uids)
             if place >= 0 and self.features[place].tracking_uids and not self.features[place].deleted
         }
         if not places <= (frozenset() if self.caps is None else self.caps.places):
-            self._use_caps()
+            self._refresh_caps()
         if self.caps is not None:
             self.caps.forget(account, self.caps.places)
 
     def move_to(self, now_ns: int) -> None:
-        """Have the features' windows and months contain an instant."""
+        """Set the features' default windows and calendar months to those that contain `now_ns`."""
         self.feature_rows.move_to(now_ns)
 
     def count_reservations(self, account: int, place: int, now_ns: int) -> bool:
-        """Count an account's reservations towards its caps, until `Caps.end_judging`.
+        """Count an account's active reservations towards its caps, until `Caps.end_judging`.
 
-        Return whether it has any.
+        Return whether the account has any.
         """
         assert self.caps is not None, "the feature has caps"
         running = [
@@ -249,9 +249,10 @@ class Ledger:
         return bool(running)
 
     def apply_schema(self, schemas: SchemaTable, before: Sources, offset: int, last_ns: int) -> None:
-        """Make recounts due for the loads that the SCHEMA record at an offset has applied or reverted; `before` is `sources` without it.
+        """Make recounts due for the loads that the SCHEMA record at `offset` has applied or reverted.
 
-        `last_ns` is the append time of the record before.
+        `before` is the value of `loads` before that record, and `last_ns` is the previous record's append
+        time.
         """
         self.learn(schemas)
         self.urgent = {}
@@ -266,34 +267,36 @@ class Ledger:
 
     @property
     def sources(self) -> Sources:
-        """The loads, as of the last call of `learn`."""
+        """The state of the loads, as of the last `learn`."""
         return self.metrics.sources
 
     def unmeasured_ns(self, place: int) -> int:
-        """Return the instant before which events may have been stored that a feature's usage rows lack, as of the last call of `learn`."""
+        """Return when a feature was created, if its metrics are older and may have earlier events; else 0.
+
+        Usage rows lack such events until they are measured. The value is as of the last `learn`.
+        """
         return int(self.feature_rows.array[place, Feature.UNMEASURED_NS])
 
     def payload_uses(self, schemas: SchemaTable, slots: Ints) -> Uses:
-        """Return what the metrics of a payload do to features."""
+        """Return what the events of a payload's metrics do to the ledger."""
         self.learn(schemas)
         return self.metrics.of_payload(schemas, slots)
 
     def has_grants(self, schemas: SchemaTable, slots: Ints) -> bool:
-        """Say whether some of a payload's metrics have grants as events."""
+        """Return whether any of a payload's metrics holds the grants of a feature."""
         return bool(self.features) and self.payload_uses(schemas, slots).has_grants
 
     # ------------------------------------------------------------ for the judge
 
     def learn(self, schemas: SchemaTable) -> bool:
-        """Know all metrics of the partition; return whether there is any feature."""
+        """Bring `metrics` and the core's rates up to date with `schemas`. Return whether there is a feature."""
         if self.features and self.metrics.schema_changes != schemas.changes:
             self.metrics.learn(
                 self.features, [record for _, record in self.feature_log], self.versions, schemas
             )
             self.tables.use(**draw_tables(self.metrics.draws, schemas.count)._asdict())
-            offsets: dict[
-                int, list[int]
-            ] = {}  # by place, of the first records of its metrics and their loads
+            # By feature index, the offsets at which its metrics and their loads were defined.
+            offsets: dict[int, list[int]] = {}
             for slot, usage in self.usage_slots(schemas).items():
                 for rate in self.versions.rates[usage.metric_uid]:
                     offsets.setdefault(rate.place, []).append(schemas.offsets_of(slot)[0])
@@ -307,7 +310,7 @@ class Ledger:
         return bool(self.features)
 
     def usage_slots(self, schemas: SchemaTable, place: int | None = None) -> dict[int, UsageSlot]:
-        """Return the metrics that have ever drawn on a recounted feature, or on any, and their loads, by slot."""
+        """Return by slot the metrics and loads that have ever drawn on a recounted feature, by default any."""
         found = {}
         for uid, rates in self.versions.rates.items():
             if any(place in {None, rate.place} for rate in rates) and (slot := schemas.slot_of_uid(uid)) >= 0:
@@ -316,15 +319,15 @@ class Ledger:
         return found
 
     def lacks_feature(self, schemas: SchemaTable, slots: Ints) -> bool:
-        """Say whether one of a payload's metrics neither draws on a feature that is known here, nor has its grants."""
+        """Return whether a payload has a metric that neither draws on a known feature nor holds its grants."""
         return not self.features or not self.payload_uses(schemas, slots).is_complete
 
     def drawing(self, slot: int) -> Drawing | None:
-        """Return how a metric's events use a feature up; None if they don't."""
+        """Return how a metric's events draw on a feature; None if they don't."""
         return self.metrics.drawing.get(slot)
 
     def drawing_at(self, slot: int, time_ns: int) -> Drawing:
-        """Return `drawing` of a metric that draws, with the rate that held at an instant if that was one of the same feature."""
+        """Return `drawing` with the rate that applied at `time_ns`, if the metric drew on the same feature then."""
         present = self.metrics.drawing[slot]
         _, place, draw = next(
             rate for rate in reversed(self.metrics.draws[slot].rates) if rate[0] <= max(time_ns, 0)
@@ -332,27 +335,32 @@ class Ledger:
         return present._replace(draw=draw) if place == present.place and draw is not None else present
 
     def holder_of(self, slot: int) -> int:
-        """Return the feature whose grants are a metric's events, -1 for another metric."""
+        """Return the index of the feature whose grants a metric holds; -1 for any other metric."""
         return self.metrics.holders.get(slot, -1)
 
     def standing(self, account: int, place: int, append_ns: int, time_ns: int) -> Standing:
-        """Return what an account has of a feature for an event of some time."""
+        """Return what an account has left of a feature for an event at `time_ns` that is stored at `append_ns`."""
         self.feature_rows.move_to(append_ns)
-        core.read_balance(self.tables.native, account, place, append_ns, self._room)
-        left, resets_ns, over, overage_max = self._room.tolist()
+        core.read_balance(self.tables.native, account, place, append_ns, self._balance_buffer)
+        left, resets_ns, over, overage_max = self._balance_buffer.tolist()
+        # the event is late, or a window has ended and no event has renewed its row
         if append_ns < resets_ns and append_ns <= time_ns:
             found = Standing(left, resets_ns, over, overage_max)
-        else:  # a window is over, and no event has begun the next one; or the event is late
+        else:
             tracks_usage = self.features[place].tracking_uids is not None
             found = standing_of(
                 self.balances(account, place, append_ns), append_ns, time_ns, tracks_usage=tracks_usage
             )
-        return self._with_held(found, account, place, append_ns, time_ns) if self.reservations else found
+        return (
+            self._with_reservations(found, account, place, append_ns, time_ns) if self.reservations else found
+        )
 
-    def _with_held(self, found: Standing, account: int, place: int, append_ns: int, time_ns: int) -> Standing:
-        """Add an account's reservations to its standing.
+    def _with_reservations(
+        self, found: Standing, account: int, place: int, append_ns: int, time_ns: int
+    ) -> Standing:
+        """Add an account's reservations to its balance.
 
-        A late event competes with them for amounts that have ended.
+        A late event competes with the reservations that were made from the same ended windows.
         """
         held = reserved = self.reservations.total(account, place, append_ns)
         if not reserved:
@@ -367,30 +375,33 @@ class Ledger:
     def standings(
         self, accounts: npt.NDArray[np.uint64], places: Ints, append_ns: int
     ) -> list[Standing | None]:
-        """Return `standing` for events of the present, by one call of the core; None where `standing` has to work it out."""
+        """Return `standing` for many events that aren't late, with one call of the core.
+
+        An entry is None if the account's window has ended. The caller must then call `standing`.
+        """
         self.feature_rows.move_to(append_ns)
-        rooms = np.zeros((len(places), 4), np.int64)
-        core.read_balances(self.tables.native, accounts, places, len(places), append_ns, rooms)
+        buffers = np.zeros((len(places), 4), np.int64)
+        core.read_balances(self.tables.native, accounts, places, len(places), append_ns, buffers)
         found = [
             Standing(left, resets_ns, over, most) if append_ns < resets_ns else None
-            for left, resets_ns, over, most in rooms.tolist()
+            for left, resets_ns, over, most in buffers.tolist()
         ]
         if self.reservations:
             for at, (account, place, one) in enumerate(
                 zip(accounts.tolist(), places.tolist(), found, strict=True)
             ):
                 if one is not None:
-                    found[at] = self._with_held(one, account, place, append_ns, append_ns)
+                    found[at] = self._with_reservations(one, account, place, append_ns, append_ns)
         return found
 
     def balances(self, account: int, place: int, now_ns: int) -> list[Balance]:
-        """Return what an account has of a feature at an instant, which is not before the last record."""
+        """Return the balance of each of an account's grants at `now_ns`, which is not before the last record."""
         return balances_of(
             map(self.tables.grant, self.tables.chain(account, place)), self.windows(account, place), now_ns
         )
 
     def renewal(self, account: int, place: int, now_ns: int) -> int:
-        """Return `renewal_of` for an account, such as the end of its trial or the start of its next plan."""
+        """Return when an account next gets another usable grant, as when a trial ends or a plan starts."""
         grants = map(self.tables.grant, self.tables.chain(account, place))
         if any(
             now_ns < int(grant[edge]) < TIME_END_NS
@@ -423,11 +434,11 @@ class Ledger:
         )
 
     def may_inherit(self, account: int, place: int, plan: PlanGrant) -> bool:
-        """Return whether it takes a replay to know what the first window of a plan grant begins with."""
+        """Return whether a replay is needed to find what the first window of a plan grant inherits."""
         return self.has_usage(account, place) or (plan.resumes_rollover and place in self.versions.beginnings)
 
     def has_usage(self, account: int, place: int) -> bool:
-        """Return whether a recount of an account, which has some row of the feature, may find usage."""
+        """Return whether a recount of an account may find usage. The account must have a chain."""
         beginning, first = (
             self.versions.beginnings.get(place),
             core.first_grant(self.tables.native, account, place),
@@ -439,45 +450,48 @@ class Ledger:
         )
 
     def settled_instants(self, account: int, place: int) -> list[int]:
-        """Return the bounds that make the instant of each `Settled` an interval."""
+        """Return the start and the end of the one-nanosecond interval of each `Settled` note's usage."""
         instants = [one.used_ns for one in self.notes.of(account, place, Settled)]
         return [one + after for one in (*self.shed.of(account, place).settled, *instants) for after in (0, 1)]
 
     def plan_grants(self, account: int, place: int) -> dict[int, PlanGrant]:
-        """Return by key the grants of a feature that follow from an account's subscriptions."""
+        """Return an account's plan grants of a feature, by key."""
         return grants_of(
             self.subscriptions.of(account), self.subscriptions.plans, self.features[place].uid, self.terms_ns
         )
 
     def month_of(self, account: int, place: int, time_ns: int) -> Period:
-        """Return an account's month that has an instant, as the books of a feature have it."""
+        """Return an account's billing month that contains `time_ns`.
+
+        Before the account's first billing day, that is the calendar month in the feature's time zone.
+        """
         return self.billings.months_of(account).month_at(
             time_ns, partial(month_of, zone=self.features[place].zone)
         )
 
     def months_of(self, first: int) -> Iterator[tuple[int, int, int, int, int]]:
-        """Yield the months that the tables have of the chain that a grant begins, as `ended_months.Month`."""
+        """Yield a chain's months from the tables, as `Month` tuples. `first` is the row of its first grant."""
         row = int(self.tables.side_row(first)["month"]) - 1
         while row >= 0:
             _, start_ns, end_ns, included, over, hard, _, _, _, following = self.tables.months[row].item()
-            if start_ns < end_ns:  # else a billing day has replaced the month
+            if start_ns < end_ns:  # an empty range: a new billing day has replaced the month
                 yield start_ns, end_ns, number_of(included), number_of(over), hard
             row = following - 1
 
     @property
     def has_work(self) -> bool:
-        """Whether the leader may have postings or recounts to write. There is a feature."""
+        """Whether the leader may have pending events or recounts to write. The ledger must have a feature."""
         return bool(self.pending_events or self.tables.counters.item(LedgerCounters.HAS_STALE))
 
     def is_stale(self, account: int, place: int) -> bool:
-        """Return whether the recount of an account's feature is due."""
+        """Return whether an account's feature needs a recount."""
         first = core.first_grant(self.tables.native, account, place)
         return (
             first >= 0 and place in self.versions.beginnings and bool(self.tables.side_row(first)["is_stale"])
         )
 
     def stale(self) -> list[tuple[int, int]]:
-        """Return all accounts whose recounts are due, each with the place of the feature."""
+        """Return the account and the feature index of each chain that needs a recount."""
         if not self.features or not self.tables.counters[LedgerCounters.HAS_STALE]:
             return []
         grants = self.tables.grants[np.flatnonzero(self.tables.side_row_field("is_stale"))]
@@ -495,13 +509,13 @@ class Ledger:
         *,
         adds: bool = True,
     ) -> GrantEvents:
-        """Return the accepted events of a payload's grants metrics; `adds` as for `read_grants`."""
+        """Return the accepted events of a payload's grants metrics. `read_grants` explains `adds`."""
         return read_grants(
             data, columns, slots, verdicts, self.metrics.holders, self.features, append_ns, adds=adds
         )
 
     def judge_new(self, data: Bytes, columns: Ints, found: GrantEvents, verdicts: Bytes) -> None:
-        """Refuse events that make grants without an id or an amount, or that an account has already."""
+        """Set the verdicts of events that create a grant without an id or an amount, or with a known id."""
         new = found.pattern_of >= 0
         events, pattern_of = found.events[new], found.pattern_of[new]
         core.judge_grants(
@@ -509,11 +523,11 @@ class Ledger:
         )
 
     def needs_raw_events(self, account: int, place: int, starts_ns: int) -> bool:
-        """Return whether the recount for a grant that starts at an instant would have to measure the usage of that time."""
+        """Return whether a grant that starts at `starts_ns` would make the recount read raw events."""
         if starts_ns < min(self.unmeasured_ns(place), self.measured_ns(account, place) or TIME_END_NS):
             return True
         shed = self.shed.of(account, place)
-        # The judge reads no shed row. It only knows that none spans the start of a month.
+        # The judge can't read shed rows. It knows only that no row spans the start of a billing month.
         if shed.first_ns < starts_ns <= shed.last_ns:
             return self.month_of(account, place, starts_ns).start_ns != starts_ns
         first = core.first_grant(self.tables.native, account, place)
@@ -522,23 +536,24 @@ class Ledger:
         )
 
     def find(self, account: int, place: int, key: npt.NDArray[np.uint64]) -> int:
-        """Return the row of a grant, -1 if the account has none with this key."""
+        """Return the row of an account's grant with a key from `key_of`; -1 if there is none."""
         grants = self.tables.grants
         return next(
             (row for row in self.tables.chain(account, place) if (grants[row]["id"] == key).all()), -1
         )
 
     def first_grant_offset(self, account: int) -> int | None:
-        """Return the offset of the first event that has made a grant for an account, also of a deleted feature."""
+        """Return the offset of the first event that created a grant for an account, of any feature; or None."""
         rows = [row for place in range(len(self.features)) for row in self.tables.chain(account, place)]
         if not rows:
             return None
         grants = self.tables.grants[rows]
-        # No event makes a default allowance, which has no id, or a plan's grant, whose offset is negative.
+        # Skip the rows that no event created: a default allowance has no id, and a plan grant's offset is
+        # negative.
         offsets = grants["offset"][grants["id"].any(axis=1) & (grants["offset"] >= 0)]
         return int(offsets.min()) if len(offsets) else None
 
-    # ------------------------------------------------------------ taking records in
+    # ------------------------------------------------------------ applying records
 
     def apply(
         self,
@@ -551,14 +566,14 @@ class Ledger:
         *,
         version: int = VERSION,
     ) -> None:
-        """Take an event batch of the log: its accepted events make grants, use them up, or void events that did.
+        """Apply an event batch: its accepted events create grants, draw on them, or void earlier events.
 
-        `version` is that of the log's rules there: see `fold.rules`.
+        `version` is the version of the log's rules at the batch's offset (`fold.rules`).
         """
         batches.apply_batch(self, data, columns, schemas, verdicts, base_offset, append_ns, version=version)
 
     def apply_change(self, change: LedgerChange, offset: int, append_ns: int) -> None:
-        """Take the LEDGER record at an offset."""
+        """Apply the LEDGER record at `offset`."""
         self.feature_rows.move_to(append_ns)
         if isinstance(change, SetBilling):
             billing_records.set_billing(self, change, offset, append_ns)
@@ -566,7 +581,7 @@ class Ledger:
             subscription_records.apply_subscriptions(self, change, offset, append_ns)
         elif isinstance(change, SetCaps):
             former = self.account_caps.of(change.account, change.feature)
-            if self._has_exact_caps:
+            if self._has_v13_rules:
                 self.account_caps.note_change(change, offset, append_ns)
             self.account_caps.put(change.account, change.feature, change.caps, offset)
             self.follow_caps(change.account, {change.feature})
@@ -585,14 +600,15 @@ class Ledger:
             draws.review(self, change.accounts, place, offset, append_ns)
 
     def _apply_recounts(self, change: Recount, place: int, offset: int, append_ns: int) -> None:
-        # A recount that wasn't due sheds months. It changes grants only if it has found a difference.
-        undue = {
+        # A recount of a chain that isn't stale was made to shed months. It changes grants only if it found a
+        # difference, and the alerts are then checked before the change too.
+        not_stale = {
             one.account for one in change.accounts if one.shedding and not self.is_stale(one.account, place)
         }
-        changed = [one for one in change.accounts if one.grants or one.account not in undue]
-        if undue:
+        changed = [one for one in change.accounts if one.grants or one.account not in not_stale]
+        if not_stale:
             draws.review(
-                self, [one.account for one in changed if one.account in undue], place, offset, append_ns
+                self, [one.account for one in changed if one.account in not_stale], place, offset, append_ns
             )
         for recount in change.accounts:
             apply_recount(self, place, recount, offset, append_ns)
@@ -602,16 +618,19 @@ class Ledger:
         )
 
     def apply_correction(self, step: Step, offset: int, append_ns: int) -> Charges:
-        """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
+        """Apply the correction step at `offset`. Return the changes to `Step.refunded`."""
         return voids.apply_correction(self, step, offset, append_ns)
 
     def measured_ns(self, account: int, place: int) -> int:
-        """Return from which event time on an account's usage rows have the events that were stored before a feature; 0: they have none."""
+        """Return from which event time on a chain's usage rows include events older than the feature.
+
+        Such events are added when a recount measures them. The result is 0 if the rows include none.
+        """
         first = core.first_grant(self.tables.native, account, place)
         return 0 if first < 0 else int(self.tables.side_row(first)["measured_ns"])
 
     def erase(self, accounts: list[int], offset: int, append_ns: int) -> None:
-        """End the subscriptions of the accounts that the record at an offset erases, and remove the values that caps know of them."""
+        """End the subscriptions of erased accounts, and remove their own caps and dimension values."""
         for account in accounts:
             self.account_caps.erase(account, offset)
             for place in range(len(self.features)) if self.reservations else ():
@@ -629,23 +648,23 @@ class Ledger:
             self.apply_change(SubscriptionChanges(changes), offset, append_ns)
 
     def make_stale(self, first: int, offset: int) -> None:
-        """Make the recount of the chain that a grant begins due, and urgent."""
+        """Flag a chain for an urgent recount. `first` is the row of the chain's first grant."""
         self.tables.make_stale(offset, np.array([first], np.int64))
         self.urgent[int(self.tables.grants[first]["account"]), int(self.tables.grants[first]["feature"])] = (
             None
         )
 
-    # ------------------------------------------------------------ committed records, and lost leaderships
+    # ------------------------------------------------------------ commit and rollback
 
     @property
     def change_bytes(self) -> int:
-        """The memory of the rows that are saved until their records are folded."""
+        """The memory use of the undo logs, which are kept until their records are folded."""
         if not self.feature_log:
             return 0
         return self.tables.change_bytes + (0 if self.caps is None else self.caps.counts.change_bytes)
 
     def commit(self, end_offset: int, append_ns: int) -> None:
-        """Forget the rows as they were before the committed records below an offset; the last one was appended at `append_ns`."""
+        """Trim the undo logs below `end_offset`. The last committed record was appended at `append_ns`."""
         self.subscriptions.commit(end_offset)
         self.shed.commit(end_offset)
         self.notes.commit(end_offset)
@@ -658,7 +677,7 @@ class Ledger:
             self.pending_events.commit(end_offset)
 
     def roll_back(self, applied: int) -> None:
-        """Take back the changes of the records from an offset on."""
+        """Undo the changes of the records from an offset on, as after a lost leadership."""
         self.billings.roll_back(applied)
         self.subscriptions.roll_back(applied)
         self.account_caps.roll_back(applied)
@@ -677,5 +696,5 @@ class Ledger:
         self.notes.roll_back(applied)
         self.shed.roll_back(applied)
         self.urgent = {}
-        self._use_features()
+        self._refresh_features()
         self.openings = self.openings.only([self.place_of(uid) for uid in self.beginnings])

@@ -1,6 +1,7 @@
-"""Caps: limits on how fast an account, or one of its members, uses a feature.
+"""Caps: limits on how much an account, or each value of a dimension, may use of a feature in a window.
 
-sources   which caps hold for an account
-counter   judges and counts usage
-tables    the caps as rows for the core; `counts` holds what was counted
+- `sources` finds the caps that apply to an account.
+- `counter` judges takes by the caps, and counts usage.
+- `tables` encodes caps for the core, where an encoded cap is called a **rule**.
+- `counts` stores the counts.
 """

@@ -25,41 +25,45 @@ from tallymark_store.ledger.storage.pending_events import CAP
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 from tallymark_store.ledger.storage.tables import Tables
 
-_NEED_RULES, _NEED_ROOM, _REFUSED = 1, 2, 3  # as in the core, like the reasons and the request
+# The results of the core's cap functions. `_REASONS` and `_pack_request` mirror the core as well.
+_NEED_RULES, _NEED_CAPACITY, _REFUSED = 1, 2, 3
 _REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing", "late", "values")
-_request: Final = struct.Struct("<Q7q").pack
-_NOBODY: Final = -1
-OF_LOAD: Final = -1  # the offset of usage that a load has brought
-_SETS_MIN: Final = 10_000  # rules below which none is dropped
-_REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024  # of replaced caps, below which no rule is dropped
+_pack_request: Final = struct.Struct("<Q7q").pack
+_NO_ACCOUNT: Final = -1
+OF_LOAD: Final = -1  # stands for the offset of an event that came in a load
+_REBUILD_RULES_MIN: Final = (
+    10_000  # with fewer rules, the encoded rules are never rebuilt to drop unused ones
+)
+# With fewer bytes of replaced caps, the encoded rules aren't rebuilt to drop them.
+_REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024
 
 
 class ChangedUse(NamedTuple):
-    """A change of what a stored event uses of a feature."""
+    """A change in the cost of a stored event, by a void, a correction or a reverted load."""
 
     account: int
-    place: int  # of the feature
-    cost: int  # below 0: the event uses less
+    place: int
+    cost: int  # the difference; negative if the event now costs less
     time_ns: int
     stored_ns: int
-    offset: int  # of the event; OF_LOAD
-    properties: bytes = b""  # encoded
+    offset: int  # of the event, or OF_LOAD
+    properties: bytes = b""  # the event's encoded properties
 
 
 class Caps:
-    """The caps of one ledger, which has some cap.
+    """Judges and counts usage by the caps of one ledger. It exists only once there is a cap.
 
     Args:
-        tables: of the ledger.
-        subscriptions: of its accounts.
-        billings: of its accounts.
-        own: the caps of single accounts.
-        salt: of the process's tables.
+        tables: the ledger's rows.
+        subscriptions: the accounts' subscriptions, whose plans may have caps.
+        billings: the accounts' billing days.
+        own: the caps that were set for single accounts.
+        salt: the process's seed for hash tables.
 
     Attributes:
-        counts: of all caps.
-        places: of the features that some account may have a cap for.
-        is_exact: whether the log's rules are those of `EXACT_CAPS` or later.
+        counts: the counts of all caps.
+        feature_indexes: the features for which any account may have a cap.
+        has_v13_rules: whether the log has reached rules version 13.
     """
 
     def __init__(
@@ -74,47 +78,47 @@ class Caps:
         self._features: Sequence[FeatureRecord] = ()
         self.is_exact = False
         self._rules = CapRules(is_exact=False)
-        self._replaced_bytes = 0  # of the accounts' own caps that were replaced since the rules were dropped
+        self._replaced_bytes = 0  # the size of the accounts' own caps replaced since `_rules` was rebuilt
         self._assigned_ns = 0  # the latest instant for which rules were assigned
-        self._rules_max = _SETS_MIN
+        self._rules_max = _REBUILD_RULES_MIN
 
-    # ------------------------------------------------------------ which caps hold
+    # ------------------------------------------------------------ which caps apply
 
     def use_features(self, features: Sequence[FeatureRecord], uids: set[int], *, is_exact: bool) -> None:
-        """Go by other features, of which those with some uids have caps, and assign every account's rules again."""
+        """Switch to new features, and invalidate every account's rules. `uids` are the features with caps."""
         self._features, self.is_exact = features, is_exact
         self.places = frozenset(
             place
             for place, one in enumerate(features)
             if one.uid in uids and one.tracking_uids and not one.deleted
         )
-        self._forget_rules()
+        self._rebuild_rules()
         for place in sorted(self.places):
             for account, caps in self._own.by_account.items():
                 if features[place].uid in caps:
                     self.forget(account, [place])
 
-    def _forget_rules(self) -> None:
+    def _rebuild_rules(self) -> None:
         self._rules = CapRules(is_exact=self.is_exact)
         self._assigned_ns = self._replaced_bytes = 0
         self.counts.state[CapState.GENERATION] += 1
         common = [
-            self._first_rule(_NOBODY, place, 0)[0] if place in self.places else -1
+            self._first_rule(_NO_ACCOUNT, place, 0)[0] if place in self.places else -1
             for place in range(len(self._features))
         ]
         self.counts.use(common=np.array(common, np.int64), **self._rules.arrays)
 
     def forget(self, account: int, places: Iterable[int]) -> None:
-        """Have an account's rules assigned again when they are next needed."""
+        """Invalidate an account's rules for some features, so that the core asks for them again."""
         for place in places:
             self._assign(account, place, 0, 0)
 
     def release(self, change: SetCaps, former: list[OwnCap], place: int, offset: int, now_ns: int) -> None:
-        """Free what an account's former caps have needed: their rules, and the counts that only its customer had."""
+        """Free what an account's replaced caps used: their rules, and counts that only a customer's cap had."""
         replaced = [one for one in former if one not in change.caps]
         self._replaced_bytes += len(msgspec.msgpack.encode(replaced)) + RULE_BYTES * len(former)
         if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):
-            self._forget_rules()
+            self._rebuild_rules()
         shapes = {digest_shape(one.cap, change.feature) for one in replaced if one.by_customer}
         if not self.is_exact or not shapes:
             return
@@ -125,7 +129,7 @@ class Caps:
             self.counts.end(rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset)
 
     def held_by(self, account: int, place: int, now_ns: int) -> list[HeldCap]:
-        """Return the caps of a feature that hold for an account."""
+        """Return the caps of a feature that apply to an account."""
         return self._caps_of(account, place, now_ns)[0]
 
     def _caps_of(self, account: int, place: int, now_ns: int) -> tuple[list[HeldCap], int]:
@@ -135,7 +139,7 @@ class Caps:
         )
 
     def _first_rule(self, account: int, place: int, now_ns: int) -> tuple[int, int]:
-        """Return where an account's rules begin, and until when they hold."""
+        """Return the index of the first of an account's rules, and until when those rules are valid."""
         held, until_ns = self._caps_of(account, place, now_ns)
         return self.first_rule_of(place, held), until_ns
 
@@ -143,18 +147,18 @@ class Caps:
         while not core.assign_caps(self.counts.native, account, place, rule, until_ns):
             self.counts.make_room()
 
-    def _serve(self, need: int, offset: int, now_ns: int) -> None:
-        """Make the rules or the room for which the core has stopped."""
+    def _serve_need(self, need: int, offset: int, now_ns: int) -> None:
+        """Supply what the core has stopped for: an account's rules, or more capacity."""
         state = self.counts.state
-        self._post_crossings(offset, now_ns)
-        if need == _NEED_ROOM:
+        self._queue_alerts(offset, now_ns)
+        if need == _NEED_CAPACITY:
             self.counts.make_room()
             return
-        if len(self._rules.held) > self._rules_max:  # drop the sets that no account has any more
-            self._rules_max = _SETS_MIN + 4 * limits.CAPS_MAX * (
+        if len(self._rules.held) > self._rules_max:  # rebuild, to drop the sets of rules that no account uses
+            self._rules_max = _REBUILD_RULES_MIN + 4 * limits.CAPS_MAX * (
                 len(self._own.by_account) + len(self._subscriptions.accounts)
             )
-            self._forget_rules()
+            self._rebuild_rules()
         account, place = state[CapState.ACCOUNT] & limits.ACCOUNT_ID_MAX, state[CapState.FEATURE]
         self._assign(account, place, *self._first_rule(account, place, now_ns))
         self._assigned_ns = now_ns
@@ -174,14 +178,14 @@ class Caps:
         checks: bool,
         counts: bool,
     ) -> CapRefusal | None:
-        """Return why the caps refuse an event, if it `checks` them.
+        """Check an event against the caps if `checks` is set, and return the refusal, if any.
 
-        Otherwise it `counts` until `end_judging`. `over` is the overage that the event adds, together with
-        that of earlier events that aren't in the log.
+        With `counts`, an event that isn't refused is counted tentatively, until `end_judging`. `over` is the
+        overage that the event adds, plus the overage of earlier events that aren't in the log yet.
         """
         if now_ns < self._assigned_ns:  # the clock was set back
-            self._forget_rules()
-        request = _request(
+            self._rebuild_rules()
+        request = _pack_request(
             account,
             place,
             min(cost, limits.VALUE_MAX),
@@ -206,15 +210,19 @@ class Caps:
                     [*filter(None, [cap.per]), *cap.where],
                     None if state[CapState.LEFT] < 0 else state[CapState.LEFT],
                 )
-            self._serve(found, TENTATIVE, now_ns)
+            self._serve_need(found, TENTATIVE, now_ns)
         return None
 
     def end_judging(self) -> None:
-        """Take back what `judge` has counted."""
+        """Undo the tentative counting of `judge`."""
         self.counts.roll_back(TENTATIVE)
 
     def read(self, account: int, place: int, held: HeldCap, now_ns: int) -> tuple[int, int, int]:
-        """Return an account's own count of a cap, when its window ends (0: none is open), and since when counts of values are running."""
+        """Return an account's count of a cap, the end of its window, and the start of the counts by value.
+
+        The end is 0 if no window is open. A count by value that began before the returned start is out of
+        date.
+        """
         rule, found = self.first_rule_of(place, [held]), np.zeros(3, np.int64)
         core.read_cap(self.counts.native, self._tables.native, rule, account, place, now_ns, found)
         used, end_ns, since_ns = found.tolist()
@@ -234,11 +242,11 @@ class Caps:
     ) -> None:
         """Count the accepted events of a record, before they draw on grants.
 
-        `settled` has ranges of events, in order, each with the properties that stand in for those which its
-        events lack.
+        `settled` lists, in order, the ranges of events that settle a reservation, each with the reservation's
+        properties. Those properties fill in for properties that the events lack.
         """
         if append_ns < self._assigned_ns:
-            self._forget_rules()
+            self._rebuild_rules()
         done, state = 0, self.counts.state
         ranges = [one for first, end, properties in settled for one in ((first, b""), (end, properties))]
         for end, others in (*ranges, (columns.item(C_EVENTS), b"")):
@@ -258,14 +266,14 @@ class Caps:
                     self.counts.native,
                 )
             ) < end:
-                self._serve(state[CapState.NEED], offset, append_ns)
+                self._serve_need(state[CapState.NEED], offset, append_ns)
         if state[CapState.CROSSINGS]:
-            self._post_crossings(offset, append_ns)
+            self._queue_alerts(offset, append_ns)
 
     def first_rule_of(self, place: int, held: Sequence[HeldCap]) -> int:
-        """Return where the rules of some caps of a feature begin.
+        """Encode some caps of a feature as rules, and return the index of the first rule.
 
-        The number holds until the next event is counted or judged.
+        The index is valid until the next event is counted or judged.
         """
         known = len(self._rules.held)
         first = self._rules.first_rule(self._features[place], held)
@@ -274,9 +282,12 @@ class Caps:
         return first
 
     def correct(self, first_rule: int, change: ChangedUse, offset: int, append_ns: int) -> None:
-        """Change what an event adds to those counts of some rules whose running windows have the event."""
+        """Apply a change in an event's cost to each count whose running window includes the event.
+
+        The counts are those of the set of rules that starts at `first_rule`.
+        """
         account, place, cost, time_ns, stored_ns, _, properties = change
-        request = _request(account, place, cost, 0, time_ns, append_ns, False, False)
+        request = _pack_request(account, place, cost, 0, time_ns, append_ns, False, False)
         while not core.correct_counts(
             self.counts.native,
             self._tables.native,
@@ -290,7 +301,7 @@ class Caps:
             self.counts.make_room()
 
     def erase(self, accounts: Sequence[int], offset: int) -> None:
-        """End the counts of erased accounts, whose values may name people."""
+        """End the counts of erased accounts, because their dimension values may be personal data."""
         rows = self.counts.rows
         self.counts.end(
             np.flatnonzero(
@@ -302,8 +313,8 @@ class Caps:
         for account in accounts:
             self.forget(account, self.places)
 
-    def _post_crossings(self, offset: int, append_ns: int) -> None:
-        """Post an alert for each threshold that counts have reached."""
+    def _queue_alerts(self, offset: int, append_ns: int) -> None:
+        """Queue an alert for each threshold that a count has reached."""
         counts, tables = self.counts, self._tables
         crossings, counts.state[CapState.CROSSINGS] = (
             counts.crossings[: counts.state[CapState.CROSSINGS]].tolist(),

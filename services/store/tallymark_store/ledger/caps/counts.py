@@ -1,4 +1,4 @@
-"""The counts of caps that the core updates, with their texts, their index and their uncommitted changes (ADR 38)."""
+"""Stores the counts of caps for the core, with their dimension values, hash index and undo log (ADR 38)."""
 
 from __future__ import annotations
 
@@ -21,42 +21,43 @@ from tallymark_store.ledger.storage.tables import with_fields
 Rows = npt.NDArray[Any]
 
 _TALLY: Final = [("since_ns", "<i8"), ("end_ns", "<i8"), ("used", "<i8")]
-# `shape` is the checksum of a `tm_shape`. A checkpoint has these rows while no count has a digest.
-_EARLIER_COUNT: Final = np.dtype([("account", "<u8"), *_TALLY, ("shape", "<u4"), ("text", "<u4")])
-COUNT: Final = np.dtype([*_EARLIER_COUNT.descr, ("lo", "<i8"), ("hi", "<i8")])
-_CHANGE: Final = np.dtype([("offset", "<i8"), ("row", "<i8"), *_TALLY])
+# A count as releases before rules version 13 have it, with only a checksum of the shape. Checkpoints keep
+# this form as long as no count has a shape's digest in "lo" and "hi".
+_LEGACY_COUNT: Final = np.dtype([("account", "<u8"), *_TALLY, ("shape", "<u4"), ("text", "<u4")])
+COUNT: Final = np.dtype([*_LEGACY_COUNT.descr, ("lo", "<i8"), ("hi", "<i8")])
+_UNDO_ENTRY: Final = np.dtype([("offset", "<i8"), ("row", "<i8"), *_TALLY])
 _TALLY_FIELDS: Final = [name for name, _ in _TALLY]
-TEXT_SHARED, TEXT_VALUES, TEXT_ASSIGNED = range(2**32 - 3, 2**32)  # as in the core
-TENTATIVE: Final = 2**63 - 1  # the offset of counts that no record has yet
+# Values of a count's "text" that point to no dimension value. The core's header explains them.
+TEXT_SHARED, TEXT_VALUES, TEXT_ASSIGNED = range(2**32 - 3, 2**32)
+TENTATIVE: Final = 2**63 - 1  # the offset in the undo log of what is counted only while a payload is judged
 
-_SWEEP_NS: Final = 60 * SECOND_NS
-_SWEPT_MIN: Final = 1_024  # counts below which no sweep is worth its time
-# An account's caps: of each plan and its overrides; of the feature, the default plan, the account and the
-# customer.
-_HELD_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4)
-_SPARE: Final = (
-    2 * _HELD_MAX + limits.CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX
-)  # counts that one event may change
+_SWEEP_INTERVAL_NS: Final = 60 * SECOND_NS
+_SWEEP_GROWTH_MIN: Final = 1_024  # growth by fewer counts triggers no early sweep
+# The most caps that can apply to an account: those of each plan and its overrides, and those of the feature,
+# the default plan, the account and the customer.
+_EFFECTIVE_CAPS_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4)
+# The most counts that one event can change.
+_EVENT_COUNTS_MAX: Final = 2 * _EFFECTIVE_CAPS_MAX + limits.CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX
 
 
 def kept(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
-    """Return a copy of some counts, with texts of their own."""
+    """Return a compact copy of the counts in `rows`, and of their dimension values."""
     own, own_texts = np.empty(len(rows), COUNT), np.empty(len(texts), np.uint8)
     return own, own_texts[: core.copy_counts(counts, texts, rows, len(rows), own, own_texts)].copy()
 
 
 def stored(counts: Rows) -> Rows:
-    """Return counts as a checkpoint has them: a replica of an earlier release may have to read it."""
-    return counts if counts["lo"].any() or counts["hi"].any() else with_fields(counts, _EARLIER_COUNT)
+    """Return counts in their form for a checkpoint, which a replica of an earlier release may have to read."""
+    return counts if counts["lo"].any() or counts["hi"].any() else with_fields(counts, _LEGACY_COUNT)
 
 
 def loaded(counts: Rows, texts: Bytes) -> Rows:
     """Return the counts of a checkpoint. Raises ValueError."""
-    if counts.dtype not in {COUNT, _EARLIER_COUNT}:
+    if counts.dtype not in {COUNT, _LEGACY_COUNT}:
         raise ValueError("the counts have other fields")
-    places = counts["text"][counts["text"] < TEXT_SHARED].astype(np.int64)
-    if (places + 2 > len(texts)).any() or (
-        places + 2 + texts[places] + 256 * texts[places + 1].astype(np.int64) > len(texts)
+    starts = counts["text"][counts["text"] < TEXT_SHARED].astype(np.int64)
+    if (starts + 2 > len(texts)).any() or (
+        starts + 2 + texts[starts] + 256 * texts[starts + 1].astype(np.int64) > len(texts)
     ).any():
         raise ValueError("a count refers to a missing text")
     return with_fields(counts, COUNT)
@@ -74,16 +75,18 @@ class Counts:
     """The counts of one ledger.
 
     Attributes:
-        state: `layouts.CapState`.
-        crossings: `layouts.Crossing` rows, as many as the state says.
+        state: sizes and results that Python shares with the core, indexed by `CapState`.
+        crossings: the alert thresholds that counts have just reached, as `Crossing` rows.
     """
 
     def __init__(self, salt: int) -> None:
         self._state = Found(CapState.WORDS)
         self.state = self._state.words
-        self.crossings: Ints = np.zeros((_HELD_MAX * limits.FEATURE_THRESHOLDS_MAX, Crossing.WORDS), np.int64)
-        self._changes = np.zeros(2 * _SPARE, _CHANGE)
-        self._others: dict[str, Any] = {"seed": salt}
+        self.crossings: Ints = np.zeros(
+            (_EFFECTIVE_CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX, Crossing.WORDS), np.int64
+        )
+        self._undo_log = np.zeros(2 * _EVENT_COUNTS_MAX, _UNDO_ENTRY)
+        self._extra_fields: dict[str, Any] = {"seed": salt}
         self._native: Structure | None = None
         self._sweep_ns = 0
         self.fill(np.zeros(0, COUNT), np.zeros(0, np.uint8))
@@ -96,7 +99,7 @@ class Counts:
         self._counts.fill(counts)
         self._texts.fill(texts)
         self.state[CapState.COUNTS], self.state[CapState.TEXT_BYTES] = len(counts), len(texts)
-        self._swept = len(counts)
+        self._count_at_sweep = len(counts)
         row = 0
         while row < len(counts):
             self.make_room()
@@ -105,12 +108,12 @@ class Counts:
 
     @property
     def rows(self) -> Rows:
-        """All counts, also those whose windows are over."""
+        """All counts, including those whose windows have ended."""
         return self._counts.array[: self.state[CapState.COUNTS]]
 
     @property
     def texts(self) -> Bytes:
-        """The values of the counts, each after two bytes with its length."""
+        """The dimension values of the counts, each prefixed with its length in two bytes."""
         return self._texts.array[: self.state[CapState.TEXT_BYTES]]
 
     @property
@@ -119,35 +122,35 @@ class Counts:
         return self.rows.nbytes + self.texts.nbytes + self._index.memory_bytes
 
     def value_of(self, row: int) -> str | None:
-        """Return the value of the dimension that a count is for; None for any other count."""
-        place, texts = int(self.rows["text"][row]), self._texts.array
-        if place >= TEXT_SHARED:
+        """Return the dimension value that a count belongs to; None if the count isn't for one value."""
+        start, texts = int(self.rows["text"][row]), self._texts.array
+        if start >= TEXT_SHARED:
             return None
         return (
-            texts[place + 2 : place + 2 + int(texts[place]) + 256 * int(texts[place + 1])].tobytes().decode()
+            texts[start + 2 : start + 2 + int(texts[start]) + 256 * int(texts[start + 1])].tobytes().decode()
         )
 
     def with_value(self, rows: Ints, value: str) -> Ints:
-        """Return the positions of those of some rows whose counts are for a value."""
+        """Return the positions in `rows` of the counts that belong to a dimension value."""
         wanted = value.encode(errors="replace")
-        found, places = np.arange(len(rows)), self.rows["text"][rows].astype(np.int64)
+        found, starts = np.arange(len(rows)), self.rows["text"][rows].astype(np.int64)
         for at, byte in enumerate(len(wanted).to_bytes(2, "little") + wanted):
-            found = found[self.texts[places[found] + at] == byte]
+            found = found[self.texts[starts[found] + at] == byte]
         return found
 
     def use(self, **others: Any) -> None:
-        """Have the core go by other rules; the names are those of its struct."""
-        self._others |= others
+        """Set fields of the core's `tm_caps` that other objects own, such as the rules."""
+        self._extra_fields |= others
         self._native = None
 
     @property
     def native(self) -> Structure:
-        """The caps for the core, which may lack room."""
+        """The core's `tm_caps`, which may lack the capacity for another event."""
         if self._native is None:
             arrays = {
                 "counts": self._counts.array,
                 "texts": self._texts.array,
-                "changes": self._changes,
+                "changes": self._undo_log,
                 "crossings": self.crossings,
             }
             self._native = core.structures["caps"](
@@ -155,28 +158,30 @@ class Counts:
                 **{f"{name}_capacity": len(rows) for name, rows in arrays.items()},
                 index=(self._index.table, self._index.shards),
                 state=self._state.array,
-                **self._others,
+                **self._extra_fields,
             )
         return self._native
 
     def make_room(self) -> None:
-        """Make room for one more event, but for its crossings."""
+        """Ensure the capacity to count one more event. `crossings` doesn't grow."""
         state, self._native = self.state, None
         self._index.make_room()
-        self._counts.ensure(state[CapState.COUNTS] + _SPARE)
-        self._texts.ensure(state[CapState.TEXT_BYTES] + _SPARE * (2 + limits.PROPERTY_VALUE_BYTES_MAX))
-        if state[CapState.CHANGES] + _SPARE > len(self._changes):
-            self._changes = np.concatenate([self._changes, np.zeros_like(self._changes)])
+        self._counts.ensure(state[CapState.COUNTS] + _EVENT_COUNTS_MAX)
+        self._texts.ensure(
+            state[CapState.TEXT_BYTES] + _EVENT_COUNTS_MAX * (2 + limits.PROPERTY_VALUE_BYTES_MAX)
+        )
+        if state[CapState.CHANGES] + _EVENT_COUNTS_MAX > len(self._undo_log):
+            self._undo_log = np.concatenate([self._undo_log, np.zeros_like(self._undo_log)])
 
     def end(self, rows: Ints, offset: int) -> None:
         """End the windows of some counts, by the record at an offset."""
         first = self.state[CapState.CHANGES]
-        if first + len(rows) > len(self._changes):
-            self._changes, self._native = (
-                np.concatenate([self._changes, np.zeros(len(rows) + _SPARE, _CHANGE)]),
+        if first + len(rows) > len(self._undo_log):
+            self._undo_log, self._native = (
+                np.concatenate([self._undo_log, np.zeros(len(rows) + _EVENT_COUNTS_MAX, _UNDO_ENTRY)]),
                 None,
             )
-        changes = self._changes[first : first + len(rows)]
+        changes = self._undo_log[first : first + len(rows)]
         changes["offset"], changes["row"], changes[_TALLY_FIELDS] = (
             offset,
             rows,
@@ -186,47 +191,53 @@ class Counts:
         self.rows["end_ns"][rows] = 0
 
     def sweep_soon(self) -> None:
-        """Have the next committed record remove every count whose window is over, however few they are."""
-        self._sweep_ns = self._swept = 0
+        """Make the next `commit` remove every count whose window has ended, however few there are."""
+        self._sweep_ns = self._count_at_sweep = 0
 
     @property
     def change_bytes(self) -> int:
-        """The memory of the tallies that are saved for a rollback."""
-        return self.state[CapState.CHANGES] * _CHANGE.itemsize
+        """The memory use of the undo log."""
+        return self.state[CapState.CHANGES] * _UNDO_ENTRY.itemsize
 
     def roll_back(self, offset: int) -> None:
-        """Take back what the records from an offset on have counted."""
+        """Undo the counting of the records from `offset` on."""
         core.roll_back_counts(self.native, offset)
 
     def commit(self, end_offset: int, append_ns: int) -> None:
-        """Forget the changes below an offset, which are committed; and now and then the counts whose windows were over by then."""
+        """Trim the undo log below `end_offset`, and occasionally remove the counts of ended windows."""
         state = self.state
-        if (count := state[CapState.CHANGES]) > _SPARE:
-            done = bisect_left(self._changes["offset"], end_offset, hi=count)
+        if (count := state[CapState.CHANGES]) > _EVENT_COUNTS_MAX:
+            done = bisect_left(self._undo_log["offset"], end_offset, hi=count)
             if 4 * done >= 3 * count:
-                self._changes[: count - done], state[CapState.CHANGES] = (
-                    self._changes[done:count],
+                self._undo_log[: count - done], state[CapState.CHANGES] = (
+                    self._undo_log[done:count],
                     count - done,
                 )
-        if append_ns >= self._sweep_ns or state[CapState.COUNTS] > 2 * self._swept + _SWEPT_MIN:
+        if (
+            append_ns >= self._sweep_ns
+            or state[CapState.COUNTS] > 2 * self._count_at_sweep + _SWEEP_GROWTH_MIN
+        ):
             self._sweep(end_offset, append_ns)
 
     def _sweep(self, end_offset: int, append_ns: int) -> None:
-        changes = self._changes[: self.state[CapState.CHANGES]]
+        changes = self._undo_log[: self.state[CapState.CHANGES]]
         changes = changes[changes["offset"] >= end_offset]
         is_kept = self.rows["end_ns"] > append_ns
         is_kept[changes["row"]] = True
-        has_ended_values = not self._swept and not is_kept.all()
-        self._sweep_ns, self._swept = append_ns + _SWEEP_NS, len(is_kept)
+        has_ended_values = not self._count_at_sweep and not is_kept.all()
+        self._sweep_ns, self._count_at_sweep = append_ns + _SWEEP_INTERVAL_NS, len(is_kept)
         if has_ended_values or 4 * np.count_nonzero(is_kept) < 3 * len(is_kept):
             changes["row"] = is_kept.cumsum()[changes["row"]] - 1
-            self._changes = np.concatenate([changes, np.zeros(2 * _SPARE, _CHANGE)])
+            self._undo_log = np.concatenate([changes, np.zeros(2 * _EVENT_COUNTS_MAX, _UNDO_ENTRY)])
             self.state[CapState.CHANGES] = len(changes)
             self.fill(*kept(self.rows, self.texts, np.flatnonzero(is_kept)))
 
     def earlier(self, applied: int, last_ns: int) -> tuple[Rows, Bytes]:
-        """Return the running counts as of the folded offset, whose last record was appended at `last_ns`, and their texts."""
-        changes, counts = self._changes[: self.state[CapState.CHANGES]], self.rows.copy()
+        """Return the running counts and their dimension values as of the folded offset.
+
+        `last_ns` is the append time of the last folded record.
+        """
+        changes, counts = self._undo_log[: self.state[CapState.CHANGES]], self.rows.copy()
         changes = changes[changes["offset"] >= applied]
         rows, firsts = np.unique(changes["row"], return_index=True)
         for name in _TALLY_FIELDS:

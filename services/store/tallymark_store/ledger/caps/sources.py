@@ -1,4 +1,4 @@
-"""Which caps hold for an account: those of the feature, of its plans, of the account, and of its customer (ADR 38)."""
+"""Finds the caps that apply to an account: the feature's, its plans', its own and its customer's (ADR 38)."""
 
 from __future__ import annotations
 
@@ -22,21 +22,24 @@ from tallymark_store.ledger.rules.plan_grants import Plans
 from tallymark_store.ledger.rules.terms import Calendar
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 
-OwnCaps = Mapping[int, list[OwnCap]]  # of one account, by the uid of a feature; replaced, and never changed
+OwnCaps = Mapping[int, list[OwnCap]]  # one account's own caps by feature uid; never changed in place
 _NONE: Final[OwnCaps] = {}
 
 
 class HeldCap(NamedTuple):
-    """A cap that holds for an account."""
+    """A cap that applies to an account, and where it comes from."""
 
     cap: Cap
     source: CapSource
     expires_ns: int = 0
-    month: PlanMonth | None = None  # of a monthly cap that follows a subscription
+    month: PlanMonth | None = None  # set for a monthly cap that counts in a subscription's months
 
 
 class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the alerts of one count are about. An alert's row has only the label's number."""
+    """The account, cap and dimension value that a cap's alert is about.
+
+    A pending event has fixed fields, so it refers to the label by a number.
+    """
 
     offset: int  # of the first record with such an alert
     account: int
@@ -44,22 +47,20 @@ class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: str | None
 
 
-CustomerLabels = Mapping[int, Label]  # of one account, the last used at the end; replaced, and never changed
+# One account's labels for its customer's caps, the most recently used last. Never changed in place.
+CustomerLabels = Mapping[int, Label]
 _NO_LABELS: Final[CustomerLabels] = {}
-_OF_CUSTOMER: Final = 1 << 62  # this bit marks the number of a customer's label
-_EARLIER_PARTS: Final = 2  # of `_Stored`, which a replica of an earlier release encodes
-_FORGOTTEN: Final = "(customer)"  # stands for the code of a customer's cap once its label is dropped
+_CUSTOMER_BIT: Final = 1 << 62  # this bit marks the number of a customer's label
+_LEGACY_PARTS: Final = 2  # the fields of `_Stored` that releases before rules version 13 know
+_EVICTED_CAP_CODE: Final = "(customer)"  # replaces the code of a customer's cap whose label was evicted
 
 
 class ReplacedCaps(msgspec.Struct, frozen=True, tag="caps", array_like=True, gc=False):
-    """The caps of a feature that an account, or its customer, had before a record.
-
-    They lack their amounts.
-    """
+    """The caps that an account or its customer had before a record replaced them, without their amounts."""
 
     offset: int  # of the record
     append_ns: int
-    feature: int  # its uid
+    feature: int  # the feature's uid
     by_customer: bool
     caps: list[OwnCap]
 
@@ -67,22 +68,22 @@ class ReplacedCaps(msgspec.Struct, frozen=True, tag="caps", array_like=True, gc=
 class ReplacedPhases(msgspec.Struct, frozen=True, tag="phases", array_like=True, gc=False):
     """The phases that a backdated change has replaced.
 
-    Their caps have counted the events before its record.
+    The events before the change's record were counted by the caps of these phases.
     """
 
     offset: int  # of the record
     append_ns: int
     group: str
     from_ns: int
-    phases: list[Phase]  # that began at `from_ns` or later
+    phases: list[Phase]  # those that began at `from_ns` or later
 
 
 CapHistory = tuple[ReplacedCaps | ReplacedPhases, ...]  # of one account, by offset
-WINDOW_NS_MAX: Final = 32 * DAY_NS  # no running window has an event that was stored longer ago
-# Entries of a history for each feature, of the account and of its customer. An older event goes by the oldest
-# entry.
+WINDOW_NS_MAX: Final = 32 * DAY_NS  # an upper bound on the length of a cap's window
+# The most `ReplacedCaps` that are kept for a feature, by `by_customer`. An event that is older than all of
+# them is corrected by the oldest entry.
 _HISTORY_MAX: Final = {False: 32, True: 4}
-_REPLACED_PHASES_MAX: Final = 32  # entries of a history
+_REPLACED_PHASES_MAX: Final = 32  # in one account's history
 
 
 class _Stored(msgspec.Struct, array_like=True):
@@ -92,36 +93,36 @@ class _Stored(msgspec.Struct, array_like=True):
     histories: dict[int, CapHistory] = {}
 
 
-class _Former(NamedTuple):
-    """What an account had before an uncommitted record."""
+class _UndoEntry(NamedTuple):
+    """An entry of the undo log: an account's state before an uncommitted record changed it."""
 
     offset: int
     account: int
     own: OwnCaps
     customer_labels: CustomerLabels
-    labels: dict[int, Label]  # that the record has changed
+    labels: dict[int, Label]  # only the labels that the record changed
     history: CapHistory
 
 
 class AccountCaps:
-    """The caps of single accounts, and the labels of alerts.
+    """The caps that were set for single accounts, their recent history, and the labels of caps' alerts.
 
     Attributes:
-        by_account: their own caps.
+        by_account: each account's own caps.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
-        """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
         stored = msgspec.msgpack.decode(encoded, type=_Stored) if encoded else _Stored({}, {})
         self.by_account: dict[int, OwnCaps] = dict(stored.own)
         self._labels = stored.labels  # by number
         self._customer_labels: dict[int, CustomerLabels] = dict(stored.customer_labels)  # by account
         self._histories = stored.histories  # by account
-        self._undo: list[_Former] = []
+        self._undo_log: list[_UndoEntry] = []
 
     @property
     def memory_bytes(self) -> int:
-        """About the memory of the caps, their labels and their histories."""
+        """The approximate memory use of the caps, their labels and their histories."""
         return 700 * (len(self.by_account) + len(self._customer_labels) + len(self._histories)) + 200 * len(
             self._labels
         )
@@ -132,11 +133,14 @@ class AccountCaps:
         return bool(self._labels or self._customer_labels)
 
     def of(self, account: int, uid: int) -> list[OwnCap]:
-        """Return an account's own caps of a feature, also those that have expired."""
+        """Return an account's own caps of a feature, including expired ones."""
         return self.by_account.get(account, _NONE).get(uid, [])
 
     def at(self, account: int, uid: int, offset: int) -> list[OwnCap]:
-        """Return `of` as it was at an offset of the last `WINDOW_NS_MAX`, but for the amounts."""
+        """Return an account's own caps of a feature as of an earlier offset. Don't rely on their amounts.
+
+        The history reaches back `WINDOW_NS_MAX`.
+        """
         later = [one for one in self._replaced_caps(account) if one.feature == uid and one.offset > offset]
         present = self.of(account, uid)
         return [
@@ -147,7 +151,10 @@ class AccountCaps:
         ]
 
     def timelines_at(self, account: int, timelines: Timelines, offset: int) -> Timelines:
-        """Return an account's timelines as they were at an offset of the last `WINDOW_NS_MAX`, as far as caps differed."""
+        """Return an account's timelines as of an earlier offset, undoing backdated changes that affect caps.
+
+        The history reaches back `WINDOW_NS_MAX`.
+        """
         for one in reversed(self._histories.get(account, ())):
             if isinstance(one, ReplacedPhases) and one.offset > offset:
                 earlier = phases_before(timelines.get(one.group, ()), one.from_ns)
@@ -155,7 +162,7 @@ class AccountCaps:
         return timelines
 
     def all_of(self, account: int) -> list[Cap]:
-        """Return an account's own caps of all features, with those of its history."""
+        """Return an account's own caps of all features, including recently replaced ones."""
         former = (one.caps for one in self._replaced_caps(account))
         return [one.cap for caps in (*self.by_account.get(account, _NONE).values(), *former) for one in caps]
 
@@ -163,7 +170,10 @@ class AccountCaps:
         return [one for one in self._histories.get(account, ()) if isinstance(one, ReplacedCaps)]
 
     def note_change(self, change: SetCaps, offset: int, append_ns: int) -> None:
-        """Keep the caps that a record is about to replace, if the new ones count other usage or have other ends."""
+        """Add the caps that a record is about to replace to the history, unless only their amounts change.
+
+        Names and alert thresholds are ignored as well.
+        """
         account, uid = change.account, change.feature
         for by_customer, most in _HISTORY_MAX.items():
             old, new = (
@@ -176,42 +186,47 @@ class AccountCaps:
                     for one in self._replaced_caps(account)
                     if (one.feature, one.by_customer) == (uid, by_customer)
                 ]
-                self._note(
+                self._add_to_history(
                     account, ReplacedCaps(offset, append_ns, uid, by_customer, old), alike[: -most + 1]
                 )
 
     def note_phases(self, account: int, replaced: ReplacedPhases) -> None:
-        """Keep the phases that a record has replaced."""
+        """Add the phases that a backdated change has replaced to the history."""
         alike = [one for one in self._histories.get(account, ()) if isinstance(one, ReplacedPhases)]
-        self._note(account, replaced, alike[: -_REPLACED_PHASES_MAX + 1])
+        self._add_to_history(account, replaced, alike[: -_REPLACED_PHASES_MAX + 1])
 
-    def _note(self, account: int, entry: ReplacedCaps | ReplacedPhases, dropped: Sequence[object]) -> None:
-        self._keep(account, entry.offset)
+    def _add_to_history(
+        self, account: int, entry: ReplacedCaps | ReplacedPhases, dropped: Sequence[object]
+    ) -> None:
+        self._save_for_undo(account, entry.offset)
         recent = (
             one for one in self._histories.get(account, ()) if one.append_ns > entry.append_ns - WINDOW_NS_MAX
         )
         self._histories[account] = (*(one for one in recent if one not in dropped), entry)
 
-    def _keep(self, account: int, offset: int, labels: dict[int, Label] | None = None) -> None:
-        """Note what an account has, before the record at an offset changes it."""
-        if labels or not self._undo or self._undo[-1][:2] != (offset, account):
+    def _save_for_undo(self, account: int, offset: int, labels: dict[int, Label] | None = None) -> None:
+        """Save an account's state in the undo log, before the record at `offset` changes it."""
+        if labels or not self._undo_log or self._undo_log[-1][:2] != (offset, account):
             own, customer = (
                 self.by_account.get(account, _NONE),
                 self._customer_labels.get(account, _NO_LABELS),
             )
-            self._undo.append(
-                _Former(offset, account, own, customer, labels or {}, self._histories.get(account, ()))
+            self._undo_log.append(
+                _UndoEntry(offset, account, own, customer, labels or {}, self._histories.get(account, ()))
             )
 
     def put(self, account: int, uid: int, caps: list[OwnCap], offset: int) -> None:
         """Replace an account's own caps of a feature, by the record at an offset."""
-        self._keep(account, offset)
+        self._save_for_undo(account, offset)
         former = self.by_account.pop(account, _NONE)
         if own := {key: one for key, one in {**former, uid: caps}.items() if one}:
             self.by_account[account] = own
 
     def add_label(self, label: Label, *, is_customers: bool, is_exact: bool) -> int:
-        """Return the number of a label. Unless the log's rules are exact, it may be that of another label."""
+        """Store a label unless it is known, and return its number.
+
+        Before rules version 13, two labels whose hashes collide share a number.
+        """
         subject = msgspec.structs.astuple(label)[1:]
         digest = hashlib.blake2b(msgspec.msgpack.encode(subject), digest_size=8).digest()
         number = int.from_bytes(digest, "little") >> 2 or 1
@@ -219,30 +234,30 @@ class AccountCaps:
             self._labels.setdefault(number, label)
             return number
         labels = dict(self._customer_labels.get(label.account, _NO_LABELS)) if is_customers else self._labels
-        mark = _OF_CUSTOMER if is_customers else 0
-        while msgspec.structs.astuple(labels.setdefault(mark | number, label))[1:] != subject:
-            number = number % (_OF_CUSTOMER - 1) + 1
+        flag = _CUSTOMER_BIT if is_customers else 0
+        while msgspec.structs.astuple(labels.setdefault(flag | number, label))[1:] != subject:
+            number = number % (_CUSTOMER_BIT - 1) + 1
         if is_customers:
-            labels[mark | number] = labels.pop(mark | number)
+            labels[flag | number] = labels.pop(flag | number)
             if len(labels) > limits.CUSTOMER_LABELS_MAX:
                 del labels[next(iter(labels))]
-            self._keep(label.account, label.offset)
+            self._save_for_undo(label.account, label.offset)
             self._customer_labels[label.account] = labels
-        return mark | number
+        return flag | number
 
     def label(self, account: int, number: int) -> Label | None:
-        """Return the label that an account's alert has the number of."""
-        if not number & _OF_CUSTOMER:
+        """Return the label to which an account's alert refers by number."""
+        if not number & _CUSTOMER_BIT:
             return self._labels.get(number)
         return self._customer_labels.get(account, _NO_LABELS).get(number) or Label(
-            0, account, _FORGOTTEN, None
+            0, account, _EVICTED_CAP_CODE, None
         )
 
     def erase(self, account: int, offset: int) -> None:
-        """Remove an account's caps, and the values in its labels: they may name people."""
+        """Remove an account's caps, and the dimension values in its labels, which may be personal data."""
         labels = {number: one for number, one in self._labels.items() if one.account == account and one.value}
         if labels or any(account in one for one in (self.by_account, self._customer_labels, self._histories)):
-            self._keep(account, offset, labels)
+            self._save_for_undo(account, offset, labels)
             self._histories.pop(account, None)
             self.by_account.pop(account, None)
             self._labels |= _without_values(labels)
@@ -250,16 +265,16 @@ class AccountCaps:
                 self._customer_labels[account] = _without_values(self._customer_labels[account])
 
     def commit(self, end_offset: int) -> None:
-        """Forget what the committed records below an offset have replaced."""
-        if self._undo and self._undo[0].offset < end_offset:
-            self._undo = [one for one in self._undo if one.offset >= end_offset]
+        """Trim the undo log below `end_offset`."""
+        if self._undo_log and self._undo_log[0].offset < end_offset:
+            self._undo_log = [one for one in self._undo_log if one.offset >= end_offset]
 
-    def _earlier(
+    def _folded_state(
         self, applied: int
     ) -> tuple[dict[int, OwnCaps], dict[int, Label], dict[int, CustomerLabels], dict[int, CapHistory]]:
         histories = dict(self._histories)
         own, labels, customer = dict(self.by_account), dict(self._labels), dict(self._customer_labels)
-        for former in reversed(self._undo):
+        for former in reversed(self._undo_log):
             if former.offset >= applied:
                 own[former.account], customer[former.account] = former.own, former.customer_labels
                 labels |= former.labels
@@ -272,20 +287,20 @@ class AccountCaps:
         )
 
     def roll_back(self, applied: int) -> None:
-        """Take back the changes of the records from an offset on."""
-        self.by_account, self._labels, self._customer_labels, self._histories = self._earlier(applied)
-        self._undo = [one for one in self._undo if one.offset < applied]
+        """Undo the changes of the records from an offset on."""
+        self.by_account, self._labels, self._customer_labels, self._histories = self._folded_state(applied)
+        self._undo_log = [one for one in self._undo_log if one.offset < applied]
 
     def encode(self, applied: int, keeps: Callable[[int], bool] = lambda _: True) -> bytes:
-        """Return the state as of the folded offset, of all accounts or of some; empty where there is nothing."""
-        own, labels, customer, histories = self._earlier(applied)
+        """Serialise the state as of the folded offset; b"" if it is empty. `keeps` filters accounts."""
+        own, labels, customer, histories = self._folded_state(applied)
         parts = [
             {account: caps for account, caps in own.items() if keeps(account)},
             {number: one for number, one in labels.items() if keeps(one.account)},
             {account: one for account, one in customer.items() if keeps(account)},
             {account: one for account, one in histories.items() if keeps(account)},
         ]
-        while len(parts) > _EARLIER_PARTS and not parts[-1]:
+        while len(parts) > _LEGACY_PARTS and not parts[-1]:
             parts.pop()
         return msgspec.msgpack.encode(parts) if any(parts) else b""
 
@@ -308,15 +323,17 @@ def caps_of(
     now_ns: int,
     timelines: Timelines | None = None,
 ) -> tuple[list[HeldCap], int]:
-    """Return the caps of a feature that hold for an account, and until when at least. -1 stands for an account without any state.
+    """Return the caps of a feature that apply to an account, and the earliest time at which they may change.
 
-    A cap replaces those with its code that come before it: the feature's, the plan's, an add-on's, the
-    account's, and the account's with an end. A customer's caps replace nothing. An account's cap has the
-    months of the plan's cap that it replaces. `timelines` stand in for the account's present ones.
+    Among caps with the same code, a later source in this list wins: the feature, the base plan, an add-on,
+    the account, and the account's temporary cap. A customer's caps replace nothing. An account's cap counts
+    in the same months as the plan's cap that it replaces.
+
+    The account -1 has no state of its own. `timelines` are used in place of the account's current timelines.
     """
     timelines = subscriptions.of(account) if timelines is None else timelines
     found = {(False, cap.code): HeldCap(cap, "feature") for cap in record.feature.caps}
-    for cap, timeline in _of_plans(record, subscriptions.plans, timelines, now_ns):
+    for cap, timeline in _plan_caps(record, subscriptions.plans, timelines, now_ns):
         month = None
         if timeline and _follows_plan(cap):
             month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
@@ -352,15 +369,15 @@ def _named(cap: Cap, replaced: HeldCap | None) -> Cap:
 def _follows_plan(cap: Cap) -> bool:
     """Return whether a plan's cap counts in its subscription's months.
 
-    A budget limits a bill, so it keeps the bill's month.
+    A cap on overage limits a bill, so it counts in billing months.
     """
     return cap.every == "month" and cap.counts == "usage"
 
 
-def _of_plans(
+def _plan_caps(
     record: FeatureRecord, plans: Plans, timelines: Timelines, now_ns: int
 ) -> Iterator[tuple[Cap, Timeline]]:
-    """Yield the caps of an account's plans, each with its subscription's timeline, which is empty for the default plan."""
+    """Yield each cap of an account's plans with the subscription's timeline, empty for the default plan."""
     of_base, of_add_ons = list[tuple[Allowance, Timeline]](), list[tuple[Allowance, Timeline]]()
     for _, timeline in sorted(timelines.items()):
         for phase in phases_from(timeline, now_ns)[:1]:

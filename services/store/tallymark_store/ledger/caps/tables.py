@@ -1,4 +1,4 @@
-"""Encodes sets of caps for the core, as `layouts.Cap` rows. Accounts with the same caps share one set."""
+"""Encodes caps for the core as **rules**: `layouts.Cap` rows. Accounts with the same caps share the rules."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def digest_shape(cap: Cap, feature_uid: int, month: PlanMonth | None = None) -> 
 
 
 def _in_month(shape: Shape, month: PlanMonth | None) -> Shape:
-    """Return the shape that a cap has in a subscription's month."""
+    """Return a cap's shape for a subscription's month that needs counts of its own, else the shape itself."""
     if month is None or not month.key:
         return shape
     digest = hashlib.blake2b(struct.pack("<4q", *shape, month.key), digest_size=16).digest()
@@ -49,18 +49,18 @@ def _in_month(shape: Shape, month: PlanMonth | None) -> Shape:
 class _Encoded(NamedTuple):
     cap: Cap
     shape: Shape
-    window: int  # as in the core
-    fields: list[int]  # of its rule, from the amount on
+    window: int  # the kind of window: an index into `_WINDOWS`
+    fields: list[int]  # the fields of the cap's `tm_cap`, from `amount` on
 
 
 class _Rule(NamedTuple):
-    number: int  # of the encoded cap
+    number: int  # an index into `CapRules._encoded`
     is_customers: bool
     month: PlanMonth | None
 
 
 class _Table:
-    """Rows to which others are appended."""
+    """An append-only array."""
 
     def __init__(self, dtype: type[np.generic], columns: int = 1) -> None:
         self.arena = Arena(dtype, columns=columns, reserve_rows=0)
@@ -76,23 +76,23 @@ class _Table:
 
 
 class CapRules:
-    """The sets of caps that accounts have had since the rules were last dropped. Each cap is encoded once.
+    """The sets of caps that accounts have had since this object was created. Each cap is encoded once.
 
     Args:
-        is_exact: whether the log's rules give shapes their digests, and customers' caps their limits.
+        has_v13_rules: whether the log has reached rules version 13, in which shapes have digests and
+            customers' caps have limits.
 
     Attributes:
-        held: by the number of a rule, its cap; None ends a set.
-        size: about the bytes of all sets.
+        held: the cap of each rule, by the rule's index. None ends a set.
+        size: the approximate size of all sets in bytes.
     """
 
     def __init__(self, *, is_exact: bool) -> None:
         self.held: list[HeldCap | None] = []
         self.size = 0
         self._is_exact = is_exact
-        self._numbers: dict[
-            tuple[int, bytes], int
-        ] = {}  # by feature and encoded cap, its place in `_encoded`
+        # By feature uid and serialised cap, the index in `_encoded`.
+        self._numbers: dict[tuple[int, bytes], int] = {}
         self._encoded: list[_Encoded] = []
         self._sets: dict[tuple[_Rule, ...], int] = {}  # the first rule of each set
         self._zones_of: dict[int, int] = {}
@@ -113,9 +113,9 @@ class CapRules:
         return {name: table.arena.array for name, table in tables.items()}
 
     def first_rule(self, record: FeatureRecord, held: Sequence[HeldCap]) -> int:
-        """Return where the rules of a feature's caps begin. The arrays may be other ones afterwards."""
+        """Return the index of the first rule of a set of caps. Encoding a new set may reallocate `arrays`."""
         key = tuple(
-            _Rule(self._number_of(record, one.cap), one.source == "customer", one.month) for one in held
+            _Rule(self._encoded_index(record, one.cap), one.source == "customer", one.month) for one in held
         )
         if key not in self._sets:
             ordered = sorted(key, key=self._shape_of)
@@ -146,14 +146,14 @@ class CapRules:
     def _limits(self, *, is_customers: bool, is_shared: bool) -> tuple[int, int, int]:
         """Return a rule's `values_max`, `value_bytes` and `alerts_max`.
 
-        A customer never limits another cap's count.
+        The stricter limits for customers don't apply to a count that a cap from another source uses too.
         """
         alerts_max = limits.CUSTOMER_ALERTS_MAX if is_customers and self._is_exact else 0
         if is_shared or not self._is_exact:
             return limits.CAP_VALUES_MAX, 0, alerts_max
         return limits.CUSTOMER_VALUES_MAX, limits.CUSTOMER_VALUE_BYTES, alerts_max
 
-    def _number_of(self, record: FeatureRecord, cap: Cap) -> int:
+    def _encoded_index(self, record: FeatureRecord, cap: Cap) -> int:
         key = record.uid, msgspec.msgpack.encode(cap)
         if key not in self._numbers:
             shape = digest_shape(cap, record.uid)
@@ -169,7 +169,7 @@ class CapRules:
             self.size += len(key[1])
         return self._numbers[key]
 
-    def _text(self, text: str | None) -> tuple[int, int]:
+    def _add_text(self, text: str | None) -> tuple[int, int]:
         return self._texts.add(np.frombuffer(text.encode(), np.uint8)) if text else (0, 0)
 
     def _fields_of(self, record: FeatureRecord, cap: Cap) -> list[int]:
@@ -186,10 +186,10 @@ class CapRules:
             self._zones_of[record.uid],
             cap.counts == "overage",
             cap.if_missing == "share",
-            *self._text(cap.per),
-            *self._text(key),
-            *self._text(value),
-            *self._amounts.add([(*self._text(text), _amount(cap.amounts[text])) for text in named]),
+            *self._add_text(cap.per),
+            *self._add_text(key),
+            *self._add_text(value),
+            *self._amounts.add([(*self._add_text(text), _amount(cap.amounts[text])) for text in named]),
             *sorted(cap.alert_at_percent),
             *[0] * (limits.FEATURE_THRESHOLDS_MAX - len(cap.alert_at_percent)),
         ]

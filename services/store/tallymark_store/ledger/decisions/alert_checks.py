@@ -1,4 +1,4 @@
-"""Finds the accounts that may have reached an alert threshold through the passage of time alone. Pure."""
+"""Finds the accounts that may have reached an alert threshold without any event, as time passed. Pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ REVIEWED_MAX: Final = 4_096  # accounts in one record
 
 
 def due_review(ledger: Ledger, now_ns: int) -> Review | None:
-    """Return the next record for accounts whose time has come, or whose feature has other marks now; None where none is due."""
+    """Return the next alert check for the leader to write; None if no account needs one.
+
+    An account needs a check when its "due_ns" has come, or when its feature's thresholds have changed.
+    """
     tables = ledger.tables
     counters, grants = tables.counters, tables.grants
     if not ledger.is_unreviewed and now_ns < counters[LedgerCounters.DUE_NS]:
@@ -30,9 +33,10 @@ def due_review(ledger: Ledger, now_ns: int) -> Review | None:
     due_ns = np.where((marks != 0) & (due_ns != 0), due_ns, TIME_END_NS)
     is_due = due_ns <= now_ns
     if ledger.is_unreviewed:
-        has_book = marks != 0
-        has_book[grants["next"][grants["next"] != 0] - 1] = False  # only the first grant of a chain has one
-        is_due |= has_book & (tables.side_row_field("marks") != marks)
+        has_alert_state = marks != 0
+        # Only the first grant of a chain has an alert state.
+        has_alert_state[grants["next"][grants["next"] != 0] - 1] = False
+        is_due |= has_alert_state & (tables.side_row_field("marks") != marks)
     due = grants[np.flatnonzero(is_due)[:REVIEWED_MAX]]
     if not len(due):
         ledger.is_unreviewed = False

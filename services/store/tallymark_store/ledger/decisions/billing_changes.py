@@ -15,17 +15,20 @@ _MICROSECOND: Final = 1_000
 
 
 def next_microsecond(now_ns: int) -> int:
-    """Return when a change takes effect at once: after every stored event, and at an instant that a datetime can hold."""
+    """Return the instant at which an immediate change takes effect.
+
+    It is later than every stored event, and a whole microsecond, so that a datetime can represent it.
+    """
     return (now_ns // _MICROSECOND + 1) * _MICROSECOND
 
 
 def running_month(months: AccountMonths, now_ns: int) -> Period:
-    """Return the month that runs for an account with a billing day; its first month, until that begins."""
+    """Return the current billing month of an account with a billing day, or its first if none has begun."""
     return months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME)
 
 
 def check_features(ledger: Ledger) -> None:
-    """Raise InvalidRequestError where a feature would ignore a billing day."""
+    """Raise InvalidRequestError if a feature lacks usage tracking, and would ignore a billing day."""
     for record in ledger.features:
         if record.tracking_uids is None and record.feature.draws and not record.deleted:
             code = record.feature.code
@@ -46,14 +49,14 @@ def billing_change(
     now_ns: int,
     set_ns: int = -1,
 ) -> SetBilling | None:
-    """Return the record that gives an account a billing day and a zone; None where the account has them already.
+    """Return the record that sets an account's billing day and time zone; None if it has them already.
 
-    The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on,
-    or at once if `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or
-    earlier. An account that keeps its day keeps its time of day.
+    The first billing day applies at once, or from `since_ns` on. A later billing day applies from the end of
+    the running month, or at once if `since_ns` is today. `set_ns` becomes `SetBilling.set_ns`, unless the
+    change waits for the end of the month. An account that keeps its day also keeps its time of day.
 
     Raises:
-        InvalidRequestError: the billing can't begin at `since_ns`, or a feature would ignore it.
+        InvalidRequestError: the billing day can't begin at `since_ns`, or a feature would ignore it.
     """
     check_features(ledger)
     months = ledger.billings.months_of(account)
@@ -95,7 +98,7 @@ def billing_change(
 
 
 def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
-    """Return the code of a feature that an account has used in a month that ends after an instant; "" for none."""
+    """Return the code of a feature that an account used in a month that ends after `since_ns`, or ""."""
     for place, record in enumerate(ledger.features):
         first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
         if first < 0:

@@ -16,11 +16,11 @@ from tallymark_store.ledger.records import OwnCap, SetCaps
 
 
 def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps | None:
-    """Return the record for a call; None where the account has what the call asks for.
+    """Return the record for a call that sets or removes a cap; None if the call changes nothing.
 
-    Raises InvalidRequestError. A cap with an end stands in front of the cap without one that has its code. A
-    cap without an end replaces both. A removal removes both, or with `expires_ns` only the cap with an end. A
-    cap without a name keeps the name of the cap that it replaces.
+    A temporary cap hides the permanent cap with the same code until it expires. A permanent cap replaces
+    both. A removal removes both, or with `expires_ns` only the temporary cap. A cap without a name keeps the
+    name of the cap that it replaces. Raises InvalidRequestError.
     """
     record = ledger.features[place]
     if record.tracking_uids is None:
@@ -62,9 +62,10 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
 
 
 def _check_removal(call: CapSet, others: list[HeldCap]) -> None:
-    """Refuse a removal that has found nothing to remove, if it names a cap that goes on holding."""
+    """Refuse a removal that matched no cap of the caller, if it names a cap that stays in effect."""
     named = next((one for one in others if one.cap.code == call.code), None)
-    if named is None or (call.expires_ns and not named.expires_ns):  # the temporary cap is over already
+    # The second case asks to remove a temporary cap that has already expired.
+    if named is None or (call.expires_ns and not named.expires_ns):
         return
     why = (
         ", so a customer can't remove it"
@@ -75,7 +76,7 @@ def _check_removal(call: CapSet, others: list[HeldCap]) -> None:
 
 
 def _check_customer(ledger: Ledger, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]) -> None:
-    """Refuse a change that takes a customer's caps of all features further beyond their limits."""
+    """Refuse a change that leaves a customer's caps, over all features, above a limit and larger than before."""
     by_feature = ledger.account_caps.by_account.get(account, {})
     others = [one for feature, caps in by_feature.items() if feature != uid for one in caps]
     before, after = ([one.cap for one in (*others, *own) if one.by_customer] for own in (old, new))
@@ -93,7 +94,7 @@ def _check_customer(ledger: Ledger, account: int, uid: int, old: list[OwnCap], n
 
 
 def _is_higher(cap: Cap, other: Cap) -> bool:
-    """Return whether a cap's amount, or that for one of its named values, is above what another cap gives."""
+    """Return whether a cap allows more than `other`, by its amount or for one of its named values."""
     pairs = [
         (cap.amount, other.amount),
         *((amount, other.amounts.get(value, other.amount)) for value, amount in cap.amounts.items()),

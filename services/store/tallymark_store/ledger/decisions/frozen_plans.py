@@ -1,4 +1,8 @@
-"""Freezes the plan lines of closed bills that don't store them: those of earlier releases, and those that were closed empty."""
+"""Saves the plan lines of closed bills before a backdated change of a subscription would alter them.
+
+Most closed bills store their plan lines. Bills of earlier releases don't, nor do bills that were closed
+empty.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,11 @@ from tallymark_store.ledger.state import Ledger
 
 
 def plans_to_freeze(fold: Fold, ledger: Ledger, record: SubscriptionChanges) -> list[FrozenPlans]:
-    """Return the plan lines of the closed bills that a record will reach.
+    """Return the current plan lines of the closed bills whose periods a record changes.
 
-    Only a file says whether a bill stores its lines or has frozen ones, so all bills get them, and a read
-    takes the oldest. The ledger must lack the record, and the fold must have all closings.
+    Finding out whether a bill already has its lines would mean reading a file. All affected bills are
+    therefore frozen, and a read uses the oldest lines. The record must not be applied yet, and the fold must
+    have all closed bills.
     """
     closed, since, found = fold.bills.closed, dict[int, int](), []
     for change in record.changes:

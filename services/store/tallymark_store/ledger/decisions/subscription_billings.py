@@ -1,10 +1,10 @@
 """Decides what a call of `subscribe` does to the account's billing day (ADR 47). Pure.
 
-- The first subscription sets the billing day. If the billing can't begin as early as the subscription, the
-  subscription gets an anchor.
-- A restart, or the first payment after the trial that set it, begins a new billing month, unless it has an
-  anchor and the account has another product.
-- An account whose months begin at 00:00 takes the time of day of an anchor on its billing day.
+- The first subscription sets the billing day. If the billing day can't apply as early as the subscription
+  starts, the subscription gets an anchor.
+- A restart begins a new billing month, and so does the first payment after a trial that set the billing day.
+  The exception is a subscription with an anchor that is no base plan, or beside another base plan.
+- An account whose months begin at 00:00 adopts the time of day of an anchor that falls on its billing day.
 
 The account's other subscriptions keep their months.
 """
@@ -31,7 +31,7 @@ from tallymark_store.ledger.rules.phases import phases_before
 
 
 class NewBilling(Protocol):
-    """Returns the record that gives an account a billing day, as early as is possible from an instant on."""
+    """Returns the record that sets an account's billing day, from `from_ns` or as soon after as possible."""
 
     def __call__(  # noqa: D102
         self, *, day: int, clock_ns: int, zone: ZoneTable, from_ns: int, restarts: bool
@@ -39,7 +39,7 @@ class NewBilling(Protocol):
 
 
 class Subscribed(NamedTuple):
-    """What a call of `subscribe` changes."""
+    """The changes that a call of `subscribe` makes to timelines and to the billing day."""
 
     changes: list[TimelineChange]
     billing: SetBilling | None = None
@@ -52,7 +52,7 @@ def subscribed(
     overrides: dict[int, Allowance] | None,
     new_billing: NewBilling,
 ) -> Subscribed:
-    """Return what a call changes. Raises InvalidRequestError."""
+    """Return the changes that a call of `subscribe` makes. Raises InvalidRequestError."""
     group, billings = group_of(record.plan), schedule.calendar.months.billings
     zone = billings[-1].zone if billings else schedule.calendar.zone
     if call.zone not in {None, zone.name, UTC.name if call.anchor_ns else None}:
@@ -72,19 +72,23 @@ def subscribed(
         wanted = wanted._replace(day=call.billing_day or wanted.day, clock_ns=0)
 
     if not billings:
-        follows = has_changed
-        if follows and isinstance(call.when, int) and start_ns > schedule.now_ns:
+        sets_billing_day = has_changed
+        if sets_billing_day and isinstance(call.when, int) and start_ns > schedule.now_ns:
             raise InvalidRequestError(
                 "the account has no billing day, which a subscription in the future can't set: set the "
                 "billing day first"
             )
     elif restarts:
-        follows = not anchor_ns or (record.plan.kind == "base" and not schedule.has_other_product(group))
+        sets_billing_day = not anchor_ns or (
+            record.plan.kind == "base" and not schedule.has_other_product(group)
+        )
     else:
         is_at_midnight = (billings[-1].day, billings[-1].clock_ns) == (wanted.day, 0)
-        follows = has_changed and record.plan.kind == "base" and is_at_midnight and wanted.clock_ns > 0
+        sets_billing_day = (
+            has_changed and record.plan.kind == "base" and is_at_midnight and wanted.clock_ns > 0
+        )
     if (
-        not follows
+        not sets_billing_day
         and call.billing_day is not None
         and (not billings or call.billing_day != billings[-1].day)
     ):
@@ -95,7 +99,7 @@ def subscribed(
         )
 
     from_ns, billing = min(start_ns, schedule.now_ns), None
-    if follows:
+    if sets_billing_day:
         billing = new_billing(
             day=wanted.day, clock_ns=wanted.clock_ns, zone=zone, from_ns=from_ns, restarts=restarts
         )
@@ -108,41 +112,42 @@ def subscribed(
     if billing is None:
         return Subscribed(schedule.changes(new))
     if billings and schedule.has_terms:
-        kept_ns = (
-            min(billing.from_ns, schedule.now_ns) - 1_000
-        )  # while the month is still the former billing's
-        former = schedule.calendar.months.billing_at(kept_ns) or billings[0]
+        # The other subscriptions get their anchors a microsecond before the new billing day applies.
+        anchored_ns = min(billing.from_ns, schedule.now_ns) - 1_000
+        former = schedule.calendar.months.billing_at(anchored_ns) or billings[0]
         kept = Anchor(wanted.month, former.day, former.clock_ns, former.zone)
-        new = schedule.scheduled_groups() | new | schedule.anchorings(_instant_of(kept), kept_ns, but=group)
+        new = (
+            schedule.scheduled_groups() | new | schedule.anchorings(_instant_of(kept), anchored_ns, but=group)
+        )
     return Subscribed(schedule.changes(new, _months_with(schedule.calendar.months, billing, zone)), billing)
 
 
 def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: int) -> bool:
-    """Return whether a fact with an anchor begins the first paid term of an account whose billing day only a trial has set."""
+    """Return whether an anchored `Start` is the first payment after a trial that set another billing day."""
     months, earlier = schedule.calendar.months, phases_before(schedule.timeline(group), start_ns)
     if not start.anchor_ns or start.trial_ends_ns or len(months.billings) != 1 or not earlier:
         return False
     (billing,) = months.billings
     is_set_by_trial = billing.from_ns == earlier[0].start_ns and not earlier[0].anchor_ns
-    is_its_day = (billing.day, billing.clock_ns) == (Anchor.at(billing.from_ns, billing.zone).day, 0)
+    is_trial_start_day = (billing.day, billing.clock_ns) == (Anchor.at(billing.from_ns, billing.zone).day, 0)
     moves = Anchor.at(start.anchor_ns, billing.zone).day != billing.day
-    return is_set_by_trial and is_its_day and moves and not any(one.paid for one in earlier)
+    return is_set_by_trial and is_trial_start_day and moves and not any(one.paid for one in earlier)
 
 
 def with_waiting_changes(ledger: Ledger, billing: SetBilling, zone: ZoneTable, now_ns: int) -> LedgerChange:
-    """Return the record for a new billing day. What waits for the end of a term moves with that end."""
+    """Return the record for a new billing day, and reschedule the changes that wait for a term's end."""
     schedule = Schedule(ledger, billing.account, ledger.subscriptions.plans, next_microsecond(now_ns))
     changes = schedule.moved_by(_months_with(schedule.calendar.months, billing, zone))
     return SubscriptionChanges(changes, None, billing) if changes else billing
 
 
 def _months_with(months: AccountMonths, change: SetBilling, zone: ZoneTable) -> AccountMonths:
-    """Return an account's months as they are after a record."""
+    """Return an account's billing months as they will be once `change` is applied."""
     earlier = [one for one in months.billings if one.from_ns < change.from_ns]
     return AccountMonths([*earlier, Billing(change.from_ns, change.day, zone, clock_ns=change.clock_ns)])
 
 
 def _instant_of(anchor: Anchor) -> int:
-    """Return an instant with an anchor's day and time: in its month, or in the month before if its own is too short."""
+    """Return an instant with an anchor's day and time, in its month or, if that is too short, the one before."""
     found = anchor.start_in(anchor.month)
     return found if Anchor.at(found, anchor.zone).day == anchor.day else anchor.start_in(anchor.month - 1)

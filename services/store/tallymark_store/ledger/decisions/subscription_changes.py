@@ -1,7 +1,4 @@
-"""Resolves a call about a subscription into facts, and derives what they change of its timeline (ADR 47).
-
-Pure.
-"""
+"""Turns a call about a subscription into facts, and derives how they change its timeline (ADR 47). Pure."""
 
 from __future__ import annotations
 
@@ -68,17 +65,18 @@ from tallymark_store.ledger.rules.terms import Calendar, term_end
 from tallymark_store.ledger.rules.timelines import Context, Derivation
 from tallymark_store.ledger.storage.subscriptions import version_of
 
-ALL_GROUPS: Final = "*"  # keeps the dated facts about all plans, for the groups that the account gets later
+# A pseudo-group with the dated facts about all plans. A group that the account joins later starts with them.
+ALL_GROUPS: Final = "*"
 _CHANGES: Final[tuple[Kind, ...]] = get_args(ChangeKind)
 _WITHDRAWN_BY_DEFAULT: Final = tuple(kind for kind in _CHANGES if kind != "end")
-_FACTS_A_CHANGE: Final = 5  # that one call makes at most
+_FACTS_PER_CALL_MAX: Final = 5  # the most facts that one call states
 
 NewFacts = dict[str, list[Fact]]  # by group
-_Head = tuple[int, int, Due, str]  # the fields that all facts have
+_CommonFields = tuple[int, int, Due, str]  # the fields that all facts have
 
 
 def plans_with(ledger: Ledger, record: PlanRecord | None) -> Plans:
-    """Return the plans of a ledger, and one that it may lack."""
+    """Return the plan versions of a ledger, plus `record` if the ledger lacks it."""
     known = ledger.subscriptions.plans
     if record is None or (key := (record.plan.code, record.plan.version)) in known:
         return known
@@ -86,18 +84,18 @@ def plans_with(ledger: Ledger, record: PlanRecord | None) -> Plans:
 
 
 class Schedule:
-    """The subscriptions of one account. Its methods raise InvalidRequestError.
+    """Plans changes to the subscriptions of one account. Its methods raise InvalidRequestError.
 
     Args:
-        ledger: as of the log's end.
-        account: its number.
-        plans: all that the account has or gets.
-        now_ns: the append time of the record that will have the changes. No stored event is as late.
-        zone: whose calendar months an account without a billing day has.
+        ledger: as of the end of the log.
+        account: the account's number.
+        plans: all plan versions that the account has or is about to get.
+        now_ns: the append time of the record that will contain the changes. All stored events are earlier.
+        zone: the time zone of the calendar months that apply if the account has no billing day.
 
     Attributes:
-        has_terms: whether the log's rules know facts. If not, a change has only a timeline of rules 12.
-        calendar: of the account.
+        has_terms: whether the log has reached rules version 13. If not, a change has phases but no facts.
+        calendar: the account's billing months.
     """
 
     def __init__(
@@ -145,10 +143,10 @@ class Schedule:
         start_ns = self.instant_of(group, due) if has_trial or call.ends_ns is not None else 0
         if has_trial:
             start = replace(start, trial_ends_ns=self._trial_end(call, group, start_ns))
-        # What is scheduled for the paid plan goes on beneath a trial that doesn't replace it.
+        # A trial that won't continue leaves the changes in place that are scheduled for other plans.
         named = call.plan if start.trial_ends_ns and not start.continues else ""
         kinds: tuple[Kind, ...] = _CHANGES if call.version is None else (*_CHANGES, "migration")
-        facts = [Withdrawal(*head[:3], named, kinds), start, *_options(head, call.quantity, overrides)]
+        facts = [Withdrawal(*head[:3], named, kinds), start, *_option_facts(head, call.quantity, overrides)]
         if call.ends_ns is not None:
             if call.ends_ns <= start_ns:
                 raise InvalidRequestError(f"the subscription must end after its start, {rfc3339(start_ns)}")
@@ -160,10 +158,11 @@ class Schedule:
         if call.term is not None or not current.years_ns:
             return call.term == "year"
         had, gets = (self._plans[one.plan, one.version].record.plan.term for one in (current, wanted))
-        return gets == "year" or had == "month"  # then an earlier call has named the term
+        # Yearly terms on a monthly plan were chosen by an earlier call, so they stay.
+        return gets == "year" or had == "month"
 
     def _trial_end(self, call: Subscribe, group: str, start_ns: int) -> int:
-        """Return when the trial of a call ends; 0 if it is over, and the plan continues."""
+        """Return when the trial that a call asks for ends; 0 if it is already over and the plan continues."""
         timeline = self.timeline(group)
         current, continues = phase_at(timeline, start_ns) or NO_PLAN, call.after_trial == "continue"
         is_same = current.plan == call.plan
@@ -188,7 +187,7 @@ class Schedule:
         """Return the facts that change the quantity or the overrides of a subscription, and nothing else."""
         current, when = self._subscription_to(call.plan, group), call.when
         if current is None and not isinstance(when, int):
-            scheduled = (one for one in self._from_now(group) if one.plan == call.plan)
+            scheduled = (one for one in self._current_and_scheduled(group) if one.plan == call.plan)
             if (current := next(scheduled, None)) is None:
                 raise InvalidRequestError(
                     f"the account has no subscription to {call.plan!r}: subscribe it first"
@@ -203,7 +202,7 @@ class Schedule:
             )
             waits = self._is_downgrade(current, wanted)
         head = self._head(group, self._due(when, waits=waits), call.plan)
-        facts = _options(head, call.quantity, overrides, prorates=call.first_month == "prorated")
+        facts = _option_facts(head, call.quantity, overrides, prorates=call.first_month == "prorated")
         kinds = tuple(fact.kind for fact in facts if fact.kind is not None)
         return [Withdrawal(*head[:3], "", kinds, only_waiting=True), *facts]
 
@@ -218,7 +217,7 @@ class Schedule:
         return found
 
     def withdraw(self, call: SubscriptionWithdraw) -> NewFacts:
-        """Return the facts that withdraw what is scheduled in a plan's group, or in all groups."""
+        """Return the facts that withdraw the scheduled changes in a plan's group, or in all groups."""
         kinds = _WITHDRAWN_BY_DEFAULT if call.kind is None else (call.kind,)
         return {
             group: [Withdrawal(*self._head(group, self.now_ns, ""), kinds)]
@@ -241,9 +240,11 @@ class Schedule:
         return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
 
     def migrate(self, step: MigrationStep, group: str) -> tuple[int, list[TimelineChange]] | None:
-        """Move the account to a version of its plan. Also return the former version."""
+        """Return the account's former plan version and the changes that migrate it; None if nothing changes."""
         migration = Migration(0, 0, 0, step.plan, step.version, step.from_version)
-        covered = (one for one in self._from_now(group) if migration.covers(one.plan, one.version))
+        covered = (
+            one for one in self._current_and_scheduled(group) if migration.covers(one.plan, one.version)
+        )
         if (first := next(covered, None)) is None:
             return None
         if self._plans[step.plan, step.version].record.plan.term != "month":
@@ -254,7 +255,7 @@ class Schedule:
         return (first.version, changes) if changes else None
 
     def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
-        """Return the facts by which the subscriptions of all groups but one keep their months from an instant on."""
+        """Return the facts that anchor the unanchored subscriptions at `time_ns`, except in the group `but`."""
         return {
             group: [Anchoring(*self._head(group, time_ns, ""), anchor_ns)]
             for group, timeline in self._timelines.items()
@@ -276,11 +277,11 @@ class Schedule:
             self._plans[one.plan, one.version].record.plan.kind == "base"
             for other in self._timelines
             if other != group
-            for one in self._from_now(other)
+            for one in self._current_and_scheduled(other)
         )
 
     def instant_of(self, group: str, due: Due) -> int:
-        """Return when a fact would take effect that is announced now."""
+        """Return when a fact with some `due` would take effect if it were announced now."""
         if isinstance(due, int):
             return due
         timeline = self.timeline(group)
@@ -291,15 +292,16 @@ class Schedule:
             return "term_end" if waits else self.now_ns
         return self.now_ns if when == "now" else when
 
-    def _head(self, group: str, due: Due, plan: str) -> _Head:
+    def _head(self, group: str, due: Due, plan: str) -> _CommonFields:
+        """Return the fields that all facts of a new call share: call number, announcement, due time and plan."""
         facts = self._ledger.subscriptions.facts_of(self._account, group)
         call = facts[-1].call + 1 if facts else len(self.timeline(group)) + 1
         return call, min(due, self.now_ns) if isinstance(due, int) else self.now_ns, due, plan
 
     def _groups(self, plan: str, record: PlanRecord | None, *, is_dated: bool) -> list[str]:
-        """Return the groups that a call concerns.
+        """Return the groups that a call affects.
 
-        A dated call may concern a subscription that has yet to arrive.
+        A dated call may affect a subscription whose own call hasn't arrived yet.
         """
         if is_dated and self.has_terms and (record is not None or not plan):
             return list(
@@ -308,15 +310,19 @@ class Schedule:
         return [
             group
             for group, timeline in self._timelines.items()
-            if any(plan in {"", one.plan} for one in (timeline if is_dated else self._from_now(group)))
+            if any(
+                plan in {"", one.plan}
+                for one in (timeline if is_dated else self._current_and_scheduled(group))
+            )
         ]
 
-    def _from_now(self, group: str) -> list[Phase]:
-        """Return the subscriptions that a group has or will have, the suspended ones too."""
+    def _current_and_scheduled(self, group: str) -> list[Phase]:
+        """Return the current and scheduled subscriptions in a group, including suspended ones."""
         phases = phases_from(self.timeline(group), self.now_ns)
         return [one for phase in phases for one in phase.subscriptions()]
 
     def _subscriptions(self, group: str) -> list[Phase]:
+        """Return the active subscription in a group, followed by the suspended subscriptions."""
         timeline = self.timeline(group)
         current = phase_at(timeline, self.now_ns) or NO_PLAN
         if (
@@ -339,7 +345,7 @@ class Schedule:
         return is_downgrade(current, wanted, self._plans)
 
     def check_has_terms(self) -> None:
-        """Raise UnavailableError unless the log's rules know facts."""
+        """Raise UnavailableError unless the log has reached rules version 13."""
         if not self.has_terms:
             raise UnavailableError(
                 "a store in the cluster doesn't support anchors, yearly terms and pauses yet: finish the "
@@ -349,9 +355,9 @@ class Schedule:
     # ------------------------------------------------------------ from facts to changes
 
     def changes(self, new: NewFacts, months: AccountMonths | None = None) -> list[TimelineChange]:
-        """Return the changes for the facts of one call.
+        """Return the changes of timelines that follow from the facts of one call.
 
-        `months` are the account's, if the call changes its billing day.
+        `months` are the account's new billing months, if the call changes its billing day.
         """
         calendar = self.calendar if months is None else self.calendar._replace(months=months)
         found = self._changes(new, calendar, self._timelines, {})
@@ -370,20 +376,20 @@ class Schedule:
         return found
 
     def moved_by(self, months: AccountMonths) -> list[TimelineChange]:
-        """Return the changes by which the facts that wait for a term's end follow a new billing day."""
+        """Return the changes that reschedule facts waiting for a term's end, given new billing months."""
         return self.changes(self.scheduled_groups(), months) if self.has_terms else []
 
     def scheduled_groups(self) -> NewFacts:
-        """Return no facts for each group in which a change is scheduled, so that its timeline is derived again."""
+        """Map each group with a scheduled change to no new facts, which makes `changes` derive it again."""
         timelines = self._timelines.items()
         return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
 
     def _changes(
         self, new: NewFacts, calendar: Calendar, timelines: Timelines, derived_ns: Mapping[str, int]
     ) -> list[TimelineChange]:
-        """Return the changes of some groups.
+        """Return the changes of the groups in `new`.
 
-        `derived_ns` has the instants from which some are derived again in any case.
+        A group in `derived_ns` is derived again from that instant on, even without new facts.
         """
         number, found = self._ledger.subscriptions.next_number(self._account), []
         for group, facts in new.items():
@@ -398,7 +404,7 @@ class Schedule:
     def _change(
         self, group: str, new: list[Fact], context: Context, number: int, derived_ns: int
     ) -> TimelineChange | None:
-        """Return what some facts change in a group; None if the call that has made them is a repeat."""
+        """Return how new facts change a group's timeline; None if they only repeat an earlier call."""
         old, known = self.timeline(group), self._facts(group)
         from_ns = min([self.now_ns, *(fact.announced_ns for fact in new)])
         derivation = Derivation([*known, *new], context, old, min(from_ns, derived_ns))
@@ -416,9 +422,10 @@ class Schedule:
         same = _common_length(old, timeline)
         if same == len(old) == len(timeline):
             is_scheduled = any(one not in before for one in after) or any(one not in after for one in before)
-            # A dated fact may change nothing until an earlier one arrives.
-            is_news = not _is_repeat(known, new) if from_ns < self.now_ns else is_scheduled
-            if not is_news or not self.has_terms:
+            # A backdated fact is stored even if it changes nothing, because it may matter once an earlier
+            # fact arrives.
+            is_new = not _is_repeat(known, new) if from_ns < self.now_ns else is_scheduled
+            if not is_new or not self.has_terms:
                 return None
         _check_size(
             old, timeline, len(known), ends=same < len(timeline) and not timeline[same].subscriptions()
@@ -436,9 +443,10 @@ class Schedule:
         )
 
     def _facts(self, group: str) -> Sequence[Fact]:
-        """Return a group's facts.
+        """Return a group's stored facts.
 
-        Its first ones come from a timeline of rules 12, or from earlier calls about all plans.
+        A group without any gets them from its timeline of rules version 12, or from earlier calls about all
+        plans.
         """
         subscriptions = self._ledger.subscriptions
         if stored := subscriptions.facts_of(self._account, group):
@@ -448,7 +456,7 @@ class Schedule:
         return [replace(one, call=0) for one in subscriptions.facts_of(self._account, ALL_GROUPS)]
 
     def _default_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
-        """Return the default allowance that a plan replaces at an instant, unless a plan of another group has replaced it."""
+        """Return the default allowance at `time_ns`; None if there is none, or another group's plan replaces it."""
         place = self._ledger.place_of(uid)
         is_replaced = any(
             replaces_default(phase_at(one, time_ns - 1) or NO_PLAN, self._plans, uid) for one in others
@@ -459,28 +467,32 @@ class Schedule:
         return None if amount == NOTHING else Included(every, amount, overage_max, None, None)
 
 
-def _options(
-    head: _Head, quantity: int | None, overrides: dict[int, Allowance] | None, *, prorates: bool = False
+def _option_facts(
+    head: _CommonFields,
+    quantity: int | None,
+    overrides: dict[int, Allowance] | None,
+    *,
+    prorates: bool = False,
 ) -> list[Fact]:
-    """Return the facts of a call's options. An omitted option makes none."""
+    """Return the facts for the quantity and the overrides of a call, if the call has them."""
     found: list[Fact] = [] if quantity is None else [Quantity(*head, quantity, prorates)]
     return found if overrides is None else [*found, Overrides(*head, overrides, prorates)]
 
 
 def _common_length(old: Timeline, new: Timeline) -> int:
-    """Return how many of their first phases two timelines have in common."""
+    """Return the length of the common prefix of two timelines."""
     for count, (one, other) in enumerate(zip(old, new, strict=False)):
-        if one is not other and _key_of(one) != _key_of(other):
+        if one is not other and _comparison_key(one) != _comparison_key(other):
             return count
     return min(len(old), len(new))
 
 
-def _key_of(phase: Phase) -> tuple[object, ...]:
+def _comparison_key(phase: Phase) -> tuple[object, ...]:
     return phase.start_ns, settings_of(phase), phase.prorated, phase.ends_contract
 
 
 def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:
-    """Return whether the last call that was announced at the same instant has made the same facts."""
+    """Return whether the last call that was announced at the same instant stated the same facts."""
     earlier = [one for one in known if one.announced_ns == new[0].announced_ns][-len(new) :]
     return [(type(one), *astuple(one)[1:]) for one in earlier] == [
         (type(one), *astuple(one)[1:]) for one in new
@@ -488,7 +500,7 @@ def _is_repeat(known: Sequence[Fact], new: list[Fact]) -> bool:
 
 
 def _check_size(old: Timeline, new: Timeline, fact_count: int, *, ends: bool) -> None:
-    """Refuse a change beyond the limit, unless it ends the subscription."""
+    """Refuse a change that takes a timeline over the limit of changes, unless it ends the subscription."""
     most = limits.SUBSCRIPTION_CHANGES_MAX
-    if (len(new) > max(len(old), most) or fact_count >= _FACTS_A_CHANGE * most) and not ends:
+    if (len(new) > max(len(old), most) or fact_count >= _FACTS_PER_CALL_MAX * most) and not ends:
         raise InvalidRequestError(f"a subscription has at most {most:,} changes")

@@ -1,4 +1,4 @@
-"""The tables from which the core computes an event's cost: one draw per metric, and the rates by dimension value."""
+"""Builds the tables from which the core computes an event's cost: draws by metric, and rates by value."""
 
 from __future__ import annotations
 
@@ -15,61 +15,61 @@ _ALWAYS_NS: Final = -(2**63)
 
 
 class Drawing(NamedTuple):
-    """How a metric's events use a feature up."""
+    """Which feature a metric's events draw on, and at what rate."""
 
-    place: int  # of the feature
+    place: int
     draw: Draw
-    counts: bool  # whether each event uses its rate itself, whatever its value
+    counts: bool  # True: each event costs the rate. False: it costs the rate times its value.
 
 
 class SlotDraws(NamedTuple):
-    """How the events of a slot use features up: those of a metric, or of one of its loads."""
+    """How the events of one slot, which is a metric or one of its loads, have drawn on features over time."""
 
-    rates: Sequence[
-        tuple[int, int, Draw | None]
-    ]  # in the order of time: from when on, the place of the feature, and the draw
-    counts: bool  # as in `Drawing`
-    source: int = 0  # as in `tm_draw`, like the next field
-    is_staged: bool = False
+    # In time order: since when, the feature's index, and the draw.
+    rates: Sequence[tuple[int, int, Draw | None]]
+    counts: bool  # see `Drawing.counts`
+    source: int = 0  # the source of the slot's usage rows: 0 for a metric, the slot plus one for a load
+    is_staged: bool = False  # whether the slot is a load that doesn't count at present
 
 
 def event_cost(draw: Draw, value: int, properties: Mapping[str, str], *, counts: bool) -> int:
-    """Return how much of a feature an event uses; `counts` as in `Drawing`."""
+    """Return how much of a feature an event uses. With `counts`, the event's value is ignored."""
     rate = draw.rate_of(properties)
     return rate if counts else rate * value
 
 
 class DrawTables(NamedTuple):
-    """The arrays of `tm_ledger` in the core that have these names."""
+    """The arrays for the fields of the core's `tm_ledger` that have the same names."""
 
-    draws: Ints  # by slot of the metric, then earlier rates
+    draws: Ints  # the current draw of each slot, followed by earlier draws
     value_rates: Ints
     texts: Bytes
 
 
 def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables:
-    """Return the tables of the slots that draw."""
+    """Encode the draws of some slots for the core. Other slots draw on nothing."""
     nothing = (-1, 0, 0, 0, 0, 0, 0)
     draws: list[tuple[int, ...]] = [(*nothing, _ALWAYS_NS, 0, 0, 0)] * metric_count
     prices: list[tuple[int, int, int]] = []
     texts = bytearray()
-    priced: dict[int, tuple[int, ...]] = {}  # by the identity of a draw: a metric's loads share its prices
+    # By the `id()` of a draw, its encoded rates. A metric's loads share them.
+    encoded: dict[int, tuple[int, ...]] = {}
 
     def span_of(text: bytes) -> tuple[int, int]:
         texts.extend(text)
         return len(texts) - len(text), len(texts)
 
-    def prices_of(draw: Draw) -> tuple[int, ...]:
-        if id(draw) not in priced:
+    def encode_rates(draw: Draw) -> tuple[int, ...]:
+        if id(draw) not in encoded:
             first = len(prices)
             values = sorted(map(str.encode, draw.rates), key=lambda text: (len(text), text))
             prices.extend((*span_of(value), draw.rates[value.decode()]) for value in values)
-            priced[id(draw)] = *span_of((draw.by or "").encode()), first, len(prices)
-        return priced[id(draw)]
+            encoded[id(draw)] = *span_of((draw.by or "").encode()), first, len(prices)
+        return encoded[id(draw)]
 
     for slot, (rates, counts, source, is_staged) in slots.items():
         for number, (since_ns, place, draw) in enumerate(rates):
-            rule = nothing if draw is None else (place, draw.rate_of({}), counts, *prices_of(draw))
+            rule = nothing if draw is None else (place, draw.rate_of({}), counts, *encode_rates(draw))
             if number:
                 draws.append(draws[slot])
             draws[slot] = (*rule, since_ns if number else _ALWAYS_NS, len(draws) - 1, source, is_staged)

@@ -20,7 +20,7 @@ from tallymark_store.ledger.storage.arrays import Ints
 
 
 def marks_of(record: FeatureRecord) -> int:
-    """Return a number of 32 bits that stands for a feature's marks and its default allowance; 0 where it has no mark."""
+    """Return a 32-bit hash of a feature's alert thresholds and default allowance; 0 without thresholds."""
     feature = record.feature
     if record.deleted or not feature.has_marks:
         return 0
@@ -31,16 +31,16 @@ def marks_of(record: FeatureRecord) -> int:
 
 
 class FeatureRows:
-    """The rows of some features, by their places.
+    """The features of a ledger as the core reads them.
 
     Attributes:
-        array: the rows. Their windows and months are those of the last call of `move_to`.
+        array: one row for each feature index. Its windows and months are those of the last `move_to`.
     """
 
     def __init__(self, features: Sequence[FeatureRecord], versions: Versions, terms_ns: int) -> None:
         self.array: Ints = np.zeros((len(features), Feature.WORDS), np.int64)
         self._features = features
-        self._from_ns = self._until_ns = 0  # all windows and months have these instants
+        self._from_ns = self._until_ns = 0  # the range of time that all rows' windows and months contain
         for row, record in zip(self.array, features, strict=True):
             default = DefaultAllowance.of(record)
             row[[Feature.AMOUNT, Feature.UID]] = default.amount, signed(record.uid)
@@ -56,13 +56,13 @@ class FeatureRows:
             row[Feature.BELOWS : Feature.BELOWS + len(belows)] = belows
         for place, beginning in versions.beginnings.items():
             changed_ns = max(beginning.append_ns, versions.allowances(place)[-1][0])
-            if terms_ns != NEVER:  # an interval ends where overage begins to be withheld
+            if terms_ns != NEVER:  # usage rows end at the instant from which overage is withheld
                 changed_ns = max(changed_ns, terms_ns)
             fields = [Feature.IS_RECOUNTED, Feature.CHANGED_NS, Feature.WITHHOLDS_NS]
             self.array[place, fields] = 1, changed_ns, terms_ns
 
     def move_to(self, now_ns: int) -> None:
-        """Have the windows of default allowances, and the months, contain an instant."""
+        """Set each row's default window and calendar month to those that contain `now_ns`."""
         if self._from_ns <= now_ns < self._until_ns:
             return
         periods = []

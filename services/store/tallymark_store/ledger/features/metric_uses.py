@@ -1,4 +1,4 @@
-"""Classifies a partition's metrics: which draw on a feature, which hold loads or voids of such a metric, and which hold grants."""
+"""Classifies a partition's metrics: which draw on a feature, and which hold loads, voids or grants."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from tallymark_store.ledger.features.draw_tables import Drawing, SlotDraws
 from tallymark_store.ledger.features.versions import Versions
 from tallymark_store.ledger.storage.arrays import Ints
 
-_REMEMBERED_MAX: Final = 1_024  # metric tables of payloads
+_CACHED_PAYLOADS_MAX: Final = 1_024  # sets of metrics whose `PayloadEffects` are cached
 
 
 class Uses(NamedTuple):
-    """What the events of some metrics do."""
+    """What the events of a payload's metrics do to the ledger."""
 
-    draws: bool  # some use features up
-    gives_back: bool  # some void events that did
-    has_grants: bool  # some are grants
-    posts: bool  # some are overage or alerts
-    is_complete: bool  # all draw, or are grants
+    draws: bool  # some events draw on features
+    gives_back: bool  # some events void events that drew on a feature
+    has_grants: bool  # some events create or change grants or reservations
+    posts: bool  # some events are overage or alerts that the leader wrote
+    is_complete: bool  # every metric draws on a feature, or holds a feature's grants
 
 
 class Sources(NamedTuple):
-    """The loads of the metrics that draw on recounted features, as the sources of usage rows."""
+    """The loads of the metrics that draw on recounted features, each by its source: its slot plus one."""
 
     applied: frozenset[int] = frozenset()
     deleted: frozenset[int] = frozenset()
@@ -40,7 +40,7 @@ class Sources(NamedTuple):
     partial: Mapping[int, tuple[Part, MetricRecord]] = {}
 
     def spans_for(self, source: int, months: AccountMonths) -> list[int]:
-        """Return the ranges of time in which a load counts for an account, as `Part.spans`."""
+        """Return the ranges of event time in which a load counts for an account, in the form of `Part.spans`."""
         if source not in self.partial:
             return [0, TIME_END_NS] if source in self.applied else []
         part, record = self.partial[source]
@@ -48,16 +48,15 @@ class Sources(NamedTuple):
 
 
 class MetricUses:
-    """The features of a partition's metrics, by the slots of the metrics.
+    """Maps a partition's metrics, by slot, to the features that they affect.
 
     Attributes:
-        schema_changes: the count of changes of metrics that the tables know; -1 if the tables are out of
-            date.
-        drawing: how a metric's events use a feature up.
-        draws: the same by event time, also for loads.
-        sources: the loads among these.
-        holders: the place of the feature whose grants are a metric's events.
-        voids: for the voided events of a metric that has ever drawn, the slot of that metric.
+        schema_changes: `SchemaTable.changes` when these maps were built; -1 if they are out of date.
+        drawing: how each metric draws on a feature at present.
+        draws: how each metric, and each of its loads, has drawn over time.
+        loads: the state of those loads.
+        grant_metrics: for each internal metric that holds a feature's grants, the feature's index.
+        voids: for each slot that holds the voided events of a metric that has ever drawn, the metric's slot.
     """
 
     def __init__(self) -> None:
@@ -67,7 +66,7 @@ class MetricUses:
         self.sources = Sources()
         self.holders: dict[int, int] = {}
         self.voids: dict[int, int] = {}
-        self._of_payloads: dict[bytes, Uses] = {}
+        self._effects_cache: dict[bytes, Uses] = {}
 
     def learn(
         self,
@@ -76,9 +75,9 @@ class MetricUses:
         versions: Versions,
         schemas: SchemaTable,
     ) -> None:
-        """Fill the tables anew."""
+        """Rebuild the maps from the features and the metrics."""
         self.schema_changes = schemas.changes
-        self.drawing, self.holders, self._of_payloads = {}, {}, {}
+        self.drawing, self.holders, self._effects_cache = {}, {}, {}
         for place, record in enumerate(features):
             if record.deleted:
                 continue
@@ -94,9 +93,9 @@ class MetricUses:
             for one in schemas.parts_of(slot)
             if one.part.subtracts
         }
-        self._learn_rates(versions, schemas)
+        self._rebuild_draws(versions, schemas)
 
-    def _learn_rates(self, versions: Versions, schemas: SchemaTable) -> None:
+    def _rebuild_draws(self, versions: Versions, schemas: SchemaTable) -> None:
         self.draws = {
             slot: SlotDraws([(0, place, draw)], counts)
             for slot, (place, draw, counts) in self.drawing.items()
@@ -120,9 +119,9 @@ class MetricUses:
         self.sources = Sources(frozenset(applied), frozenset(deleted), in_part)
 
     def of_payload(self, schemas: SchemaTable, slots: Ints) -> Uses:
-        """Return what the events of a payload's metrics do."""
+        """Return what the events of a payload's metrics do to the ledger."""
         key = slots.tobytes()
-        found = self._of_payloads.get(key)
+        found = self._effects_cache.get(key)
         if found is None:
             known = [slot for slot in slots.tolist() if slot >= 0]
             found = Uses(
@@ -132,16 +131,17 @@ class MetricUses:
                 posts=any(map(schemas.role_of, known)),
                 is_complete=all(slot in self.drawing or slot in self.holders for slot in slots.tolist()),
             )
-            if len(self._of_payloads) >= _REMEMBERED_MAX:
-                self._of_payloads.clear()
-            self._of_payloads[key] = found
+            if len(self._effects_cache) >= _CACHED_PAYLOADS_MAX:
+                self._effects_cache.clear()
+            self._effects_cache[key] = found
         return found
 
 
 def loads_of(schemas: SchemaTable, slot: int) -> list[int]:
-    """Return the slots of a metric's loads, whether they count or not."""
+    """Return the slots of all of a metric's loads, whether they are applied or not."""
     prefix, voids = part_prefix(schemas.record(slot).schema.code), schemas.voids_slots
-    # The code may have been another metric's before, and afterwards.
+    # Another metric may have had the same code earlier or later, so only a range of uids belongs to this
+    # metric.
     own = schemas.record(slot)
     records = map(schemas.record, range(schemas.count))
     end = min(

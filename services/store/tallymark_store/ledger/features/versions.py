@@ -1,8 +1,8 @@
-"""The versions of a partition's features by event time: which rate and default allowance applied at an instant. Pure.
+"""The history of a partition's features: which rate and default allowance applied at an event time. Pure.
 
 A feature is **recounted** starting at the later of two records: the record that begins rules version 12, and
-the record that enables monthly usage and overage tracking for the feature. If the feature is older than that
-record, the ledger holds an opening balance for it (`openings`).
+the record that enables usage tracking for the feature. If the feature is older than that record, the ledger
+holds an opening balance for it (`storage.legacy_opening_balances`).
 """
 
 from __future__ import annotations
@@ -19,17 +19,20 @@ from tallymark_protocol.model import Draw
 from tallymark_store.ledger.features.draw_tables import event_cost
 from tallymark_store.ledger.updates.legacy_refunds import cost_at
 
-ALWAYS_NS: Final = -1  # from when on a first version holds
-OWN: Final = 0  # the source of a metric's own events; that of a load is its slot, plus one
-BEFORE_TRACKING: Final = 2**32 - 1  # the source of events that have used grants, and are in no month
+ALWAYS_NS: Final = -1  # the `since_ns` of a first version, which applies to all earlier events too
+# The **source** of a usage row says where its events come from. This value stands for a metric's own events.
+# The source of a load is its slot plus one.
+OWN: Final = 0
+# The source of events from before usage tracking, which drew on grants but count in no month.
+BEFORE_TRACKING: Final = 2**32 - 1
 
-UNMEASURED: Final = (
-    2**32 - 2
-)  # the source of a row that stands for events from before the feature, until they are measured
+# The source of a placeholder row for events that were stored before the feature existed, until a recount has
+# read their costs from raw events.
+UNMEASURED: Final = 2**32 - 2
 
 
 class Beginning(NamedTuple):
-    """The record from which on a feature is recounted."""
+    """The log record from which on a feature is recounted."""
 
     offset: int
     append_ns: int
@@ -37,27 +40,27 @@ class Beginning(NamedTuple):
 
 
 class Rate(NamedTuple):
-    """How a metric's events of some time use a feature up."""
+    """How a metric's events draw on a feature, from an event time on."""
 
     since_ns: int
-    place: int  # of the feature; -1: they use none
+    place: int  # -1: the events draw on no feature
     draw: Draw | None = None
 
 
 class Charge(NamedTuple):
-    """What a stored event costs."""
+    """What a stored event costs, and in which usage row it counts."""
 
-    place: int  # of the feature
+    place: int
     source: int
-    time_ns: int  # at which the event draws
+    time_ns: int  # the earlier of the event time and the append time
     cost: int
-    precedes_feature: bool  # usage rows have such an event only once it was measured
+    precedes_feature: bool  # stored before the feature existed, so in no usage row until it is measured
 
 
 class Usage(NamedTuple):
-    """A stored event, as far as its cost depends on it."""
+    """The fields of a stored event on which its cost depends."""
 
-    metric_uid: int  # of the metric for which it counts
+    metric_uid: int  # for an event of a load, the uid of the load's metric
     source: int
     offset: int
     time_ns: int
@@ -67,14 +70,14 @@ class Usage(NamedTuple):
 
 
 class UsageSlot(NamedTuple):
-    """A slot whose events may use a recounted feature."""
+    """A metric or a load whose events may draw on a recounted feature."""
 
-    metric_uid: int  # as in `Usage`, like the next field
+    metric_uid: int  # for a load, the uid of the load's metric
     source: int
     has_values: bool
 
     def usage_of(self, event: EventRecord, value: int) -> Usage:
-        """Return an event of the slot, with some value."""
+        """Return the `Usage` of one of the slot's events, with `value` in place of the event's own value."""
         times = event.event_time_ns, event.append_time_ns
         return Usage(
             self.metric_uid,
@@ -89,7 +92,10 @@ class UsageSlot(NamedTuple):
 def _default_plans(
     log: Sequence[tuple[int, FeatureRecord]], times: Mapping[int, int]
 ) -> list[tuple[int, DefaultPlan | None]]:
-    """Return when the default plan changed. The first record of a change stands for all its records."""
+    """Return each default plan with the instant from which it applied.
+
+    A change of the default plan writes one record for each feature, and counts from the first of them.
+    """
     found: list[tuple[int, DefaultPlan | None]] = []
     plans: dict[int, DefaultPlan] = {}  # by feature; the latest record comes last
     for offset, record in log:
@@ -104,17 +110,17 @@ def _default_plans(
 
 
 class Versions:
-    """The versions at one point of the log. They never change, so a thread may use them.
+    """The history of the features up to one offset of the log. Immutable, so other threads may read it.
 
     Args:
         log: each FEATURE record, with its offset.
-        times: the append times of the records under rules 12, by offset.
-        beginnings: by the uid of each feature that is recounted.
+        times: by offset, the append times of those records, from rules version 12 on.
+        recount_starts: by the uid of each feature that is recounted.
 
     Attributes:
-        beginnings: by the place of each feature that is recounted, and not deleted.
-        rates: by the uid of each metric that has drawn on such a feature, in the order of time.
-        default_plans: each from an instant on; None: there is none.
+        recount_starts: by the index of each feature that is recounted and not deleted.
+        rates: by the uid of each metric that has drawn on such a feature, its rates in time order.
+        default_plans: each default plan with the instant from which it applied; None: there was none.
     """
 
     def __init__(
@@ -131,7 +137,8 @@ class Versions:
             self._places[uid]: one for uid, one in beginnings.items() if not newest[uid].deleted
         }
         self.rates: dict[int, list[Rate]] = {}
-        self._records: dict[int, list[tuple[int, FeatureRecord]]] = {}  # by place, each from an instant on
+        # By feature index, the result of `allowances`.
+        self._records: dict[int, list[tuple[int, FeatureRecord]]] = {}
         for offset, record in log:
             place = self._places[record.uid]
             if place in self.beginnings and offset <= self.beginnings[place].offset:
@@ -160,16 +167,17 @@ class Versions:
             rates = self.rates.setdefault(uid, [Rate(ALWAYS_NS, -1)])
             if since_ns == ALWAYS_NS and len(rates) == 1 and rates[0].place < 0:
                 rates[0] = Rate(ALWAYS_NS, place, draw)
-            elif rates[-1][1:] != (place, draw):  # another feature's events stay with it
+            # Events from before this feature was recounted stay with the feature that they drew on.
+            elif rates[-1][1:] != (place, draw):
                 rates.append(Rate(max(since_ns, self.beginnings[place].append_ns), place, draw))
 
     def rate_at(self, metric_uid: int, time_ns: int) -> Rate:
-        """Return the rate of a metric's events of some time."""
+        """Return the rate that applies to a metric's events at an event time."""
         rates = self.rates.get(metric_uid, ())
         return next((rate for rate in reversed(rates) if rate.since_ns <= time_ns), Rate(ALWAYS_NS, -1))
 
     def prices(self, metric_uid: int) -> dict[str, list[str]]:
-        """Return by dimension the values that have ever had a rate of their own for a metric's events."""
+        """Return, by dimension, the values for which a metric has ever had a special rate."""
         found: dict[str, list[str]] = {}
         for _, record in self._log:
             for uid, draw in zip(record.metrics, record.feature.draws, strict=False):
@@ -178,17 +186,17 @@ class Versions:
         return found
 
     def bounds(self, metric_uid: int) -> tuple[list[int], list[int]]:
-        """Return the event times and the offsets between which `charge_of` treats a metric's events alike; ascending."""
+        """Return the sorted event times and offsets at which the result of `charge_of` may change for a metric."""
         return sorted(rate.since_ns for rate in self.rates.get(metric_uid, ())), [
             offset for offset, _ in self._log
         ]
 
     def allowances(self, place: int) -> list[tuple[int, FeatureRecord]]:
-        """Return the versions of a feature that have changed its default allowance, each with the instant from which on it held."""
+        """Return the versions of a feature that changed its default allowance, each with its start."""
         return self._records[place]
 
     def with_default(self, place: int, since_ns: int, record: FeatureRecord) -> Versions:
-        """Return a copy in which a feature has existed, and has had a record's default allowance, from an instant on."""
+        """Return a copy in which a feature has existed, with `record`'s default allowance, since `since_ns`."""
         found, earlier = copy.copy(self), [one for one in self._records[place] if one[0] < since_ns]
         found._records = {**self._records, place: [*earlier, (since_ns, record)]}
         if since_ns < (beginning := self.beginnings[place]).append_ns and not beginning.has_opening:
@@ -196,16 +204,17 @@ class Versions:
         return found
 
     def allowance_at(self, place: int, time_ns: int) -> FeatureRecord:
-        """Return the one of `allowances` that held at an instant."""
+        """Return the version of a feature whose default allowance applied at `time_ns`."""
         records = self._records[place]
         return records[bisect_right(records, time_ns, key=lambda entry: entry[0]) - 1][1]
 
     def charge_of(self, usage: Usage) -> Charge | None:
-        """Return what an event costs; None where it uses no feature that is recounted."""
+        """Return what an event costs; None if it draws on no recounted feature."""
         time_ns = max(min(usage.time_ns, usage.stored_ns), 0)
-        earlier = self._by_arrival(usage, time_ns)
+        earlier = self._legacy_charge(usage, time_ns)
         if earlier is not None:
-            return earlier if usage.source == OWN else None  # loads drew nothing then
+            # before rules version 12, loads drew on no feature
+            return earlier if usage.source == OWN else None
         _, place, draw = self.rate_at(usage.metric_uid, time_ns)
         cost = 0 if draw is None else event_cost(draw, usage.value, usage.properties, counts=False)
         if cost <= 0:
@@ -215,8 +224,11 @@ class Versions:
             return None
         return Charge(place, usage.source, time_ns, min(cost, limits.VALUE_MAX), precedes)
 
-    def _by_arrival(self, usage: Usage, time_ns: int) -> Charge | None:
-        """Return the charge of an event that an opening balance has, at the rate of its arrival."""
+    def _legacy_charge(self, usage: Usage, time_ns: int) -> Charge | None:
+        """Return the charge of an event that is part of an opening balance; None for any other event.
+
+        Such an event was charged at the rate that applied when it was stored.
+        """
         if not any(one.has_opening and usage.offset < one.offset for one in self.beginnings.values()):
             return None
         cost = cost_at(usage.offset, usage.metric_uid, usage.value, usage.properties, self._log, counts=False)

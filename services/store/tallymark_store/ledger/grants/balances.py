@@ -16,41 +16,41 @@ from tallymark_store.ledger.storage.tables import UNUSED, WHOLE_GRANT, Row
 
 
 class Balance(NamedTuple):
-    """What an account has of a grant, or of a default allowance, at an instant."""
+    """The balance of one grant, or of the default allowance, at an instant."""
 
-    amount: int  # for the window; UNLIMITED
+    amount: int  # the amount of the current window; may be UNLIMITED
     used: int
-    beyond: int  # usage in the window for which no grant had anything left
+    beyond: int  # the overage in the current window
     starts_ns: int
     expires_ns: int
     window: Period
-    every: int  # as in GRANT
-    offset: int  # of the event that made the grant; -1 of a default allowance
-    overage_max: int = 0  # 0: the limit is hard; UNLIMITED
+    every: int  # the code of how often the grant resets, as in the core's `tm_grant`
+    offset: int  # of the event that created the grant; -1 for the default allowance
+    overage_max: int = 0  # the overage that takes may cause; 0: the limit is hard; may be UNLIMITED
     past: Window | None = None
-    carried: int = 0  # the part of the amount that earlier months have left
-    granted: int = 0  # the amount by the terms, which is less than `amount` where it was lowered below `used`
+    carried: int = 0  # the part of `amount` that is rollover
+    granted: int = 0  # the nominal amount, which is below `amount` if it was lowered below `used`
 
 
-# What an event can draw on, as bits. Two events compete for room where their reaches have a bit in common.
+# The bits of `FeatureBalance.draws_on`. Two events compete for the same amounts if they have a bit in common.
 PRESENT: Final = 1  # the running windows of the grants that are in force
-PAST: Final = 2  # windows that are over and grants that have expired, which only late events reach
+PAST: Final = 2  # ended windows and expired grants, on which only late events draw
 
 
 class Standing(NamedTuple):
-    """What an account has of a feature for an event."""
+    """What an account has left of a feature for one event, summed over the grants in force."""
 
-    left: int  # of its grants; UNLIMITED; NOTHING where no grant and no default allowance is in force
-    resets_ns: int  # when some amount is there anew
+    left: int  # may be UNLIMITED; NOTHING if no grant and no default allowance is in force
+    resets_ns: int  # when the next grant resets
     over: int  # the overage so far
-    overage_max: int  # up to which events are taken; UNLIMITED
-    held: int = 0  # of these grants, by reservations
-    reach: int = PRESENT  # or PAST, or both
-    reserved: int = 0  # by the reservations that count towards caps: also of amounts that have ended
+    overage_max: int  # the overage that takes may cause; may be UNLIMITED
+    held: int = 0  # how much of these grants is held by reservations
+    reach: int = PRESENT  # the amounts on which the event can draw: PRESENT, PAST, or both
+    reserved: int = 0  # all reservations that count towards caps, including those on ended amounts
 
 
 def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
-    """Return the balances of an account's grants at an instant, which is not before the last record."""
+    """Return the balance of each of an account's grants at `now_ns`, which is not before the last record."""
     rows = list(grants)
     if all(grant["every"] != EVERY_DEFAULT for grant in rows):
         rows.append(np.zeros(1, WHOLE_GRANT)[0])
@@ -64,9 +64,8 @@ def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> li
         overage_max = int(grant["overage_max"]) if plan is None else plan.overage_max
         granted = amount
         if amount != UNLIMITED:
-            amount = max(
-                amount, min(used, limits.VALUE_MAX)
-            )  # what was used stays granted, where the amount was lowered
+            # If the amount was lowered, the part that was already used stays granted.
+            amount = max(amount, min(used, limits.VALUE_MAX))
         found.append(
             Balance(
                 amount,
@@ -87,7 +86,7 @@ def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> li
 
 
 def balances_in_force(found: list[Balance], now_ns: int) -> list[Balance]:
-    """Return what an account can use at an instant: its grants in force, and the default allowance unless a grant takes its place."""
+    """Return the balances of the grants in force, and of the default allowance unless a grant replaces it."""
     granted = [
         one for one in found if one.every != EVERY_DEFAULT and one.starts_ns <= now_ns < one.expires_ns
     ]
@@ -97,7 +96,10 @@ def balances_in_force(found: list[Balance], now_ns: int) -> list[Balance]:
 
 
 def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, tracks_usage: bool) -> Standing:
-    """Return what `tm_read_balance` in the core does, also where a window is over, and for an event of an earlier time."""
+    """Sum up the balances of an account's grants for an event at `time_ns`.
+
+    The core's `tm_read_balance` is the fast path. This function also handles ended windows and late events.
+    """
     running = balances_in_force(found, now_ns)
     ends = [one.window.end_ns for one in running if one.window.end_ns < one.expires_ns]
     in_force = balances_in_force(found, min(time_ns, now_ns)) if tracks_usage else running
@@ -113,27 +115,30 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, tracks_usage
             overage_maxima.append(one.overage_max)
             over += window.beyond
             if window is one.past and one.carried and UNLIMITED not in {one.amount, window.amount}:
-                lefts[-1] = min(lefts[-1], max(one.amount - one.used, 0))  # what it left may be spent by now
+                # The window's remainder has rolled over, and may have been used since.
+                lefts[-1] = min(lefts[-1], max(one.amount - one.used, 0))
                 reach |= PAST | PRESENT
             elif window is one.past or one not in running:
                 reach |= PAST
             elif lefts[-1] or one.overage_max:
                 reach |= PRESENT
-        elif tracks_usage:  # nobody knows what a forgotten window has left, unless it had no end
+        # The row no longer has the event's window, so assume that nothing is left unless the grant is
+        # unlimited.
+        elif tracks_usage:
             lefts.append(min(one.amount, 0))
             overage_maxima.append(min(one.overage_max, 0))
-    left = _sum(lefts) if in_force else NOTHING
+    left = _sum_amounts(lefts) if in_force else NOTHING
     return Standing(
         left,
         min(ends, default=TIME_END_NS),
         min(over, limits.VALUE_MAX),
-        _sum(overage_maxima),
+        _sum_amounts(overage_maxima),
         reach=(reach or PAST) if time_ns < now_ns and tracks_usage else PRESENT,
     )
 
 
 def renewal_of(found: list[Balance], now_ns: int) -> int:
-    """Return when another grant, or the default allowance, comes into force with something left; TIME_END_NS if none does."""
+    """Return when another grant or the default allowance next becomes usable; TIME_END_NS if none does."""
     running = balances_in_force(found, now_ns)
     for change_ns in sorted(
         {ns for one in found for ns in (one.starts_ns, one.expires_ns) if now_ns < ns < TIME_END_NS}
@@ -145,5 +150,5 @@ def renewal_of(found: list[Balance], now_ns: int) -> int:
     return TIME_END_NS
 
 
-def _sum(amounts: list[int]) -> int:
+def _sum_amounts(amounts: list[int]) -> int:
     return UNLIMITED if UNLIMITED in amounts else min(sum(amounts), limits.VALUE_MAX)

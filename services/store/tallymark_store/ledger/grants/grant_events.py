@@ -23,15 +23,17 @@ from tallymark_store.ledger.storage.tables import WHOLE_GRANT, Rows
 
 
 class GrantEvents(NamedTuple):
-    """Accepted events of a payload's grants metrics, in order."""
+    """The accepted events of a payload that belong to grants metrics, in payload order."""
 
     events: Ints  # their positions in the payload
-    places: Ints  # the features whose grants they are
-    patterns: Rows  # of WHOLE_GRANT: grants without account, id, offset and, where it isn't UNLIMITED, amount
-    pattern_of: Ints  # by event, its pattern; -1: it makes no grant
+    places: Ints  # the feature of each event
+    # WHOLE_GRANT templates, one for each distinct feature and property set. The event supplies the account,
+    # the id, the offset and, unless it is UNLIMITED, the amount.
+    patterns: Rows
+    pattern_of: Ints  # for each event, its index in `patterns`; -1: the event creates no grant
 
     def run_from(self, first: int) -> int:
-        """Return the end of the run of events from `first` on that make grants."""
+        """Return the index of the first event from `first` on that creates no grant, or else the count."""
         others = np.flatnonzero(self.pattern_of[first:] < 0)
         return first + int(others[0]) if len(others) else len(self.events)
 
@@ -47,10 +49,10 @@ def read_grants(
     *,
     adds: bool,
 ) -> GrantEvents:
-    """Find the events that `GrantEvents` has.
+    """Find and parse the accepted events of grants metrics in a payload.
 
-    `holders` has by a metric's slot the feature whose grants are its events. With `adds`, a grant that comes
-    once is beside the default allowance.
+    `grant_metrics` maps the slot of each grants metric to its feature's index. With `adds`, a one-time grant
+    adds to the default allowance, as it does from rules version 6 on. Without, it replaces the allowance.
     """
     place_of = np.array([holders.get(slot, -1) for slot in slots.tolist()], np.int64)
     places = place_of[metric_numbers(data, columns)]
@@ -67,15 +69,15 @@ def read_grants(
     makes = np.zeros(len(kinds), np.bool_)
     for number, kind in enumerate(kinds.tolist()):
         properties = property_set_at(data, columns, kind & 0xFFFFFFFF)
-        makes[number] = _fill(patterns[number], features[kind >> 32], properties, append_ns)
+        makes[number] = _fill_pattern(patterns[number], features[kind >> 32], properties, append_ns)
         if adds and patterns[number]["every"] == 0:
             patterns[number]["every"] = EVERY_ADDED
         patterns[number]["feature"] = kind >> 32
     return GrantEvents(events, places, patterns, np.where(makes[kind_of], kind_of, -1))
 
 
-def _fill(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
-    """Write what a property set says into a pattern. Return False where no grant is made with it."""
+def _fill_pattern(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
+    """Fill a grant's template from an event's properties. Return False if such an event creates no grant."""
     terms = terms_of(0, parse_properties(properties))
     if terms is None or terms.changes or (terms.overage_max and record.tracking_uids is None):
         return False
@@ -83,7 +85,7 @@ def _fill(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int
     window = Period(starts_ns, TIME_END_NS)
     if terms.every is not None:
         tracks_usage = record.tracking_uids is not None
-        # With books, a grant that has expired already is in its last window.
+        # With usage tracking, a grant that has already expired starts in its last window.
         last_ns = min(append_ns, terms.expires_ns - 1) if tracks_usage and terms.expires_ns else append_ns
         window = window_of(starts_ns, terms.every, max(starts_ns, last_ns), record.zone)
         if tracks_usage and window.start_ns > starts_ns:
@@ -99,7 +101,7 @@ def _fill(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int
 
 
 def key_of(account: int, uid: int, identifier: bytes) -> npt.NDArray[np.uint64]:
-    """Return the key of the id of an account's grant or reservation; `uid` is the feature's."""
+    """Return the 128-bit hash that identifies an account's grant or reservation. `uid` is the feature's."""
     key = np.zeros(2, np.uint64)
     core.blake2b_128(account, uid, identifier, len(identifier), key)
     return key

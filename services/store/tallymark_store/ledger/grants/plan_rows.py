@@ -1,6 +1,7 @@
 """Keeps the rows of an account's plan grants in line with its subscriptions.
 
-A change of terms only sets the row's `turns_ns`. The next event renews the row, as at the end of a window.
+A change of a grant's allowance only sets the row's "turns_ns" to the time of the change. The first event
+after that time renews the row, as it does after the end of a window.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from tallymark_store.ledger.storage.tables import UNUSED, Tables
 
 
 def same_rows(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
-    """Return whether two lists of grants differ at most in their steps."""
+    """Return whether two lists of plan grants differ in nothing but their steps."""
     return [one._replace(steps=[]) for one in before] == [one._replace(steps=[]) for one in after]
 
 
 def keeps_row(before: PlanGrant, after: PlanGrant) -> bool:
     """Return whether a changed grant keeps its row, and so its usage, until the recount."""
-    return _row_of(before) == _row_of(after)
+    return _row_identity(before) == _row_identity(after)
 
 
-def _row_of(grant: PlanGrant) -> tuple[object, ...]:
-    """Return what a grant's row can't change without a new first window."""
+def _row_identity(grant: PlanGrant) -> tuple[object, ...]:
+    """Return the fields of a plan grant that can't change unless its row starts over, with no usage."""
     return *grant[:4], tuple(grant.cycles), grant.fixed_term, grant.resumes, grant.is_trial
 
 
@@ -40,7 +41,7 @@ class PlanRows:
         self._account, self._place, self._offset = account, place, offset
 
     def write(self, row: int, windows: GrantWindows, found: Windows) -> None:
-        """Write the windows of any grant into its row, and what a plan grant has besides."""
+        """Write a grant's windows into its row, and for a plan grant also the amount and the `PlanState`."""
         grant, state = self._tables.save_grant(self._offset, row), found.present.plan
         windows.write(grant, found)
         if state is None:
@@ -60,17 +61,17 @@ class PlanRows:
     def follow(
         self, before: Sequence[PlanGrant], after: Sequence[PlanGrant], from_ns: int, windows: GrantWindows
     ) -> None:
-        """Replace the grants of one group, which are the same before an instant."""
+        """Replace the plan grants of one group of plans. `before` and `after` agree up to `from_ns`."""
         tables = self._tables
         chain, keys = list(tables.chain(self._account, self._place)), tables.grants["offset"]
         rows = {keys.item(row): row for row in chain}
-        kept = {*map(_row_of, before)} & {*map(_row_of, after)}
+        kept = {*map(_row_identity, before)} & {*map(_row_identity, after)}
         for grant in before:
-            if _row_of(grant) not in kept:
+            if _row_identity(grant) not in kept:
                 row = tables.save_grant(self._offset, rows[grant.key])
                 row["offset"], row["starts_ns"], row["expires_ns"] = UNUSED, TIME_END_NS, TIME_END_NS
         for grant in after:
-            if _row_of(grant) not in kept:
+            if _row_identity(grant) not in kept:
                 self._add(grant, windows)
             elif grant.expires_ns >= from_ns:
                 row = tables.save_grant(self._offset, rows[grant.key])
@@ -89,6 +90,6 @@ class PlanRows:
         row = tables.save_grant(self._offset, number)
         row["offset"], row["every"], row["terms"] = grant.key, grant.every, grant.is_trial
         row["starts_ns"], row["expires_ns"] = grant.starts_ns, grant.expires_ns
-        # An empty window: the first use begins the first one.
+        # The row starts with an empty window, so that its first use renews it.
         empty = Window(Period(grant.starts_ns, grant.starts_ns), 0, plan=PlanState((), 0, 0, 0))
         self.write(number, windows, Windows(empty))

@@ -1,4 +1,4 @@
-"""Computes the windows of a grant at an instant: the current window and, if the feature tracks monthly usage, the previous window.
+"""Computes a grant's current window at an instant and, if the feature tracks usage, the previous window.
 
 Windows reset lazily: nothing runs when a window ends. The next event that needs the grant renews its row, and
 reads compute the same windows without changing the row.
@@ -30,24 +30,26 @@ from tallymark_store.ledger.rules.rollover import Carried
 from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, with_remainder
 from tallymark_store.ledger.storage.tables import Row, number_of
 
-NOTHING: Final = -2  # the amount of a feature without a default allowance
+NOTHING: Final = -2  # stands for the amount of a default allowance that doesn't exist
 
-_MEAN_MONTH_NS: Final = 146_097 * DAY_NS // 4_800  # of the 400 years in which the calendar repeats
-_UNSKIPPED_NS: Final = 70 * DAY_NS  # more than two months: the last windows are worked out one by one
+# The mean over the 400 years after which the calendar repeats.
+_MEAN_MONTH_NS: Final = 146_097 * DAY_NS // 4_800
+# `skip_unused` stops this long before its target, so that the last two months are computed one by one.
+_SKIP_MARGIN_NS: Final = 70 * DAY_NS
 _PERIODS: Final = {"day": PeriodType.DAY, "month": PeriodType.CALENDAR, "year": PeriodType.YEAR}
 
 
 class PlanState(NamedTuple):
-    """What a plan grant has in its current window besides its amount."""
+    """The state of a plan grant's current window, besides its amount and usage."""
 
-    carried: Carried  # from earlier months; a part of the amount
+    carried: Carried  # the rollover from earlier months, which is a part of the window's amount
     overage_max: int
-    changed_ns: int  # when these terms began to hold
-    turns_ns: int  # when the next terms begin; 0: never
+    changed_ns: int  # when the current step began; 0 if the core can find all intervals from the row alone
+    turns_ns: int  # when the next step begins; 0: never
 
 
 class Inherited(NamedTuple):
-    """What the first window of a plan grant takes over from the grants before it."""
+    """The usage, overage and rollover that a plan grant's first window takes over from earlier grants."""
 
     used: int = 0
     beyond: int = 0
@@ -58,28 +60,28 @@ class AccountPlans(NamedTuple):
     """Looks up an account's plan grants of a feature by key."""
 
     grant: Callable[[int], PlanGrant]
-    carried: Callable[[int], Carried]  # into the window that the grant's row has
+    carried: Callable[[int], Carried]  # returns the rollover into the window that the grant's row has
     kept: Callable[[PlanGrant], Inherited]
 
 
 class Window(NamedTuple):
-    """A grant in one window."""
+    """The amount and the usage of a grant in one window."""
 
     period: Period
-    amount: int  # UNLIMITED
+    amount: int  # may be UNLIMITED
     used: int = 0
-    beyond: int = 0  # usage for which no grant had anything left
-    plan: PlanState | None = None  # of a plan grant's current window
+    beyond: int = 0  # the overage
+    plan: PlanState | None = None  # set only for the current window of a plan grant
 
 
 class Windows(NamedTuple):
-    """What a grant remembers."""
+    """The two windows that a grant's row can hold: the current window and the previous window."""
 
     present: Window
     past: Window | None = None
 
     def at(self, time_ns: int) -> Window | None:
-        """Return the window that has an instant; None where it isn't remembered."""
+        """Return the window that contains `time_ns`; None if the instant is before both windows."""
         return next((one for one in self if one is not None and one.period.start_ns <= time_ns), None)
 
 
@@ -101,21 +103,22 @@ class DefaultAllowance(NamedTuple):
 
     @property
     def rule(self) -> int:
-        """Stands for the way in which the windows follow each other; above 0."""
+        """A positive code for `every`. A row's windows are valid only while the allowance keeps this code."""
         return (*EVERY, None).index(self.every) + 1
 
 
 class GrantWindows:
-    """Works out the windows of an account's grants of a feature.
+    """Computes the windows of an account's grants of a feature.
 
     Args:
         record: the feature.
-        months: of the account. They move daily and monthly windows of a feature with books.
-        plans: of the account, if it has ever subscribed.
-        terms_ns: as in `LogRules`; for the rollover.
+        months: the account's billing months. If the feature tracks usage, daily and monthly windows follow
+            them.
+        plans: the account's plan grants. They are needed only to renew the row of a plan grant.
+        terms_ns: when rules version 13 began. Earlier windows roll over by the earlier rule.
 
     Attributes:
-        default: the feature's allowance.
+        default: the feature's default allowance.
     """
 
     def __init__(
@@ -133,15 +136,15 @@ class GrantWindows:
         self._tracks_usage = record.tracking_uids is not None
         self._months = months if self._tracks_usage else NO_BILLINGS
         self._own_months = months
-        self._periods: dict[int, Periods] = {}  # by the key of a plan grant with windows of its own
+        self._periods: dict[int, Periods] = {}  # by the key of each plan grant that `has_own_windows`
 
     def default_window(self, time_ns: int) -> Period:
-        """Return the default allowance's window that has an instant, for accounts without a billing day."""
+        """Return the default allowance's window that contains `time_ns`, for accounts without a billing day."""
         every = self.default.every
         return ALL_TIME if every is None else period_of(time_ns, _PERIODS[every], 1, self._zone)
 
     def every_of(self, grant: Row) -> Every | None:
-        """Return how often a grant's amount is there anew."""
+        """Return how often a grant resets; None for a one-time grant."""
         every = int(grant["every"])
         if every == EVERY_DEFAULT:
             return self.default.every
@@ -150,7 +153,7 @@ class GrantWindows:
         return found
 
     def window_at(self, grant: Row, time_ns: int) -> Period:
-        """Return the window that has an instant of a grant's term, whatever windows the grant has had."""
+        """Return the grant's window that contains `time_ns`, regardless of the windows stored in its row."""
         every, starts_ns = self.every_of(grant), int(grant["starts_ns"])
         base: Base = self.default_window
         if grant["every"] != EVERY_DEFAULT:
@@ -162,10 +165,11 @@ class GrantWindows:
         return self._months.day_at(time_ns, base) if every == "day" else base(time_ns)
 
     def plan_window(self, plan: PlanGrant, time_ns: int) -> Period:
-        """Return a plan grant's window that has an instant. The first window may have begun before the grant.
+        """Return a plan grant's window that contains `time_ns`. The first window may start before the grant.
 
-        Days are the account's, and so are months without an anchor. A year without an anchor, and the single
-        window of a one-time allowance, go on after a gap in the subscription.
+        Daily windows, and monthly windows without an anchor, follow the account's billing day. A yearly
+        window without an anchor, and the single window of a one-time allowance, continue after a gap in the
+        subscription.
         """
         if plan.has_own_windows:
             periods = self._periods_of(plan)
@@ -192,14 +196,14 @@ class GrantWindows:
         return self._periods[plan.key]
 
     def own_resets(self, plan: PlanGrant, until_ns: int) -> Iterator[int]:
-        """Yield the instants up to `until_ns` at which a plan grant resets, unless these follow from the account's calendar."""
+        """Yield a plan grant's resets up to `until_ns`, unless the grant follows the account's calendar."""
         time_ns = plan.starts_ns
         while not self._follows_calendar(plan) and time_ns < min(until_ns, plan.expires_ns):
             time_ns = self.plan_window(plan, time_ns).end_ns
             yield time_ns
 
     def _follows_calendar(self, plan: PlanGrant) -> bool:
-        """Return whether a plan grant resets only when the account does, as a subscription that has set the billing day."""
+        """Return whether a plan grant has no anchor, or an anchor that matches the account's billing day."""
         if not any(cycle.anchor_ns for cycle in plan.cycles):
             return True
         billings, cycle = self._own_months.billings, plan.cycles[0]
@@ -215,7 +219,7 @@ class GrantWindows:
         return is_same and billing.from_ns <= plan.starts_ns
 
     def years_from(self, plan: PlanGrant) -> int:
-        """Return the instant from which the years of a plan grant follow each other."""
+        """Return the instant from which the yearly windows of a plan grant count."""
         terms = [*plan.earlier, Period(plan.starts_ns, plan.expires_ns)]
         first_ns = terms[0].start_ns
         for before, term in pairwise(terms):
@@ -224,14 +228,17 @@ class GrantWindows:
         return first_ns
 
     def _year_at(self, first_ns: int, time_ns: int) -> Period:
-        """Return the year that has an instant, of years that begin at an instant and then at 00:00 on its anniversaries."""
+        """Return the year that contains `time_ns`.
+
+        The first year starts at `first_ns`, and later years start at 00:00 on its anniversaries.
+        """
         billing = self._own_months.billing_at(first_ns)
         zone = self._zone if billing is None else billing.zone
         year = window_of(day_of(first_ns, zone).start_ns, "year", time_ns, zone)
         return Period(max(year.start_ns, first_ns), year.end_ns)
 
     def is_running(self, grant: Row, now_ns: int) -> bool:
-        """Return whether a grant's row has the window of an instant."""
+        """Return whether the window stored in a grant's row is still the current window at `now_ns`."""
         if grant["every"] != EVERY_DEFAULT:
             return bool(now_ns < grant["window_end"])
         if grant["terms"]:
@@ -239,22 +246,22 @@ class GrantWindows:
         return _period_of(grant) == self.default_window(now_ns)
 
     def has_same_rule(self, grant: Row) -> bool:
-        """Return whether a row's windows are of the way in which they follow each other now: a default allowance can change that."""
+        """Return False for a default allowance's row that was written when the allowance reset differently."""
         return bool(grant["every"] != EVERY_DEFAULT or grant["terms"] in {0, self.default.rule})
 
     def stored(self, grant: Row) -> Windows:
-        """Return the windows that a grant's row has."""
-        is_noted = grant["every"] != EVERY_DEFAULT or grant["terms"]
-        amount = int(grant["amount"]) if is_noted else self.default.amount
+        """Return the windows that are stored in a grant's row."""
+        stores_amount = grant["every"] != EVERY_DEFAULT or grant["terms"]
+        amount = int(grant["amount"]) if stores_amount else self.default.amount
         return Windows(
             Window(_period_of(grant), amount, number_of(grant["used"]), number_of(grant["beyond"])),
-            _past_of(grant),
+            _previous_window_of(grant),
         )
 
     def renewed(self, grant: Row, now_ns: int) -> Windows:
-        """Return a grant's windows at an instant of its term that isn't before the row's window."""
+        """Return a grant's windows at `now_ns`, when the grant is in force, and not before the row's window."""
         if grant["every"] & EVERY_PLAN:
-            return self._of_plan(grant, now_ns)
+            return self._renewed_plan_grant(grant, now_ns)
         known, past = self.stored(grant)
         amount = self.default.amount if grant["every"] == EVERY_DEFAULT else known.amount
         if self.is_running(grant, now_ns):
@@ -262,7 +269,8 @@ class GrantWindows:
         is_same_rule = self.has_same_rule(grant)
         has_known = is_same_rule and known.period.start_ns < known.period.end_ns <= now_ns
         starts_ns = int(grant["starts_ns"])
-        # A window that was running when the account got its billing day has kept its end.
+        # A window that was in use when the account got its billing day kept its end, so the next window
+        # starts there.
         floor_ns = known.period.end_ns if has_known and self._months.billings else starts_ns
 
         def unused(time_ns: int) -> Window:
@@ -276,8 +284,8 @@ class GrantWindows:
             return Windows(present, known)
         return Windows(present, unused(present.period.start_ns - 1))
 
-    def _of_plan(self, grant: Row, now_ns: int) -> Windows:
-        """Return `renewed` of a plan grant. The remainder of each window rolls over into the next one."""
+    def _renewed_plan_grant(self, grant: Row, now_ns: int) -> Windows:
+        """Implement `renewed` for a plan grant, rolling over from each window into the next."""
         assert self._plans is not None, "the account has subscribed"
         (known, past), key = self.stored(grant), int(grant["offset"])
         carried, turns_ns = self._plans.carried(key), int(grant["turns_ns"])
@@ -289,7 +297,8 @@ class GrantWindows:
         rolls_over = plan.rolls_over
         while (end_ns := known.period.end_ns) <= now_ns:
             has_begun = known.period.start_ns < end_ns
-            # A row that rules 12 have written lacks the remainder that joins its window.
+            # Before rules version 13, the short remainder of a trial or a contract didn't join the window
+            # before it. Extend a row that was written then.
             if has_begun and plan.fixed_term and (joined := self.plan_window(plan, end_ns)).start_ns < end_ns:
                 known = known._replace(period=Period(known.period.start_ns, joined.end_ns))
                 continue
@@ -317,7 +326,7 @@ class GrantWindows:
         )
 
     def carried_from(self, plan: PlanGrant, window: Period, carried: Carried, used: int) -> Carried:
-        """Return what a window of a plan grant leaves to the next one."""
+        """Return the rollover from a plan grant's window into the next window."""
         if not plan.rolls_over:
             return ()
         if plan.has_own_windows:
@@ -331,17 +340,17 @@ class GrantWindows:
     def skip_unused(
         self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int
     ) -> tuple[Period, Carried]:
-        """Return a window nearer to an instant, and what is carried into it, given a month from which on nothing is used.
+        """Skip unused months from `window` towards `time_ns`. Return a later window and the rollover into it.
 
-        The months of one step and one billing are all alike, so the work doesn't grow with their number.
+        All months under one step and one billing day are alike, so the work doesn't grow with their number.
         """
         start_ns = window.start_ns
-        if time_ns - start_ns < 2 * _UNSKIPPED_NS or plan.step_at(start_ns)[0] >= start_ns:
+        if time_ns - start_ns < 2 * _SKIP_MARGIN_NS or plan.step_at(start_ns)[0] >= start_ns:
             return window, carried
         changes = [one.from_ns for one in self._own_months.billings] + [one.from_ns for one in plan.cycles]
         billings = iter(sorted(one for one in changes if one >= start_ns))
         until_ns = (
-            min(time_ns, plan.turns_after(start_ns) or time_ns, next(billings, time_ns)) - _UNSKIPPED_NS
+            min(time_ns, plan.turns_after(start_ns) or time_ns, next(billings, time_ns)) - _SKIP_MARGIN_NS
         )
         if until_ns < window.end_ns or window != self.plan_window(plan, start_ns):
             return window, carried
@@ -351,16 +360,19 @@ class GrantWindows:
         )
 
     def plan_state(self, plan: PlanGrant, carried: Carried, time_ns: int) -> PlanState:
-        """Return the state of a plan grant at an instant of its term.
+        """Return the `PlanState` of a plan grant at `time_ns`.
 
-        A change makes the core ask for an outline (`outlines`).
+        A nonzero `changed_ns` makes the core ask for the chain's boundary rules when a late event arrives.
         """
         start_ns, _, included = plan.step_at(time_ns)
         has_changed = start_ns > plan.starts_ns or not self._follows_calendar(plan)
         return PlanState(carried, included.overage_max, start_ns * has_changed, plan.turns_after(time_ns))
 
     def latest(self, grant: Row, now_ns: int) -> Windows:
-        """Return a grant's windows at any instant: an expired grant stays in its last window, and a future one has its first."""
+        """Return a grant's windows at any instant.
+
+        An expired grant stays in its last window, and a future grant is in its first window.
+        """
         return self.renewed(grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"])))
 
     def write(self, grant: Row, windows: Windows) -> None:
@@ -381,7 +393,7 @@ def _period_of(grant: Row) -> Period:
     return Period(int(grant["window_start"]), int(grant["window_end"]))
 
 
-def _past_of(grant: Row) -> Window | None:
+def _previous_window_of(grant: Row) -> Window | None:
     end_ns, length = int(grant["window_start"]), int(grant["past_ns"])
     if not length:
         return None

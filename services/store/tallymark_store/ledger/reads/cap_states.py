@@ -15,16 +15,16 @@ from tallymark_store.ledger.storage.arrays import Ints
 
 
 def cap_states(ledger: Ledger, call: CapList, place: int, now_ns: int) -> list[CapInfo]:
-    """Return an account's caps of a feature. The ledger stays as it is."""
+    """Return the caps of a feature that apply to an account, with their counts. The ledger is left unchanged."""
     caps = ledger.caps
     if caps is None or place not in caps.places:
         return []
     ledger.move_to(now_ns)
     held = caps.held_by(call.account_id, place, now_ns)
-    before = [_Reading(ledger, caps, call.account_id, place, one, now_ns) for one in held]
+    before = [_CapSnapshot(ledger, caps, call.account_id, place, one, now_ns) for one in held]
     after = before
     if ledger.count_reservations(call.account_id, place, now_ns):
-        after = [_Reading(ledger, caps, call.account_id, place, one, now_ns) for one in held]
+        after = [_CapSnapshot(ledger, caps, call.account_id, place, one, now_ns) for one in held]
         caps.end_judging()
     code = ledger.features[place].feature.code
     return [
@@ -34,7 +34,10 @@ def cap_states(ledger: Ledger, call: CapList, place: int, now_ns: int) -> list[C
 
 
 def full_caps(ledger: Ledger, account: int, place: int, now_ns: int) -> list[str]:
-    """Return what the caps without room count ("usage", "overage"), of those that hold for all of an account's events."""
+    """Return what the account's exhausted caps count: "usage", "overage" or both.
+
+    Caps with `per` or `where` are ignored, because they apply to only some of the account's events.
+    """
     caps = ledger.caps
     if caps is None or place not in caps.places:
         return []
@@ -51,8 +54,8 @@ def full_caps(ledger: Ledger, account: int, place: int, now_ns: int) -> list[str
     return sorted(found)
 
 
-class _Reading:
-    """An account's own count of a cap, and the running counts of its values with their rows."""
+class _CapSnapshot:
+    """A snapshot of one cap: the account's overall count, and the running count of each dimension value."""
 
     def __init__(
         self, ledger: Ledger, caps: Caps, account: int, place: int, held: HeldCap, now_ns: int
@@ -68,9 +71,12 @@ class _Reading:
 
 
 def _counts(
-    counts: Counts, cap: Cap, call: CapList, before: _Reading, after: _Reading
+    counts: Counts, cap: Cap, call: CapList, before: _CapSnapshot, after: _CapSnapshot
 ) -> tuple[CapCount, list[CapCount], int]:
-    """Return the last fields of a `CapInfo`. `after` has the reservations too."""
+    """Return the overall count of a cap, its counts by value, and the number of values.
+
+    `before` was read without the account's reservations, and `after` with them.
+    """
     used = np.zeros(len(after.rows), np.int64)
     used[after.rows.searchsorted(before.rows)] = before.counts["used"]
     chosen = np.argsort(-after.counts["used"], kind="stable")

@@ -1,4 +1,4 @@
-"""Reads the months of accounts, and how much of a feature the accounts used in each month."""
+"""Reads the billing months of accounts, and how much of a feature the accounts used in each month."""
 
 from __future__ import annotations
 
@@ -16,26 +16,30 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
 from tallymark_store.ledger.state import Ledger
 
-Naming = Callable[[AccountMonths], list[Period]]  # returns the months of an account that a question is about
+# Picks the billing months of an account that a query asks for.
+MonthSelector = Callable[[AccountMonths], list[Period]]
 
-_PAGE_ROWS: Final = 256  # for which months are worked out: a few milliseconds of the loop's time
+_PAGE_ROWS: Final = 256  # rows in one page, which take the event loop a few milliseconds
 _PAGE_ACCOUNTS_MIN: Final = 4
-# An account's current or last month starts no further from the calendar's.
-_APART_NS: Final = 35 * DAY_NS + MARGIN_NS
+# The furthest that an account's current or last billing month can start from the calendar month.
+_MONTH_SHIFT_NS_MAX: Final = 35 * DAY_NS + MARGIN_NS
 
 
 def starts_of(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int) -> Period:
-    """Return a range in which the months of all accounts start that a period stands for."""
+    """Return a range that contains the start of every account's billing months that `spec` selects."""
     common = NO_BILLINGS.named(spec, now_ns, ledger.features[place].zone)
     if not common:
         return Period(0, TIME_END_NS)
-    return Period(max(common[0].start_ns - _APART_NS, 0), min(common[-1].end_ns + _APART_NS, TIME_END_NS))
+    return Period(
+        max(common[0].start_ns - _MONTH_SHIFT_NS_MAX, 0),
+        min(common[-1].end_ns + _MONTH_SHIFT_NS_MAX, TIME_END_NS),
+    )
 
 
 def months_of_account(
     ended: EndedMonths, account: int, place: int, spec: PeriodSpec, now_ns: int
 ) -> MonthsPage:
-    """Return what an account has used of a feature in the months that a period stands for."""
+    """Return an account's usage of a feature in the billing months that `spec` selects."""
     ledger, rows = ended.ledger, []
     for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[place].zone):
         found = ended.month_at(account, place, month.start_ns)
@@ -46,12 +50,14 @@ def months_of_account(
 
 
 def page_accounts(starts: Period) -> int:
-    """Return how many accounts a page of `months_with_usage` has, for a range of `starts_of`."""
-    return max(_PAGE_ROWS // max((starts.end_ns - starts.start_ns) // _APART_NS - 2, 1), _PAGE_ACCOUNTS_MIN)
+    """Return how many accounts fit on a page of `months_with_usage`, given the result of `starts_of`."""
+    return max(
+        _PAGE_ROWS // max((starts.end_ns - starts.start_ns) // _MONTH_SHIFT_NS_MAX - 2, 1), _PAGE_ACCOUNTS_MIN
+    )
 
 
 def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: int) -> list[int]:
-    """Return the first accounts above one that may have used a feature in a month that starts in a range, ascending."""
+    """Return the first `count` accounts above `after` that may have usage in a month starting in `starts`."""
     months = ended.ledger.tables.months
     is_near = (starts.start_ns <= months["start_ns"]) & (months["start_ns"] < starts.end_ns)
     accounts = months["account"][is_near & (months["feature"] == place)]
@@ -64,9 +70,9 @@ def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: 
 def months_with_usage(
     ended: EndedMonths, place: int, spec: PeriodSpec, now_ns: int, cursor: int
 ) -> MonthsPage:
-    """Return a page of the months that a period stands for, in which accounts have used a feature.
+    """Return a page of all accounts' usage of a feature, in the billing months that `spec` selects.
 
-    The cursor is an account.
+    Months without usage are left out. The cursor is the number of the page's first account.
     """
     ledger, rows = ended.ledger, []
     zone, starts = ledger.features[place].zone, starts_of(ledger, place, spec, now_ns)
@@ -78,24 +84,24 @@ def months_with_usage(
         for month in ended.sealed_months(account, place, shed_months):
             period = Period(month.start_ns, month.end_ns)
             if not own.billings:
-                is_named = period.start_ns in common
+                is_selected = period.start_ns in common
             else:
                 is_near = starts.start_ns <= period.start_ns < starts.end_ns
-                is_named = is_near and period in own.named(spec, now_ns, zone, near=period)
-            if is_named:
+                is_selected = is_near and period in own.named(spec, now_ns, zone, near=period)
+            if is_selected:
                 rows.append(_row_of(account, month))
     return MonthsPage(rows, accounts[count] if len(accounts) > count else -1)
 
 
-def billed_months(ledger: Ledger, naming: Naming, cursor: int, only: int | None = None) -> MonthsPage:
-    """Return a page of the accounts with a billing day, each with some of its months.
+def billed_months(ledger: Ledger, select: MonthSelector, cursor: int, only: int | None = None) -> MonthsPage:
+    """Return a page of the accounts that have a billing day, each with the months that `select` picks.
 
-    The cursor is a row's number.
+    The cursor is a row number in the table of billing days.
     """
     billings = ledger.billings
 
     def rows_of(account: int) -> list[MonthRow]:
-        months = naming(billings.months_of(account)) or [Period(0, 0)]
+        months = select(billings.months_of(account)) or [Period(0, 0)]
         return [MonthRow(account, month.start_ns, month.end_ns) for month in months]
 
     if only is not None:

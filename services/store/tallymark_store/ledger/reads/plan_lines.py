@@ -1,4 +1,4 @@
-"""Lists the plans that an account has in the period of a bill. Pure."""
+"""Computes the plan lines of a bill: the plans that an account has during the bill's period. Pure."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from tallymark_store.ledger.state import Ledger
 
 
 def plan_lines(ledger: Ledger, account: int, bill: Period) -> list[PlanLine]:
-    """Return the plans that an account has in a period, by their start."""
+    """Return the plan lines of a bill, sorted by start."""
     timelines, defaults = (
         ledger.subscriptions.of(account),
         ledger.versions.default_plans,
     )
-    if len(timelines) == 1:  # most bills have one phase, in the default plan's group
+    if len(timelines) == 1:  # A fast path: most bills have one phase, in the group of the default plan.
         ((group, timeline),) = timelines.items()
         phase = phase_at(timeline, bill.end_ns - 1)
-        is_apart = any(one is not None and one.group != group for _, one in defaults)
-        if phase is not None and phase.plan and phase.start_ns <= bill.start_ns and not is_apart:
+        has_other_default = any(one is not None and one.group != group for _, one in defaults)
+        if phase is not None and phase.plan and phase.start_ns <= bill.start_ns and not has_other_default:
             return [_line(phase, bill)]
     found: list[PlanLine] = []
     for timeline in timelines.values():
         for phase, period in _periods(timeline, bill):
-            _add(found, _line(phase, period))
+            _append_line(found, _line(phase, period))
     ends = [*(since_ns for since_ns, _ in defaults[1:]), TIME_END_NS]
     for (since_ns, plan), until_ns in zip(defaults, ends, strict=False):
         if plan is not None and since_ns < bill.end_ns and bill.start_ns < until_ns:
@@ -61,7 +61,9 @@ def _line(phase: Phase, period: Period) -> PlanLine:
 def _add_default(found: list[PlanLine], plan: DefaultPlan, timelines: Timelines, within: Period) -> None:
     for phase, period in _periods([Phase(0, -1), *timelines.get(plan.group, ())], within):
         if not phase.plan:
-            _add(found, PlanLine(plan.code, plan.version, period.start_ns, period.end_ns, is_default=True))
+            _append_line(
+                found, PlanLine(plan.code, plan.version, period.start_ns, period.end_ns, is_default=True)
+            )
 
 
 def _periods(timeline: Timeline, within: Period) -> Iterator[tuple[Phase, Period]]:
@@ -70,8 +72,8 @@ def _periods(timeline: Timeline, within: Period) -> Iterator[tuple[Phase, Period
         yield phase, Period(max(phase.start_ns, within.start_ns), end_ns)
 
 
-def _add(found: list[PlanLine], line: PlanLine) -> None:
-    """Add a line, or lengthen the last one: a change of overrides or of the source makes no line."""
+def _append_line(found: list[PlanLine], line: PlanLine) -> None:
+    """Append a line, or extend the last line if only the period differs, as after a change of overrides."""
     if found and line == replace(found[-1], start_ns=found[-1].end_ns, end_ns=line.end_ns):
         line = replace(line, start_ns=found.pop().start_ns)
     found.append(line)

@@ -1,7 +1,8 @@
-"""Divides an account's month of a feature among the plan lines of its bill. Read-only.
+"""Divides an account's monthly usage of a feature among the plan lines of its bill. Read-only.
 
-A line's `included` is what its own allowance has covered. Overage goes on one line. What no line has is the
-**remainder**: it belongs to grants, and to a default allowance that is no plan's.
+A line's `included` is the usage that its own allowance covered. The overage of each interval goes to one
+line. Usage that belongs to no line is the **remainder**: it drew on other grants, or on a default allowance
+that belongs to no plan.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ _Figures = list[int]  # included, over, and the overage under a hard limit
 
 
 class PlanUsage:
-    """Gives the plan lines of one account their features. The ledger must not change meanwhile.
+    """Adds feature usage to the plan lines of one account. The ledger must not change meanwhile.
 
     Attributes:
-        has_replayed: whether some month has taken a replay.
+        has_replayed: whether any month needed a replay, which is the slow path.
     """
 
     def __init__(self, ended: EndedMonths, account: int) -> None:
@@ -40,7 +41,10 @@ class PlanUsage:
         self.has_replayed = False
 
     def lines(self, plans: list[PlanLine], months: Sequence[tuple[int, FeatureLine]]) -> list[PlanLine]:
-        """Return plan lines with their parts of some months, each of which comes after its feature's place."""
+        """Return copies of plan lines, each with its part of the usage in `months`.
+
+        `months` has pairs of a feature's index and that feature's usage in one month.
+        """
         found = [replace(line, features=[]) for line in plans]
         for place, month in months:
             if place in self._ledger.versions.beginnings:
@@ -52,19 +56,21 @@ class PlanUsage:
     def _parts(
         self, plans: list[PlanLine], place: int, month: FeatureLine
     ) -> list[tuple[PlanLine, FeatureLine]]:
-        """Return the lines that have a part of a month, each with its part.
+        """Return the plan lines that have a part of a month's usage, each with its part.
 
-        The cheapest way that is exact finds them.
+        Of three methods, the cheapest that gives the exact result is used.
         """
-        having = [line for line in plans if self._may_include(line, place)]
-        if not having:
+        candidates = [line for line in plans if self._may_include(line, place)]
+        if not candidates:
             return []
         if self._has_only_plans(place, month):
-            if len(having) == 1 and self._is_throughout(having[0], place, month):
-                return [(having[0], month)]
-            if (figures := self._by_rows(having, place, month)) is not None:
-                return _as_parts(having, month, figures)
-        return _as_parts(plans, month, self._replayed(plans, place, month, plans.index(having[-1])))
+            if len(candidates) == 1 and self._covers_whole_month(candidates[0], place, month):
+                return [(candidates[0], month)]
+            if (figures := self._figures_from_rows(candidates, place, month)) is not None:
+                return _as_parts(candidates, month, figures)
+        return _as_parts(
+            plans, month, self._figures_from_replay(plans, place, month, plans.index(candidates[-1]))
+        )
 
     def _may_include(self, line: PlanLine, place: int) -> bool:
         ledger = self._ledger
@@ -80,9 +86,9 @@ class PlanUsage:
     # ------------------------------------------------------------ one plan at a time
 
     def _has_only_plans(self, place: int, month: FeatureLine) -> bool:
-        """Return whether no opening balance, grant or reservation can have a part of a month."""
+        """Return whether a month's usage can't involve an opening balance, a reservation, or a non-plan grant."""
         ledger = self._ledger
-        if self._is_opened(place, month):
+        if self._is_in_opening_balance(place, month):
             return False
         grants = ledger.tables.grants
         kinds, following = grants["every"], grants["next"]
@@ -101,12 +107,12 @@ class PlanUsage:
         settled = ledger.settled_instants(self._account, place)[::2]
         return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
 
-    def _is_opened(self, place: int, month: FeatureLine) -> bool:
+    def _is_in_opening_balance(self, place: int, month: FeatureLine) -> bool:
         beginning = self._ledger.versions.beginnings[place]
         return beginning.has_opening and month.start_ns < beginning.append_ns
 
-    def _is_throughout(self, line: PlanLine, place: int, month: FeatureLine) -> bool:
-        """Return whether a line's allowance took the place of the default allowance for a whole month."""
+    def _covers_whole_month(self, line: PlanLine, place: int, month: FeatureLine) -> bool:
+        """Return whether one line's allowance was the account's base allowance for the whole month."""
         if line.start_ns <= month.start_ns and month.end_ns <= line.end_ns:
             return self._is_base(line, place)
         if not line.is_default or self._ledger.subscriptions.of(self._account):
@@ -116,8 +122,10 @@ class PlanUsage:
         )
         return first is last and first.plan is not None
 
-    def _by_rows(self, plans: list[PlanLine], place: int, month: FeatureLine) -> list[_Figures] | None:
-        """Return the figures of base plans that follow each other, from the usage rows; None where the rows don't tell."""
+    def _figures_from_rows(
+        self, plans: list[PlanLine], place: int, month: FeatureLine
+    ) -> list[_Figures] | None:
+        """Return the usage of consecutive base plans from the usage rows alone; None if a replay is needed."""
         ledger, found = self._ledger, [[0, 0, 0] for _ in plans]
         if any(one.end_ns > later.start_ns for one, later in pairwise(plans)) or not all(
             self._is_base(line, place) for line in plans
@@ -139,7 +147,7 @@ class PlanUsage:
         return found if tuple(map(sum, zip(*found, strict=True))) == _totals(month) else None
 
     def _is_base(self, line: PlanLine, place: int) -> bool:
-        """Return whether a line's plan includes a feature, and takes the place of its default allowance."""
+        """Return whether a line's plan includes a feature, and is a base plan or the default plan."""
         ledger = self._ledger
         if line.is_default:
             return ledger.versions.allowance_at(place, line.start_ns).plan is not None
@@ -148,10 +156,12 @@ class PlanUsage:
 
     # ------------------------------------------------------------ any bill
 
-    def _replayed(self, plans: list[PlanLine], place: int, month: FeatureLine, last: int) -> list[_Figures]:
-        """Return the figures of each line, and then of the remainder.
+    def _figures_from_replay(
+        self, plans: list[PlanLine], place: int, month: FeatureLine, last: int
+    ) -> list[_Figures]:
+        """Replay a month, and return the usage of each line, followed by that of the remainder.
 
-        `last` is the last line that may have the feature.
+        `last` is the index of the last line that may include the feature.
         """
         self.has_replayed = True
         found = [[0, 0, 0] for _ in range(len(plans) + 1)]
@@ -162,17 +172,18 @@ class PlanUsage:
                 figures = found[self._line_of_overage(plans, place, use)]
                 figures[1] += use.over
                 figures[2] += use.hard
-        _fit(found, _totals(month), -1 if self._is_opened(place, month) else last)
+        _fit_to_totals(found, _totals(month), -1 if self._is_in_opening_balance(place, month) else last)
         return found
 
     def _line_of(self, plans: list[PlanLine], place: int, source: Source, time_ns: int) -> int:
-        """Return the number of the line that has a source's allowance at an instant; -1: the remainder has it."""
+        """Return the index of the line to which a grant belongs at `time_ns`; -1 for the remainder."""
         if source.plan is None:
             return self._default_line(plans, place, time_ns) if source.offset == DEFAULT else -1
-        time_ns = min(time_ns, source.plan.expires_ns - 1)  # a reservation outlasts its grant
+        # A settled reservation can draw on a grant that has ended.
+        time_ns = min(time_ns, source.plan.expires_ns - 1)
         timeline = self._ledger.subscriptions.of(self._account)[source.plan.group]
         code = (phase_at(timeline, time_ns) or NO_PLAN).plan
-        # In another time zone, a feature's month begins or ends outside of its calendar bill.
+        # If the feature has another time zone, its month can begin or end outside of the bill's period.
         time_ns = min(max(time_ns, plans[0].start_ns), max(line.end_ns for line in plans) - 1)
         for number, line in enumerate(plans):
             if line.plan == code and not line.is_default and line.start_ns <= time_ns < line.end_ns:
@@ -180,10 +191,11 @@ class PlanUsage:
         return -1
 
     def _default_line(self, plans: list[PlanLine], place: int, time_ns: int) -> int:
-        """Return `_line_of` for the default allowance: the first default line since which the allowance holds without a break.
+        """Return the index of the line that gets the default allowance's usage at `time_ns`; -1 for none.
 
-        The allowance outlasts a line under a plan that lacks the feature, and in a version that leaves it the
-        same. No usage row ends then. If such a plan comes first, the next default line has its usage.
+        That is the first default line in the unbroken stretch of time in which this allowance applies. The
+        stretch continues under a plan that lacks the feature, and into a version of the default plan with the
+        same allowance, because no usage row ends at such a change.
         """
         versions = self._ledger.versions.allowances(place)
         following = bisect_right(versions, time_ns, key=itemgetter(0))
@@ -203,7 +215,11 @@ class PlanUsage:
         return -1
 
     def _line_of_overage(self, plans: list[PlanLine], place: int, use: Use) -> int:
-        """Return the line that gets an interval's overage: a soft limit comes first, then a plan, a base plan, the first group."""
+        """Return the index of the line that gets an interval's overage.
+
+        The order of preference is: a soft limit, a grant with a plan line, a base plan, the first group by
+        name.
+        """
         ranked = []
         for source in use.in_force:
             number = self._line_of(plans, place, source, use.time_ns)
@@ -227,10 +243,11 @@ def _totals(month: FeatureLine) -> tuple[int, int, int]:
     return int128.from_bytes(month.included), int128.from_bytes(month.over), month.hard
 
 
-def _fit(parts: list[_Figures], totals: tuple[int, int, int], last: int) -> None:
-    """Make parts add up to a month's totals, which differ from a replay's if the month is sealed or a recount is due.
+def _fit_to_totals(parts: list[_Figures], totals: tuple[int, int, int], last: int) -> None:
+    """Adjust the parts so that they add up to a month's totals.
 
-    An excess leaves the last parts first. The part `last` gets what is missing.
+    The totals differ from a replay's if the month is sealed or a recount is due. An excess is taken from the
+    last parts first, and a shortfall is added to the part at `last`.
     """
     for column, total in enumerate(totals):
         missing = total - sum(part[column] for part in parts)

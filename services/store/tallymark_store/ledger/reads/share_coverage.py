@@ -1,7 +1,7 @@
-"""Decides whether an account's present terms cover the shares that clients answer takes from (ADR 39).
+"""Checks whether accounts' balances still cover the shares from which clients answer local takes (ADR 39).
 
-The answer follows from the balance alone. So every kind of change ends a share, and no change has to report
-itself.
+The check looks only at the current state. Any kind of change can therefore end a share, without the code that
+makes the change knowing about shares.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tallymark_store.ledger.state import Ledger
 
 
 def uncovered_shares(ledger: Ledger, shares: Sequence[SharesInUse], now_ns: int) -> Iterator[int]:
-    """Yield the positions of the shares from which a take might be allowed that the leader would refuse."""
+    """Yield the index of each share from which a client might allow a take that the leader would refuse."""
     draws = {
         (draw.metric, record.feature.code): (place, highest_rate(draw))
         for place, record in enumerate(ledger.features)
@@ -48,9 +48,9 @@ def _covers_reservations(ledger: Ledger, account: int, place: int, now_ns: int) 
 
 
 def _may_outlast_amount(ledger: Ledger, account: int, place: int, now_ns: int) -> bool:
-    """Return whether a usable share may lie on an amount that has ended.
+    """Return whether a share that is still usable may have been reserved from a window that has ended.
 
-    Its takes would draw on a balance that it doesn't hold.
+    Takes from such a share would draw on the new window, in which the share holds nothing.
     """
     outlasting = ledger.outlasting.of(account, place, now_ns)
     since_ns = now_ns - limits.SHARE_USABLE_SECONDS * SECOND_NS

@@ -1,4 +1,7 @@
-"""Looks up an account's grants of a feature by event time: which were in force at an instant, and in which window. Read-only."""
+"""Looks up an account's grants of a feature by event time: which were in force, and in which window.
+
+Read-only.
+"""
 
 from __future__ import annotations
 
@@ -24,58 +27,57 @@ from tallymark_store.ledger.storage.tables import Row, Rows, number_of
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-DEFAULT: Final = -1  # stands for the offset of the default allowance
+DEFAULT: Final = -1  # identifies the default allowance where a grant has its event's offset
 _KEPT_MONTHS: Final = 5  # that `month_at` remembers: a recount of the open months needs no more
 _until_of: Final = itemgetter(0)
 _start_of: Final = attrgetter("start_ns")
 
 
 class Terms(NamedTuple):
-    """A grant at an instant."""
+    """The amount, overage limit and expiry that a grant has at some time."""
 
-    amount: int  # UNLIMITED; NOTHING: there is no default allowance
+    amount: int  # may be UNLIMITED; NOTHING if there is no default allowance
     overage_max: int
     expires_ns: int
 
 
 class Counter(msgspec.Struct):
-    """What was used of a grant in one window."""
+    """The usage of one window of a grant, as a replay counts it."""
 
     start_ns: int
     end_ns: int
     used: int = 0
-    beyond: int = 0  # usage for which no grant had anything left
-    amount: int | None = None  # of a window that was over at the opening balance; None: by the grant's terms
-    is_remembered: bool = (
-        True  # False: the opening balance has forgotten the window, and `used` is an upper bound
-    )
-    carried: Carried = ()  # of a plan grant, like the next field
-    kept: int = 0  # the part of `used` that the grants have covered which this one replaces
+    beyond: int = 0  # the overage
+    amount: int | None = None  # fixed for a window that ended before the opening balance; else None
+    # False if the window is older than those in the opening balance. `used` is then an upper bound.
+    is_remembered: bool = True
+    carried: Carried = ()  # the rollover into a plan grant's window
+    kept: int = 0  # the part of `used` that a plan grant took over from the grants that it replaces
 
 
 class Source(msgspec.Struct):
-    """A grant, or the default allowance."""
+    """A grant, or the default allowance, with its history and the windows that a replay has opened so far."""
 
-    offset: int  # of the event that made the grant, or DEFAULT
-    every: int  # as in GRANT
+    offset: int  # of the event that created the grant; or a plan grant's key; or DEFAULT
+    every: int  # the code of how often the grant resets, as in the core's `tm_grant`
     starts_ns: int
-    terms: list[tuple[int, Terms]]  # each until an instant, in the order of time
+    terms: list[tuple[int, Terms]]  # in time order, each with the instant until which it applied
     counters: list[Counter] = []
-    rule: int = 0  # of the default allowance: `DefaultAllowance.rule` of its counters
+    rule: int = 0  # for the default allowance, the `DefaultAllowance.rule` that its counters follow
     plan: PlanGrant | None = None
-    reach_ns: int = 0  # the latest end of its counters
+    reach_ns: int = 0  # the latest end among `counters`
 
     def at(self, time_ns: int) -> Terms:
         """Return the terms at an instant."""
         return self.terms[bisect_right(self.terms, time_ns, key=_until_of)][1]
 
     def add(self, counter: Counter) -> None:
-        """Add a window."""
+        """Add the counter of a new window."""
         self.counters.append(counter)
         self.reach_ns = max(self.reach_ns, counter.end_ns)
 
     def amount_in(self, counter: Counter, time_ns: int) -> int:
-        """Return the amount of a window at one of its instants."""
+        """Return the amount of a window at `time_ns`, which lies in the window."""
         if self.plan is not None:
             return self.plan.amount_at(time_ns, counter.start_ns, counter.carried)
         return self.at(time_ns).amount if counter.amount is None else counter.amount
@@ -103,19 +105,21 @@ def _restored(saved: SavedCounter) -> Counter:
 
 
 def is_payable(sources: Iterable[Source], time_ns: int) -> bool:
-    """Return whether an account has agreed to pay for overage at an instant, given the sources in force: one is soft, and no trial."""
+    """Return whether overage at `time_ns` is payable: a grant in force has a soft limit, and is no trial."""
     return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in sources)
 
 
 class AccountGrants:
-    """The grants of one account and feature. Windows begin unused, or as the opening balance has them.
+    """The grants of one account and feature, for a replay.
+
+    Windows start unused, or with the usage that the opening balance has.
 
     Attributes:
-        sources: the grants, and last the default allowance.
-        applies_ns: earlier usage is neither used nor over.
-        instants: rising; at which a grant, its terms or a load begins or ends.
-        opening_months: MONTH.
-        shed: the chain's summary. Counters have none of its usage until `restore`.
+        all: the grants, with the default allowance last.
+        applies_ns: when the feature began to apply to the account. Earlier events cost nothing.
+        instants: the sorted instants at which a grant, its terms or a load begins or ends.
+        opening_months: the MONTH rows of the opening balance.
+        shed: the summary of the chain's shed months. The counters lack the shed usage until `restore`.
     """
 
     def __init__(self, ledger: Ledger, account: int, place: int) -> None:
@@ -125,12 +129,12 @@ class AccountGrants:
         self._found_months: list[Period] = []  # by `month_at`
         self._windows = GrantWindows(ledger.features[place], self._months, terms_ns=ledger.terms_ns)
         self._beginning = ledger.versions.beginnings[place]
-        self.sources = [*self._grants(), *self._plan_grants(), self._default()]
+        self.sources = [*self._created_grants(), *self._plan_grants(), self._default_allowance()]
         self._by_offset = {source.offset: source for source in self.sources}
         resumed = (self._by_offset[one.plan.resumes] for one in self.sources if one.plan and one.plan.resumes)
-        self._unopened = sorted(
-            resumed, key=lambda one: -one.starts_ns
-        )  # suspended grants, the next one last
+        # The suspended grants whose first window has yet to be opened, as a stack: the earliest grant is
+        # last.
+        self._suspended_unopened = sorted(resumed, key=lambda one: -one.starts_ns)
         starts = [source.starts_ns for source in self.sources[:-1]]
         self.applies_ns = 0 if self._beginning.has_opening else min([self._beginning.append_ns, *starts])
         instants = {self.applies_ns, *starts}
@@ -148,11 +152,13 @@ class AccountGrants:
         self.instants = sorted(instants.union(ledger.settled_instants(account, place)))
         grants, self.opening_months = ledger.openings.of(account, place)
         self._opened = self._open(grants)
-        # The windows that `_open` has made, by the offset of their source.
-        self._given = {one.offset: list(map(_saved, one.counters)) for one in self.sources if one.counters}
+        # By the offset of a grant, the counters with which it starts, before any replay.
+        self._initial_counters = {
+            one.offset: list(map(_saved, one.counters)) for one in self.sources if one.counters
+        }
         self._first_rule = self.sources[-1].rule
 
-    def _grants(self) -> Iterator[Source]:
+    def _created_grants(self) -> Iterator[Source]:
         tables, former = self._ledger.tables, self._ledger.notes.former_terms(self.account, self.place)
         for row in tables.chain(self.account, self.place):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
@@ -171,7 +177,7 @@ class AccountGrants:
             terms = [Terms(one.amount, one.overage_max, plan.expires_ns) for _, _, one in plan.steps]
             yield Source(plan.key, plan.every, plan.starts_ns, list(zip(ends, terms, strict=True)), plan=plan)
 
-    def _default(self) -> Source:
+    def _default_allowance(self) -> Source:
         versions = self._ledger.versions.allowances(self.place)
         ends = [*(since_ns for since_ns, _ in versions[1:]), TIME_END_NS]
         defaults = [GrantWindows(record).default for _, record in versions]
@@ -203,12 +209,12 @@ class AccountGrants:
                         Counter(window.period.start_ns, end_ns, window.used, window.beyond, amount)
                     )
         for kept in self._ledger.notes.of(self.account, self.place, KeptWindow):
-            # The ledger of a draft may lack a plan grant.
+            # The ledger of a what-if query may lack a plan grant.
             counters = by_offset[kept.grant].counters if kept.grant in by_offset else []
             counters[:] = [one for one in counters if one.start_ns != kept.start_ns or one.used + one.beyond]
             if all(one.start_ns != kept.start_ns for one in counters):
                 counters.append(Counter(kept.start_ns, kept.end_ns))
-        # An account that begins a new month has whole allowances.
+        # A restart of the billing month ends daily and monthly windows, so that the allowances start afresh.
         for source in self.sources:
             if not source.counters:
                 continue
@@ -236,7 +242,7 @@ class AccountGrants:
         return self._windows_at(source, time_ns).window_at(grant, time_ns)
 
     def in_force(self, time_ns: int) -> list[Source]:
-        """Return what an event of some time can draw on."""
+        """Return the grants on which an event at `time_ns` can draw."""
         *grants, default = self.sources
         found = [one for one in grants if one.starts_ns <= time_ns < one.at(time_ns).expires_ns]
         if not any(replaces_default(one.every) for one in found) and default.at(time_ns).amount != NOTHING:
@@ -244,19 +250,24 @@ class AccountGrants:
         return found
 
     def counter(self, source: Source, time_ns: int) -> Counter:
-        """Return a source's window that has an instant.
+        """Return the counter of a grant's window that contains `time_ns`, creating it if necessary.
 
-        For the default allowance, instants have to rise across a change of `every`.
+        For the default allowance, calls must not go back in time across a change of its `every`.
         """
-        # What the default allowance covers in a pause must not count as usage from before the paused grant.
-        while source.offset == DEFAULT and self._unopened and self._unopened[-1].starts_ns <= time_ns:
-            suspended = self._unopened.pop()
+        # Open a suspended grant's first window before the default allowance is used in the pause. Otherwise
+        # that window would inherit the usage of the pause.
+        while (
+            source.offset == DEFAULT
+            and self._suspended_unopened
+            and self._suspended_unopened[-1].starts_ns <= time_ns
+        ):
+            suspended = self._suspended_unopened.pop()
             self.counter(suspended, suspended.starts_ns)
         if source.offset == DEFAULT and source.rule != (
             rule := self._windows_at(source, time_ns).default.rule
         ):
             source.counters, source.rule, source.reach_ns = [], rule, 0
-        is_later = 0 < source.reach_ns <= time_ns  # than all windows so far, as in a replay
+        is_later = 0 < source.reach_ns <= time_ns  # after all known windows: the usual case in a replay
         for known in () if is_later else reversed(source.counters):
             if known.start_ns <= time_ns < known.end_ns:
                 return known
@@ -277,9 +288,9 @@ class AccountGrants:
         return made
 
     def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
-        """Make a plan grant's window that has an instant.
+        """Create the counter of a plan grant's window that contains `time_ns`.
 
-        With a rollover, the windows before it come first, but for unused ones.
+        With a rollover, the earlier windows are created first, except for unused months that can be skipped.
         """
         counters, rolls_over = source.counters, plan.rolls_over
         while True:
@@ -295,7 +306,9 @@ class AccountGrants:
             if plan.resumes and period.start_ns <= plan.starts_ns:
                 self._resume(made, plan, period)
             elif period.start_ns < plan.starts_ns:
-                made.used = made.kept = self._replaced_use(plan, period.start_ns) if plan.may_inherit else 0
+                made.used = made.kept = (
+                    self._inherited_usage(plan, period.start_ns) if plan.may_inherit else 0
+                )
             elif rolls_over:
                 period, carried = self._windows.skip_unused(plan, period, made.carried, time_ns)
                 made = Counter(period.start_ns, period.end_ns, carried=carried)
@@ -304,14 +317,14 @@ class AccountGrants:
                 return made
 
     def _resume(self, first: Counter, plan: PlanGrant, period: Period) -> None:
-        """Give a grant's first window what the grant that it resumes has left.
+        """Carry the usage or the rollover of a suspended grant into the first window of its resuming grant.
 
-        Windows between the two add and age nothing.
+        Windows that lie within the suspension neither add to the rollover nor age it.
         """
         unopened = [self._by_offset[plan.resumes]]
         while (last := unopened[-1]).plan and last.plan.resumes and not last.counters:
             unopened.append(self._by_offset[last.plan.resumes])
-        for source in reversed(unopened):  # the oldest first, so that no call nests deeply
+        for source in reversed(unopened):  # the oldest first, which avoids deep recursion
             assert source.plan is not None, "a plan grant resumes a plan grant"
             suspended, window = source.plan, self.counter(source, source.plan.expires_ns - 1)
         if period.start_ns < suspended.expires_ns:
@@ -322,11 +335,15 @@ class AccountGrants:
             first.carried = self._windows.carried_from(suspended, ended, window.carried, window.used)
 
     def plan_state(self, plan: PlanGrant, counter: Counter, time_ns: int) -> PlanState:
-        """Return the state of a plan grant at an instant of one of its windows."""
+        """Return the `PlanState` of a plan grant at `time_ns`, which lies in the counter's window."""
         return self._windows.plan_state(plan, counter.carried, time_ns)
 
-    def _replaced_use(self, plan: PlanGrant, since_ns: int) -> int:
-        """Return what the group's earlier grants and the default allowance have covered in the windows that began from an instant on."""
+    def _inherited_usage(self, plan: PlanGrant, since_ns: int) -> int:
+        """Return the usage that a plan grant inherits from the grants that it replaces.
+
+        That is what the group's earlier grants and the default allowance covered in windows that began at
+        `since_ns` or later.
+        """
         replaced = [
             one
             for one in self.sources
@@ -344,7 +361,7 @@ class AccountGrants:
         )
 
     def has_rule_at(self, source: Source, time_ns: int) -> bool:
-        """Return whether a source's windows followed each other at an instant as its last counter does."""
+        """Return False if the default allowance reset differently at `time_ns` than its current counters do."""
         return source.offset != DEFAULT or source.rule == self._windows_at(source, time_ns).default.rule
 
     def _forgotten_use(self, window: Counter) -> int:
@@ -354,15 +371,15 @@ class AccountGrants:
         return sum(number_of(included) for included in months["included"])
 
     def load_spans(self, source: int) -> list[int]:
-        """Return the ranges of time in which the usage rows of a load count."""
+        """Return the ranges of event time in which the usage rows of a load count."""
         return self._ledger.sources.spans_for(source, self._months)
 
     def is_deleted(self, source: int) -> bool:
-        """Return whether a load is gone, so that its usage rows never count again."""
+        """Return whether a load was deleted, so that its usage rows can never count again."""
         return source in self._ledger.sources.deleted
 
     def month_at(self, time_ns: int) -> Period:
-        """Return the account's month that has an instant."""
+        """Return the account's billing month that contains `time_ns`."""
         for month in self._found_months[-_KEPT_MONTHS:]:
             if month.start_ns <= time_ns < month.end_ns:
                 return month
@@ -370,9 +387,10 @@ class AccountGrants:
         return self._found_months[-1]
 
     def interval_at(self, time_ns: int, month: Period) -> Period:
-        """Return the time around an instant of a month in which the order of events makes no difference.
+        """Return the interval around `time_ns`, within `month`, in which no grant or window changes.
 
-        The core has the same rules (`intervals.c`).
+        The order of events within the interval doesn't matter. The core implements the same rules
+        (`intervals.c`).
         """
         following = bisect_right(self.instants, time_ns)
         bounds = [month.start_ns, month.end_ns, *self.instants[max(following - 1, 0) : following + 1]]
@@ -385,10 +403,10 @@ class AccountGrants:
     # ------------------------------------------------------------ starting points
 
     def saved(self, time_ns: int) -> list[tuple[int, list[SavedCounter]]]:
-        """Return the windows that a replay needs from an instant on.
+        """Return the counters that a starting point at `time_ns` must save, by the offset of their grant.
 
-        It has drawn all earlier usage, and no later usage. These are each source's last two windows, and the
-        windows whose usage a plan grant has yet to take over.
+        The replay must have drawn all earlier usage, and no later usage. The result has each grant's last two
+        windows, and the windows whose usage a later plan grant will inherit.
         """
         inherited = [
             (since_ns, one.starts_ns)
@@ -407,7 +425,7 @@ class AccountGrants:
         return found
 
     def _inherits_since(self, source: Source) -> int:
-        """Return from when on a source may take over the usage of daily or monthly windows (`_replaced_use`)."""
+        """Return from when on a plan grant inherits the usage of daily or monthly windows, or TIME_END_NS."""
         plan = source.plan
         if plan is None or not plan.may_inherit or plan.steps[0][2].every not in {"day", "month"}:
             return TIME_END_NS
@@ -415,27 +433,28 @@ class AccountGrants:
         return since_ns if since_ns < plan.starts_ns else TIME_END_NS
 
     def restore(self, point: StartingPoint) -> None:
-        """Give the sources the windows of a starting point."""
+        """Reset the counters of all grants to a starting point."""
         saved, default = dict(point.counters), self.sources[-1]
         default.rule = point.rule
         for source in self.sources:
-            given = self._given.get(source.offset, ())
+            given = self._initial_counters.get(source.offset, ())
             if source is default and point.rule != self._first_rule:
                 given = ()
             later = [one for one in given if one[0] >= point.time_ns]
             source.counters = list(map(_restored, (*later, *saved.get(source.offset, ()))))
             source.reach_ns = max((one.end_ns for one in source.counters), default=0)
-        self._unopened = [one for one in self._unopened if one.offset not in saved]
+        self._suspended_unopened = [one for one in self._suspended_unopened if one.offset not in saved]
 
     def fits(self, point: StartingPoint) -> bool:
-        """Return whether a starting point follows from the present terms."""
+        """Return whether a starting point is still valid: nothing before it has been changed retroactively."""
         return point.terms == self.digest_before(point.time_ns)
 
     def digest_before(self, time_ns: int) -> bytes:
-        """Return a digest of everything, other than usage rows and loads, on which a replay up to an instant depends.
+        """Return a digest of all inputs of a replay up to `time_ns`, other than usage rows and loads.
 
-        A change that it needlessly reflects costs a longer replay. A change that it misses leaves wrong
-        months.
+        Including too much only costs a longer replay, whereas missing an input leaves months wrong. The
+        digest is stored, and hashes a `repr`: renaming `Period`, `Cycle`, `Included` or their fields changes
+        it.
         """
         resumed = {one.plan.resumes for one in self.sources if one.plan}
         parts: list[object] = [
@@ -453,22 +472,22 @@ class AccountGrants:
                 if (since_ns := self._inherits_since(source)) < time_ns:
                     parts.append((since_ns, source.starts_ns))
                 continue
-            given = [one[:2] for one in self._given.get(source.offset, ()) if one[0] < time_ns]
+            given = [one[:2] for one in self._initial_counters.get(source.offset, ()) if one[0] < time_ns]
             parts += source.offset, source.every, source.starts_ns, given
             if source.plan is None:
-                parts.append(self._grant_before(source, time_ns))
+                parts.append(self._grant_digest_input(source, time_ns))
             else:
                 is_resumed = source.plan.expires_ns < time_ns and source.offset in resumed
-                parts += self._plan_before(source.plan, time_ns), is_resumed
+                parts += self._plan_digest_input(source.plan, time_ns), is_resumed
         return hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
 
-    def _grant_before(self, source: Source, time_ns: int) -> object:
+    def _grant_digest_input(self, source: Source, time_ns: int) -> object:
         terms = source.terms[: bisect_right(source.terms, time_ns - 1, key=_until_of) + 1]
         window = self._period_at(source, time_ns - 1)
         return window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
 
-    def _plan_before(self, plan: PlanGrant, time_ns: int) -> object:
-        # A later change reaches back to the start of the window in which it takes effect.
+    def _plan_digest_input(self, plan: PlanGrant, time_ns: int) -> object:
+        # A later change can alter the whole window in which it takes effect.
         window = self._windows.plan_window(plan, max(min(time_ns, plan.expires_ns) - 1, plan.starts_ns))
         steps = [(start_ns, included) for start_ns, _, included in plan.steps if start_ns < time_ns]
         term, calendar = plan.fixed_term, Calendar(self._months, self._ledger.features[self.place].zone)

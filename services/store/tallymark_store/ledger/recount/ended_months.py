@@ -1,7 +1,7 @@
-"""Reads the months of accounts wherever they lie: in the ledger's tables, or shed to month records (ADR 50).
+"""Reads the billing months of accounts, from the ledger's tables or from shed month records (ADR 50).
 
-One record has a chain's months that end in one UTC month, and the starting point before them. Reads are right
-without `load`, which only keeps them from waiting for the disk.
+One month record has those of a chain's billing months that end in one UTC month, and the starting point
+before them. Calling `load` first is optional: it only keeps a read from blocking on the disk.
 """
 
 from __future__ import annotations
@@ -27,17 +27,16 @@ from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-MONTH_NS_MAX: Final = 35 * DAY_NS  # no month of an account is longer
+MONTH_NS_MAX: Final = 35 * DAY_NS  # an upper bound on the length of a billing month
 _KIND: Final = RecordKind.LEDGER_MONTH
 
-SavedRow = tuple[
-    int, int, int, int, Wide, Wide, bool
-]  # a `UsageRow`, with its other times counted from its start
+# A `UsageRow`, with `end_ns` and `last_ns` relative to `start_ns`.
+SavedRow = tuple[int, int, int, int, Wide, Wide, bool]
 SavedMonth = tuple[int, int, Wide, Wide, int]  # a `Month`
 
 
 class Month(NamedTuple):
-    """What an account has used of a feature in one of its months."""
+    """An account's usage of a feature in one billing month."""
 
     start_ns: int
     end_ns: int
@@ -47,17 +46,16 @@ class Month(NamedTuple):
 
     @property
     def figures(self) -> tuple[bytes, bytes, int]:
-        """`included`, `over` and `hard`, as messages have them."""
+        """`included`, `over` and `hard`, encoded as in messages and records."""
         return int128.to_bytes(self.included), int128.to_bytes(self.over), self.hard
 
 
 class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
-    """A month record of the ledger. It has everything from `start` up to the chain's next starting point."""
+    """A month record of the ledger: a chain's data from the starting point `start` up to the next one."""
 
-    place: int  # of the feature
-    start: StartingPoint | None = (
-        None  # None: the record withdraws earlier ones, whose rows are in the tables again
-    )
+    place: int
+    # None: a tombstone for the earlier records of this month, whose rows are back in the tables.
+    start: StartingPoint | None = None
     saved_rows: list[SavedRow] = []
     saved_months: list[SavedMonth] = []
     notes: list[SealedMonth | Settled] = []
@@ -71,7 +69,7 @@ class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
         months: Iterable[Month],
         notes: Iterable[SealedMonth | Settled],
     ) -> EndedMonth:
-        """Return the record with some contents."""
+        """Build a month record from decoded rows, months and notes."""
         saved_rows = [
             (begin, end - begin, last - begin, source, packed(cost), packed(over), bool(withheld))
             for begin, end, last, source, cost, over, withheld in rows
@@ -91,7 +89,7 @@ class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
 
     @property
     def months(self) -> list[Month]:
-        """The account's months."""
+        """The billing months."""
         return [
             Month(start_ns, end_ns, unpacked(included), unpacked(over), hard)
             for start_ns, end_ns, included, over, hard in self.saved_months
@@ -103,12 +101,12 @@ _decode: Final = msgspec.msgpack.Decoder(EndedMonth).decode
 
 
 def record_month(end_ns: int) -> int:
-    """Return the UTC month of the record that has an account's month with some end."""
+    """Return the UTC month under which a billing month that ends at `end_ns` is shed."""
     return month_number(end_ns - 1)
 
 
 def as_sealed(month: Month, notes: Iterable[object]) -> Month:
-    """Return a month as it was when a grace period closed it."""
+    """Return a month's usage as it was when the month was sealed; the month itself if no note says otherwise."""
     for note in notes:
         if isinstance(note, SealedMonth) and note.start_ns == month.start_ns:
             return Month(
@@ -118,16 +116,13 @@ def as_sealed(month: Month, notes: Iterable[object]) -> Month:
 
 
 class EndedMonths(NamedTuple):
-    """Reads a ledger with the month records of its partition's fold. Reads raise MonthFileDamagedError."""
+    """Reads a ledger together with its partition's month records. Reads may raise MonthFileDamagedError."""
 
     ledger: Ledger
     records: MonthRecords
 
     def shed_months(self, starts: Period) -> list[int]:
-        """Return the UTC months with records that may have the accounts' months which start in a range.
-
-        No file is read.
-        """
+        """Return the UTC months whose records may have billing months that start in `starts`. Reads no file."""
         shed = self.ledger.shed
         if shed.latest_ns <= starts.start_ns:
             return []
@@ -144,11 +139,11 @@ class EndedMonths(NamedTuple):
         *,
         count: int | None = None,
     ) -> None:
-        """Do `MonthRecords.load` for the ledger's records."""
+        """Load the ledger's month records of some months and accounts into memory, with `MonthRecords.load`."""
         await self.records.load(offload, _KIND, months, first_account, last_account, count=count)
 
     def record(self, account: int, place: int, month: int) -> EndedMonth | None:
-        """Return a chain's record of a UTC month."""
+        """Return a chain's month record for a UTC month; None if it has none."""
         found = [
             *self.records.of(_KIND, month, account),
             *self.ledger.shed.unfolded.get((month, account), ()),
@@ -157,7 +152,7 @@ class EndedMonths(NamedTuple):
         return None if latest is None or latest.start is None else latest
 
     def accounts(self, months: Iterable[int], after: int) -> Iterator[int]:
-        """Yield the accounts above one that have a record of any feature in some UTC months, ascending."""
+        """Yield, ascending, the accounts above `after` with a month record of any feature in some UTC months."""
         months = list(months)
         sources: list[Iterable[int]] = [
             (account for account, _ in self.records.scan(_KIND, month, after)) for month in months
@@ -167,7 +162,10 @@ class EndedMonths(NamedTuple):
         return (account for account, _ in groupby(heapq.merge(*sources)))
 
     def _record_at(self, account: int, place: int, time_ns: int) -> EndedMonth | None:
-        """Return the record of the account's month that has an instant, empty without usage; None if the month isn't shed."""
+        """Return the month record with the billing month that contains `time_ns`; None if it isn't shed.
+
+        A shed month without usage gives an empty record.
+        """
         ledger = self.ledger
         if ledger.shed.latest_ns <= time_ns or ledger.shed.of(account, place).point.time_ns <= time_ns:
             return None
@@ -175,7 +173,7 @@ class EndedMonths(NamedTuple):
         return self.record(account, place, month) or EndedMonth(place)
 
     def month_at(self, account: int, place: int, time_ns: int) -> tuple[Month, Month] | None:
-        """Return the account's month that has an instant, and `as_sealed` of it; None if it has had no usage."""
+        """Return the current and the sealed usage of the billing month at `time_ns`; None if it has no usage."""
         if (record := self._record_at(account, place, time_ns)) is not None:
             month = next((one for one in record.months if one.start_ns <= time_ns < one.end_ns), None)
             return None if month is None else (month, as_sealed(month, record.notes))
@@ -188,7 +186,7 @@ class EndedMonths(NamedTuple):
         return month, as_sealed(month, self.ledger.notes.of(account, place, SealedMonth))
 
     def sealed_months(self, account: int, place: int, shed_months: Iterable[int]) -> list[Month]:
-        """Return `as_sealed` of a chain's months that lie in the tables, or in the records of some UTC months."""
+        """Return a chain's months as sealed, from the tables and from the month records of `shed_months`."""
         ledger, found = self.ledger, []
         if (first := core.first_grant(ledger.tables.native, account, place)) < 0:
             return []
@@ -203,7 +201,7 @@ class EndedMonths(NamedTuple):
         return sorted(found)
 
     def rows_in(self, account: int, place: int, month: Period) -> list[UsageRow]:
-        """Return the usage rows of an account's month. The account has a grant, or usage."""
+        """Return the usage rows of a billing month. The account must have a chain for the feature."""
         if (record := self._record_at(account, place, month.start_ns)) is not None:
             return [row for row in record.rows if month.start_ns <= row.start_ns < month.end_ns]
         tables = self.ledger.tables

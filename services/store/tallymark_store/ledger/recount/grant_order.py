@@ -1,4 +1,4 @@
-"""Applies `rules.draw_order` to an account's grants: to their counters in a recount, and to their rows for the core."""
+"""Applies `rules.draw_order` to an account's grants, both in a replay and for the core."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ Drawable = tuple[Source, Counter]  # a grant, and one of its windows
 
 
 class Offers:
-    """Orders one account's grants of a feature.
+    """Orders one account's grants of a feature for drawing.
 
-    A plan grant's window that began before `terms_ns` is like any grant's.
+    A plan grant's window that began before rules version 13 is ordered like the window of any other grant.
     """
 
     def __init__(self, ledger: Ledger, account: int, place: int, plans: Sequence[PlanGrant]) -> None:
@@ -41,11 +41,8 @@ class Offers:
         return tranches_of(plan, window, carried, time_ns, self._zone if billing is None else billing.zone)
 
     def draw(self, windows: Sequence[Drawable], time_ns: int, cost: int) -> list[tuple[Source, int]]:
-        """Use some windows up, by the terms of an instant.
-
-        Return how much of the cost each grant has covered.
-        """
-        if len(windows) == 1:  # there is no order to find
+        """Draw a cost from some windows, with their amounts at `time_ns`. Return how much each grant covered."""
+        if len(windows) == 1:  # a single window needs no ordering
             ((source, counter),) = windows
             amount = source.amount_in(counter, time_ns)
             share = cost if amount == UNLIMITED else min(cost, max(amount - counter.used, 0))
@@ -69,7 +66,10 @@ class Offers:
 
 
 def serve_tranches(ledger: Ledger, first: int, time_ns: int) -> None:
-    """Give the core the tranches of a chain's plan grants that are in force at an instant of their running windows."""
+    """Compute for the core the tranches of a chain's plan grants that are in force at `time_ns`.
+
+    `first` is the row of the chain's first grant, and `time_ns` lies in the current windows of the rows.
+    """
     tables = ledger.tables
     account, place = tables.grants["account"].item(first), tables.grants["feature"].item(first)
     plans = ledger.plan_grants(account, place)

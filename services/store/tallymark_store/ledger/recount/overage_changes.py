@@ -1,4 +1,4 @@
-"""Computes what a recount posts: for each interval, the recounted overage minus the overage that was posted before. Pure."""
+"""Computes the overage events of a recount: each interval's new overage, less what was reported. Pure."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class OverageChanges:
         self._withheld: Sums[int] = Sums()
 
     def replace(self, rows: Sequence[UsageRow], interval: Period, *, over: int, withheld: int) -> None:
-        """Replace what the rows of an interval have posted.
+        """Record that an interval's overage is now `over`, in place of what its `rows` have reported.
 
-        The difference gets the time of the interval's last event.
+        The difference gets the event time of the interval's last event.
         """
         last_ns = max([row.last_ns for row in rows if row.last_ns < interval.end_ns] or [rows[0].start_ns])
         self._over[last_ns] += over
@@ -33,19 +33,19 @@ class OverageChanges:
 
     @property
     def over(self) -> list[tuple[int, int]]:
-        """The changes of the overage, as times and values of events."""
+        """The changes of the overage, each as the time and the value of an event."""
         return _events(self._over)
 
     @property
     def withheld(self) -> list[tuple[int, int]]:
-        """The changes of the withheld overage, likewise."""
+        """The changes of the withheld overage, each as the time and the value of an event."""
         return _events(self._withheld)
 
 
 def with_posted(kept: Sequence[UsageRow], rows: Sequence[UsageRow]) -> list[UsageRow]:
-    """Return the rows that remain of an interval's rows, in a form that stores all the overage that these have posted.
+    """Return `kept`, the rows that remain of `rows`, plus a row for the reported overage of the others.
 
-    A stored row's overage is either withheld as a whole or not at all.
+    A stored row's overage is withheld either entirely or not at all, so a mixed row is split in two.
     """
     time_ns = rows[0].start_ns
     over = sum(row.over for row in rows) - sum(row.over for row in kept)

@@ -1,10 +1,11 @@
-"""Replays an account's usage rows in event time against the grants in force at each time (ADR 35). Read-only.
+"""Replays an account's usage rows in event time against the grants in force at each time (ADR 35).
 
 The order of events within an interval doesn't matter, so one sum represents them all. If a backdated grant
-causes a change within a row's interval, the row has to be **measured** from raw events. Until then the row
-counts at its start time, and the recount stays due.
+causes a change within a row's interval, the row has to be **measured**: split by reading its raw events.
+Until then the whole row counts at its start time, and the recount stays due.
 
-A replay begins at a starting point, and makes another one at the end of each month that is shed (`shedding`).
+A replay begins at a starting point, and makes a new starting point at the end of each month that is shed
+(`shedding`). It doesn't change the ledger.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ if TYPE_CHECKING:
 
 
 class DifferenceError(Exception):
-    """A replay has found another starting point than the one that its reach rejoins."""
+    """A replay has ended at another starting point than its `ReplayRange.expected_end`."""
 
 
 class Use(NamedTuple):
     """The usage of one interval, and the grants that have covered it."""
 
     time_ns: int
-    month_end_ns: int  # of the account's month that has the usage; 0: no month has it
+    month_end_ns: int  # the end of the billing month in which the usage counts; 0: it counts in none
     in_force: list[Source]
     covered: list[tuple[Source, int]]
     over: int
@@ -57,37 +58,37 @@ class Use(NamedTuple):
 
 
 class Outlasting(NamedTuple):
-    """What amounts that have ended cover of an account's running reservations."""
+    """How much of an account's active reservations is covered by windows that have ended."""
 
-    covered: int  # without what would have rolled over, or would count against a present amount
-    # Each reservation that has outlasted an amount, behind the last such end.
+    covered: int  # excludes units that would have rolled over, or that count against a current window
+    # For each reservation that has outlasted a window: the end of the last such window, and the reservation.
     ends: Sequence[tuple[int, Held]]
-    until_ns: int  # the next change of the account's grants
+    until_ns: int  # the result is valid until this next change of the account's grants
 
     def reserved_at(self, time_ns: int) -> int:
-        """Return the sum of the reservations that have outlasted an amount since an instant."""
+        """Return the total of the reservations that outlasted a window which ended after `time_ns`."""
         return sum(held.amount for end_ns, held in self.ends if time_ns < end_ns)
 
 
 class MonthSums(msgspec.Struct):
-    """What a replay has found so far of one of an account's months."""
+    """The running sums of one billing month during a replay."""
 
     end_ns: int
     included: int = 0
     over: int = 0
     hard: int = 0
-    prepaid: int = 0  # the part of the opening balance's `included` that grants have covered which come once
+    prepaid: int = 0  # the part of the opening balance's `included` that one-time grants covered
 
 
 def inherited_by(ledger: Ledger, account: int, place: int, key: int) -> Inherited:
-    """Return what the first window of a plan grant begins with."""
+    """Replay an account, and return what the first window of the plan grant with a key inherits."""
     return Replayer(ledger, account, place, gives_up=True).inherited_by(key)
 
 
 def uses_of(ended: EndedMonths, account: int, place: int, month: Period) -> list[Use]:
-    """Return an account's usage of a feature in one of its months, in the order of time.
+    """Replay an account, and return the usage of each interval of a billing month, in time order.
 
-    The account has a grant, or usage.
+    The account must have a chain for the feature.
     """
     replayer, reach = Replayer(ended.ledger, account, place, gives_up=True), None
     if month.start_ns < replayer.terms.shed.point.time_ns:
@@ -98,7 +99,10 @@ def uses_of(ended: EndedMonths, account: int, place: int, month: Period) -> list
 def outlasting_of(
     ledger: Ledger, account: int, place: int, reservations: Sequence[Held], changed_ns: int, now_ns: int
 ) -> Outlasting:
-    """Return what ended amounts cover of some reservations, all from before the last change of the account's grants."""
+    """Return how much of some reservations is covered by windows that have ended.
+
+    All the reservations were made before `changed_ns`, the last change of the account's grants.
+    """
     terms = AccountGrants(ledger, account, place)
     ends = [
         (max(ended), one)
@@ -110,14 +114,14 @@ def outlasting_of(
         return Outlasting(0, (), until_ns)
     notes = [Settled(0, account, place, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
     settled, unsettled = (
-        Replayer(ledger, account, place, gives_up=True).room_after(pending, changed_ns, now_ns)
+        Replayer(ledger, account, place, gives_up=True).available_after(pending, changed_ns, now_ns)
         for pending in (notes, [])
     )
     return Outlasting(max(settled - unsettled, 0), ends, until_ns)
 
 
 class Replayer:
-    """One replay of an account's use of a feature. With `gives_up`, no row is measured."""
+    """A single replay of an account's usage of a feature. With `gives_up`, it never asks for raw events."""
 
     def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
         self._ledger, self._account, self._place = ledger, account, place
@@ -127,30 +131,31 @@ class Replayer:
         self._offers = Offers(ledger, account, place, plans)
         self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []
         self._gives_up = gives_up
+        # By the source of usage rows, the ranges of event time in which the rows count.
         self._spans: dict[int, list[int]] = {
             OWN: [0, TIME_END_NS],
             BEFORE_TRACKING: [0, TIME_END_NS],
-        }  # by source
+        }
         self._measured_ns = ledger.measured_ns(account, place)
         self._reach = Reach(self.terms.shed.point, {})
         self._notes: list[SealedMonth | Settled] = [
             *ledger.notes.of(account, place, SealedMonth),
             *ledger.notes.of(account, place, Settled),
         ]
-        self._shed_rows: list[UsageRow] = []  # of the reach
+        self._shed_rows: list[UsageRow] = []  # the usage rows of the replayed month records
         self._months: dict[int, MonthSums] = {}  # by start
-        self._cuts: list[
-            tuple[int, int]
-        ] = []  # the times and months of the starting points to make, the next one last
-        self._points: list[tuple[StartingPoint, StartingPoint]] = []  # as in `Replayed`
-        self._last_point = self._point = self._reach.start  # the last one, and the last one that is usable
+        # The time and UTC month of each starting point to make, as a stack: the earliest is last.
+        self._scheduled_points: list[tuple[int, int]] = []
+        self._points: list[tuple[StartingPoint, StartingPoint]] = []  # see `Replayed.points`
+        # The latest starting point, and the latest starting point from which a replay can start.
+        self._last_point = self._point = self._reach.start
         self._overage_changes = OverageChanges()
         self._result: list[UsageRow] = []
         self._unmeasured: list[Period] = []
         self._uses: list[Use] = []
 
     def inherited_by(self, key: int) -> Inherited:
-        """Replay the rows before a plan grant, and return what its first window begins with."""
+        """Replay the rows before a plan grant's start, and return what its first window inherits."""
         source = next(one for one in self.terms.sources if one.offset == key)
         self._stored = [row for row in self._stored if row.start_ns < source.starts_ns]
         self._replay(self._begin(None))
@@ -158,32 +163,32 @@ class Replayer:
         return Inherited(first.kept, first.beyond, first.carried)
 
     def uses(self, reach: Reach | None, month: Period) -> list[Use]:
-        """Replay the rows, and return what each interval of a month has drawn."""
+        """Replay the rows, and return the usage of each interval of `month`."""
         if reach is not None and max(reach.records, default=NO_MONTH) < self.terms.shed.point.month:
             self._stored = [row for row in self._stored if row.start_ns < month.end_ns]
         self._replay(self._begin(reach))
         return [use for use in self._uses if use.month_end_ns == month.end_ns]
 
-    def room_after(self, pending: Sequence[Settled], changed_ns: int, now_ns: int) -> int:
-        """Replay the rows before an instant, with settlements that are still to come.
+    def available_after(self, pending: Sequence[Settled], changed_ns: int, now_ns: int) -> int:
+        """Replay the rows before `changed_ns` as if the `pending` settlements had happened.
 
-        Return what ended amounts cover of the settlements, plus what is left at `now_ns`, minus the overage.
+        Return what ended windows cover of those settlements, plus what is left at `now_ns`, minus the
+        overage.
         """
         self._stored = [row for row in self._stored if row.start_ns < changed_ns]
         settled = self._replay(self._begin(None), pending)
         settled.draw_until(now_ns)
-        room = sum(share for _, share in settled.covered_at(now_ns + 1)) - sum(use.over for use in self._uses)
+        available = sum(share for _, share in settled.covered_at(now_ns + 1)) - sum(
+            use.over for use in self._uses
+        )
         for source in self.terms.in_force(now_ns):
             counter = self.terms.counter(source, now_ns)
             if (amount := source.amount_in(counter, now_ns)) != UNLIMITED:
-                room += max(amount - counter.used, 0)
-        return room
+                available += max(amount - counter.used, 0)
+        return available
 
     def _replay(self, rows: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
-        """Replay the rows, one interval after the other.
-
-        No row has the usage of the `pending` settlements.
-        """
+        """Replay the rows, one interval at a time. `pending` are hypothetical settlements, without rows."""
         for source in {row.source for row in rows} - self._spans.keys():
             self._spans[source] = self.terms.load_spans(source)
         notes = [note for note in self._notes if isinstance(note, Settled)]
@@ -191,7 +196,7 @@ class Replayer:
         month, first = Period(0, 0), 0
         while first < len(rows):
             time_ns = rows[first].start_ns
-            self._cut_until(time_ns, settled)
+            self._make_starting_points(time_ns, settled)
             settled.draw_until(time_ns)
             month = month if time_ns < month.end_ns else self.terms.month_at(time_ns)
             interval, end = self.terms.interval_at(time_ns, month), first
@@ -199,11 +204,11 @@ class Replayer:
                 end += 1
             self._replay_interval(rows[first:end], interval, month, settled.covered_at(time_ns))
             first = end
-        self._cut_until(TIME_END_NS, settled)
+        self._make_starting_points(TIME_END_NS, settled)
         return settled
 
-    def _earlier_events(self) -> list[UsageRow]:
-        """Return a row that stands for the events from before the feature to which a new grant has made the feature apply."""
+    def _rows_before_feature(self) -> list[UsageRow]:
+        """Return a placeholder row for events from before the feature, if a backdated grant now covers them."""
         applies_ns = self.terms.applies_ns
         until_ns = min(self._ledger.unmeasured_ns(self._place), self._measured_ns or TIME_END_NS)
         if max(applies_ns, 1) >= until_ns:
@@ -213,10 +218,7 @@ class Replayer:
     # ------------------------------------------------------------ starting points
 
     def _begin(self, reach: Reach | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
-        """Go to the start of a reach, or else to the starting point in memory.
-
-        Return the rows from there on.
-        """
+        """Restore the starting point of `reach`, or else the one in memory. Return the rows from there on."""
         if reach is not None:
             self._reach, self._last_point, self._point = reach, reach.start, reach.start
             self._shed_rows = [row for record in reach.records.values() for row in record.rows]
@@ -228,27 +230,27 @@ class Replayer:
         for _, start_ns, end_ns, included, over, prepaid, *_ in self.terms.opening_months.tolist():
             if (
                 start_ns < end_ns
-                and self._is_from(start, start_ns)
+                and self._is_at_or_after(start, start_ns)
                 and not skipped.start_ns <= start_ns < skipped.end_ns
             ):
                 end_ns = self.terms.month_at(max(start_ns, 0)).end_ns
                 self._months[start_ns] = MonthSums(
                     end_ns, number_of(included), number_of(over), prepaid=prepaid
                 )
-        if earlier := self._earlier_events():
+        if earlier := self._rows_before_feature():
             self._measured_ns = max(self.terms.applies_ns, 1)
         rows = _netted([*self._shed_rows, *self._stored, *measured, *earlier])
-        return [row for row in rows if self._is_from(start, row.start_ns)]
+        return [row for row in rows if self._is_at_or_after(start, row.start_ns)]
 
     @staticmethod
-    def _is_from(point: StartingPoint, time_ns: int) -> bool:
+    def _is_at_or_after(point: StartingPoint, time_ns: int) -> bool:
         return point.time_ns <= time_ns or point.month == NO_MONTH
 
-    def _cut_until(self, time_ns: int, settled: ReservedUsage) -> None:
-        """Make the starting points up to an instant. Raises DifferenceError."""
+    def _make_starting_points(self, time_ns: int, settled: ReservedUsage) -> None:
+        """Make the scheduled starting points up to `time_ns`. Raises DifferenceError."""
         terms, rejoins = self.terms, self._reach.rejoins
-        while self._cuts and self._cuts[-1][0] <= time_ns:
-            cut_ns, month = self._cuts.pop()
+        while self._scheduled_points and self._scheduled_points[-1][0] <= time_ns:
+            cut_ns, month = self._scheduled_points.pop()
             settled.draw_until(cut_ns - 1)
             # Rows that have yet to be measured stay in the tables, and so do all later ones.
             is_usable = not self._unmeasured and not settled.has_drawn_across(cut_ns)
@@ -274,7 +276,7 @@ class Replayer:
         reserved: Sequence[tuple[Source, int]],
     ) -> None:
         time_ns, over, withheld = rows[0].start_ns, 0, 0
-        costs: dict[bool, int] = {}  # by whether the account's months have the events
+        costs: dict[bool, int] = {}  # by whether the events count in a billing month
         for row in rows:
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
                 is_in_month = row.source != BEFORE_TRACKING
@@ -282,26 +284,27 @@ class Replayer:
         if costs and time_ns >= self.terms.applies_ns:
             in_force = self.terms.in_force(time_ns)
             if costs.get(False):
-                self._use(in_force, time_ns, costs[False], MonthSums(0, *[int128.MAX] * 4))
+                self._draw_cost(in_force, time_ns, costs[False], MonthSums(0, *[int128.MAX] * 4))
             if costs.get(True):
                 month = self._months.setdefault(period.start_ns, MonthSums(period.end_ns))
-                over = self._use(in_force, time_ns, costs[True], month, reserved)
+                over = self._draw_cost(in_force, time_ns, costs[True], month, reserved)
                 if over and time_ns >= self._ledger.terms_ns and not is_payable(in_force, time_ns):
                     withheld = over
         self._keep_rows(rows, interval, over, withheld)
 
     def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, over: int, withheld: int) -> None:
-        """Note the rows that an interval has after the replay, and the change of its overage."""
+        """Add an interval's rows to the result, and record the change of its overage."""
         sources, kept = self._ledger.sources, list[UsageRow]()
         unmeasured_count = len(self._unmeasured)
         for row in rows:
             spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
-            # While a row waits to be measured, the voids of its events go to later rows, whose costs they may
-            # cancel.
+            # A row whose cost is 0 may still need measuring: while an earlier row waits to be measured, the
+            # voids of its events go to later rows, and may cancel their costs.
             if spans_change and (row.cost or self._unmeasured) and self._is_measurable(row):
                 from_ns = row.start_ns if row.source == UNMEASURED else interval.end_ns
                 self._unmeasured.append(Period(from_ns, row.last_ns + 1))
-                kept.append(row._replace(end_ns=row.start_ns))  # later events go to other rows
+                # The empty range makes new events go to other rows.
+                kept.append(row._replace(end_ns=row.start_ns))
             elif (
                 row.source not in sources.deleted
                 and row.source != UNMEASURED
@@ -309,7 +312,8 @@ class Replayer:
             ):
                 end_ns, last_ns = min(row.end_ns, interval.end_ns), min(row.last_ns, interval.end_ns - 1)
                 _merge(kept, row._replace(end_ns=end_ns, last_ns=last_ns), interval)
-        # A sender would report provisional overage. Stores of earlier rules expect its postings.
+        # Overage is provisional until the row is measured, and a sender would report it, so hold the change
+        # back. Before rules version 13, other stores expect the change at once.
         if len(self._unmeasured) > unmeasured_count and self._ledger.terms_ns < TIME_END_NS:
             self._result += with_posted(kept, rows)
             return
@@ -318,11 +322,11 @@ class Replayer:
         self._result += [row._replace(over=0, withheld=0) for row in kept[1:]]
 
     def _is_measurable(self, row: UsageRow) -> bool:
-        """Return whether raw events can say what a row has: nothing is counted again that an opening balance has."""
+        """Return whether a row may be measured from raw events. Rows within an opening balance may not."""
         beginning = self._ledger.versions.beginnings[self._place]
         return not self._gives_up and (not beginning.has_opening or row.start_ns >= beginning.append_ns)
 
-    def _use(
+    def _draw_cost(
         self,
         sources: list[Source],
         time_ns: int,
@@ -330,9 +334,9 @@ class Replayer:
         month: MonthSums,
         reserved: Sequence[tuple[Source, int]] = (),
     ) -> int:
-        """Use grants up, or give back to them.
+        """Draw a cost from the grants, or refund a negative cost. Return the change of the overage.
 
-        Return the change of the overage. Ended windows have covered `reserved`.
+        `reserved` lists the parts of the cost that ended windows have already covered.
         """
         terms = self.terms
         windows = [(source, terms.counter(source, time_ns)) for source in sources]
@@ -346,11 +350,11 @@ class Replayer:
         ]
         over = cost - sum(share for _, share in covered)
         if over and windows:
-            # Overage stays with a recurring grant rather than another, and then with a soft one.
-            _, keeper = min(
+            # Record the overage on one window. Prefer a recurring grant, and then a grant with a soft limit.
+            _, with_overage = min(
                 windows, key=lambda one: (one[1].end_ns == TIME_END_NS, not one[0].at(time_ns).overage_max)
             )
-            keeper.beyond += over
+            with_overage.beyond += over
         month.included += cost - over
         month.over += over
         hard = 0 if is_payable(sources, time_ns) else over
@@ -360,9 +364,9 @@ class Replayer:
 
 
 def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
-    """Return the rows that aren't free in the order of time.
+    """Return the rows in time order, without free rows.
 
-    Rows of one source and range become one, so a row and its opposite cancel.
+    Rows with the same source and range are merged, so a row and its negation cancel.
     """
     found: dict[tuple[int, int, int], UsageRow] = {}
     for row in rows:
@@ -373,7 +377,7 @@ def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
 
 
 def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
-    """Add a row to the rows of an interval, which have one row for each source."""
+    """Merge a row into the interval's row with the same source, or else append it."""
     for at, other in enumerate(kept):
         if other.source == row.source and max(other.last_ns, row.last_ns) < interval.end_ns:
             kept[at] = other.plus(row)
@@ -382,7 +386,7 @@ def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
 
 
 def _give_back(counters: list[Counter], amount: int, month: MonthSums) -> int:
-    """Take usage out of an opening balance: first out of the overage, then out of the grants.
+    """Refund usage that is part of an opening balance: first the overage, then the use of grants.
 
     Return the change of the overage.
     """

@@ -1,11 +1,11 @@
-"""Lets settled usage draw on what its reservation had reserved, where that has ended before the usage (ADR 35).
+"""Lets the usage that settles a reservation draw on reserved windows that have ended since (ADR 35).
 
 Each window that was in force when the reservation was made, and has ended since, covers as much of the
-settled usage as it had left at its end. The rest draws at its own time. All of it counts in the month of its
-own time, so no earlier bill changes.
+settled usage as it had left at its end. The rest draws on the grants at the usage's event time. All of the
+usage counts in the month of its event time, so no earlier bill changes.
 
-A settlement leaves a note, and the instant of its usage becomes an interval of its own. A void or a
-correction of the usage changes the cost of that interval, and so what the note can draw.
+Such a settlement adds a `Settled` note, and the instant of its usage becomes an interval of its own. A void
+or a correction of the usage changes the cost of that interval, which limits how much the note draws.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tallymark_store.ledger.storage.usage_rows import UsageRow
 
 
 def ended_windows(terms: AccountGrants, made_ns: int, used_ns: int) -> dict[int, list[Drawable]]:
-    """Return by their ends the windows that were in force when a reservation was made, and have ended by its usage.
+    """Return the windows that were in force at `made_ns` and had ended by `used_ns`, grouped by their end.
 
-    A lower amount is an end as well.
+    Lowering a window's amount also counts as ending it.
     """
     changes = terms.instants[bisect_right(terms.instants, made_ns) : bisect_right(terms.instants, used_ns)]
     found: defaultdict[int, list[Drawable]] = defaultdict(list)
@@ -48,9 +48,9 @@ def _ends_at(terms: AccountGrants, window: Drawable, time_ns: int) -> bool:
 
 
 class ReservedUsage:
-    """The settlements of one account and feature during a replay.
+    """Draws the settlements of one account and feature from ended windows, during a replay.
 
-    The `pending` settlements have no usage rows yet.
+    The `pending` settlements are hypothetical, and have no usage rows.
     """
 
     def __init__(
@@ -64,24 +64,26 @@ class ReservedUsage:
         self._terms, self._offers = terms, offers
         notes = [*notes, *pending]
         self._instants = [note.used_ns for note in notes]
-        self._amounts = [note.amount for note in notes]  # that no window has covered yet
-        self._costs: Sums[int] = Sums()  # likewise, by the instant of the usage
+        self._amounts = [note.amount for note in notes]  # by note, the amount that no window has covered yet
+        # by the event time of the usage, the cost that no window has covered yet
+        self._costs: Sums[int] = Sums()
         for note in pending:
             self._costs[note.used_ns] += note.amount
         instants = {note.used_ns for note in notes}
         for row in rows if notes else ():
             if row.source == OWN and row.start_ns in instants:
                 self._costs[row.start_ns] += row.cost
-        self._covered: defaultdict[int, list[tuple[Source, int]]] = defaultdict(list)  # by the same instant
-        # A heap of instants. Each has whether a reservation begins or windows end, the usage's instant, and
-        # the note.
+        # By the event time of the usage, how much each grant has covered.
+        self._covered: defaultdict[int, list[tuple[Source, int]]] = defaultdict(list)
+        # A heap of things to do. Each entry has an instant, True if a reservation begins then or False if
+        # windows end, the event time of the usage, and the index of the note.
         self._due = sorted((note.made_ns, True, note.used_ns, number) for number, note in enumerate(notes))
-        self._ended: dict[int, dict[int, list[Drawable]]] = {}  # `ended_windows` by the note
+        self._ended: dict[int, dict[int, list[Drawable]]] = {}  # `ended_windows` by the index of a note
 
     def draw_until(self, time_ns: int) -> None:
-        """Draw on the windows that end by an instant.
+        """Draw the settlements from the windows that end by `time_ns`.
 
-        The replay has drawn all earlier usage, and no later usage.
+        The replay must have drawn all earlier usage, and no later usage.
         """
         while self._due and self._due[0][0] <= time_ns:
             due_ns, begins, used_ns, number = heapq.heappop(self._due)
@@ -96,12 +98,12 @@ class ReservedUsage:
                     self._covered[used_ns].append((source, share))
 
     def has_drawn_across(self, time_ns: int) -> bool:
-        """Return whether usage from an instant on may have drawn on a window that has ended before that instant."""
+        """Return whether usage from `time_ns` on may have drawn on a window that ended before `time_ns`."""
         return any(
             used_ns >= time_ns and min(self._ended.get(number, ()), default=time_ns) < time_ns
             for number, used_ns in enumerate(self._instants)
         )
 
     def covered_at(self, time_ns: int) -> list[tuple[Source, int]]:
-        """Return, once, what ended windows have covered of the usage of an instant."""
+        """Remove and return how much each ended window has covered of the usage at `time_ns`."""
         return self._covered.pop(time_ns, [])

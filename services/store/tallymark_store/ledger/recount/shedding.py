@@ -1,8 +1,8 @@
 """Decides which shed months a recount replays, and which months it sheds (ADR 50). Read-only.
 
-A recount starts at the last starting point before the change. It replays month records until it finds the
-same starting point as the next record has, and then goes on from the starting point in memory. Shedding is a
-recount that moves this point forward.
+A recount starts at the last starting point before the change. It replays month records until it arrives at a
+starting point that equals the stored one. The later records are then unaffected, so it skips to the starting
+point in memory. Shedding is a recount that moves the starting point in memory forward.
 """
 
 from __future__ import annotations
@@ -42,27 +42,27 @@ from tallymark_store.ledger.storage.usage_rows import UsageRow
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-SHED_AGE_NS = 35 * DAY_NS  # after the end of a UTC month, until the months that have ended in it are shed
+SHED_AGE_NS = 35 * DAY_NS  # how long after a UTC month's end its billing months are shed
 NO_MONTH: Final = ORIGIN.month
 
 
 class Reach(NamedTuple):
-    """The shed months that one replay goes through."""
+    """The month records that one replay goes through."""
 
     start: StartingPoint
-    records: Mapping[int, EndedMonth]  # by month
-    # The starting point of the next record, which the replay expects to find again; None: it goes on to the
-    # tables.
+    records: Mapping[int, EndedMonth]  # by UTC month
+    # The stored starting point of the next month record, at which the replay expects to arrive. None: the
+    # range includes the last record, and the replay continues with the tables.
     rejoins: StartingPoint | None = None
 
 
 def last_month_to_shed(now_ns: int) -> int:
-    """Return the last UTC month that is old enough."""
+    """Return the last UTC month that is old enough to be shed."""
     return month_number(now_ns - SHED_AGE_NS) - 1
 
 
 def chains_to_shed(ledger: Ledger, last_month: int) -> list[tuple[int, int]]:
-    """Return the chains whose tables have months of the records up to a UTC month, by place and account."""
+    """Return the chains that have data to shed up to the UTC month `last_month`, by feature and account."""
     tables, end_ns, found = ledger.tables, month_bounds(last_month).end_ns, []
     ends, lasts = tables.months["end_ns"], tables.usages["last_ns"]
     months = tables.months[(ends > 0) & (ends <= end_ns)]
@@ -75,7 +75,10 @@ def chains_to_shed(ledger: Ledger, last_month: int) -> list[tuple[int, int]]:
 
 
 def changed_times(terms: AccountGrants, rows: Iterable[UsageRow]) -> Period | None:
-    """Return the range of a chain's shed months in which something has changed, given the rows that aren't shed."""
+    """Return the range of event time in which a chain's shed months are out of date; None if they aren't.
+
+    `rows` are the chain's usage rows that aren't shed, among which are those of late events.
+    """
     point = terms.shed.point
     if point == ORIGIN:
         return None
@@ -95,9 +98,9 @@ def months_to_load(terms: AccountGrants, changed: Period) -> range:
 
 
 def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: int = 0) -> Iterator[Reach]:
-    """Yield ever longer reaches that cover a range of time, and at first some records beyond.
+    """Yield ever longer ranges of month records that cover `times`, for a replay to try in turn.
 
-    The last one rejoins nothing.
+    The first range has `beyond` extra records. The last range has no `expected_end`, so it can't fail.
     """
     shed, read = terms.shed, dict[int, EndedMonth | None]()
 
@@ -115,7 +118,7 @@ def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: 
     while start != ORIGIN and (times.start_ns < start.time_ns or not terms.fits(start)):
         earlier = ended.record(terms.account, terms.place, start.month)
         if earlier is None or earlier.start is None:
-            # Retention has deleted the earlier months, so their balance stands.
+            # Retention has deleted the earlier months, so this starting point has to be accepted as it is.
             start = replace(start, terms=terms.digest_before(start.time_ns))
             break
         start = earlier.start
@@ -133,12 +136,12 @@ def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: 
 
 
 class Replayed(NamedTuple):
-    """What a replay has found of the months that are shed before or after it."""
+    """A replay's results for the months that were shed before it, or are shed by it."""
 
     # For each month record, the starting points before and after it.
     points: Sequence[tuple[StartingPoint, StartingPoint]]
-    point: StartingPoint  # from which on the tables have the chain; records after it are withdrawn
-    rows: Sequence[UsageRow]  # in the order of time, as the next field
+    point: StartingPoint  # the new starting point in memory; month records after it get tombstones
+    rows: Sequence[UsageRow]  # in time order, like `months`
     months: Sequence[Month]
     notes: Sequence[SealedMonth | Settled]
 

@@ -1,11 +1,13 @@
-"""The rules of subscriptions and allowances, as pure functions that know no log, no row and no offset.
+"""The rules of subscriptions and allowances, as pure functions that know nothing of the log or its tables.
 
-facts         what calls have said about a subscription
-timelines     derives the `phases` of a subscription from its facts
-terms         the months and years that count from an anchor
-downgrades    which changes wait for the end of the term
-proration     the allowance of the month in which a subscription changes
-plan_grants   derives an account's grants of a feature from its phases
-rollover      what a month leaves to the next one
-draw_order    which amount usage draws on first
+- `facts`: the dated facts that calls state about a subscription.
+- `timelines`: derives the `phases` of a subscription from its facts.
+- `terms`: the months and years that count from an anchor.
+- `downgrades`: which changes wait for the end of the term.
+- `proration`: the allowance of the month in which a subscription changes.
+- `plan_grants`: derives an account's grants of a feature from its phases.
+- `rollover`: how much of a month's allowance is carried into the next month.
+- `draw_order`: the order in which usage draws on grants.
+- `cap_months`: the months in which a plan's caps count.
+- `legacy_timelines`: the timelines of rules version 12, which have no facts.
 """

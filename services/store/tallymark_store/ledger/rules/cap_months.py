@@ -1,7 +1,4 @@
-"""The months in which a plan's monthly caps count: those of its subscription, as for its allowances (ADR 47).
-
-Pure.
-"""
+"""Finds the month in which a plan's monthly caps count: the subscription's month (ADR 47). Pure."""
 
 from __future__ import annotations
 
@@ -21,16 +18,16 @@ from tallymark_store.ledger.rules.terms import (
 
 
 class PlanMonth(NamedTuple):
-    """A subscription's running month, whose usage isn't that of the account's billing month."""
+    """A subscription's running month, if it covers other usage than the account's billing month."""
 
     period: Period
-    # Separates its counts from those of other months that run at the same time. 0: it begins with a billing
-    # month, and shares the counts.
+    # Keeps this month's counts apart from those of other months that run at the same time. 0: the month
+    # starts together with a billing month, and uses the same counts.
     key: int
 
 
 def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth | None:
-    """Return the month of the subscription that holds at an instant; None if the account's billing month stands for it."""
+    """Return the subscription's month that contains `now_ns`; None if the billing month can be used instead."""
     phases = phases_before(timeline, now_ns + 1)
     if not any(phase.anchor_ns or phase.trial_starts_ns or phase.is_contract_end for phase in timeline):
         return None

@@ -1,7 +1,4 @@
-"""Decides whether a change of a subscription is a downgrade, which waits for the end of the paid term.
-
-Pure.
-"""
+"""Decides whether a change of a subscription is a downgrade, which waits for the end of the term. Pure."""
 
 from __future__ import annotations
 
@@ -11,12 +8,15 @@ from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_store.ledger.rules.phases import Phase
 from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, included_by
 
-_ENDLESS: Final = float("inf")
-_PER_CENTURY: Final = {"day": 36_525, "month": 1_200, "year": 100, None: 1}
+_INFINITE: Final = float("inf")
+_RESETS_PER_CENTURY: Final = {"day": 36_525, "month": 1_200, "year": 100, None: 1}
 
 
 def is_downgrade(current: Phase, wanted: Phase, plans: Plans) -> bool:
-    """Return whether a change takes something away, such as a paid year, and raises nothing that the account has already."""
+    """Return whether a change lowers something and raises no allowance or cap that the account has.
+
+    A change from yearly to monthly terms counts as lowering.
+    """
     if current.plan == wanted.plan and current.quantity != wanted.quantity:
         return wanted.quantity < current.quantity
     loses = current.term == "year" and wanted.term == "month"
@@ -32,7 +32,7 @@ def is_downgrade(current: Phase, wanted: Phase, plans: Plans) -> bool:
 def _cap_sizes(
     current: Phase, wanted: Phase, plans: Plans, uid: int
 ) -> list[tuple[tuple[float, float], tuple[float, float]]]:
-    """Return the amounts of the caps that two phases have under the same code, as `_size_of` does."""
+    """Return the old and new size of each cap that both phases have, in the form of `_size_of`."""
     allowances = (
         one.overrides.get(uid) or plans[one.plan, one.version].allowances.get(uid)
         for one in (current, wanted)
@@ -44,16 +44,16 @@ def _cap_sizes(
         if code in gets and had[code].every == gets[code].every
     ]
     return [
-        ((_ENDLESS if before is None else before, 0), (_ENDLESS if after is None else after, 0))
+        ((_INFINITE if before is None else before, 0), (_INFINITE if after is None else after, 0))
         for before, after in amounts
     ]
 
 
 def _size_of(included: Included | None) -> tuple[float, float]:
-    """Return a key by which a larger allowance sorts later."""
+    """Return a sort key for an allowance: its amount per century, then its overage limit."""
     if included is None:
         return -1, -1
     amount, overage = (
-        _ENDLESS if one == UNLIMITED else one for one in (included.amount, included.overage_max)
+        _INFINITE if one == UNLIMITED else one for one in (included.amount, included.overage_max)
     )
-    return amount * _PER_CENTURY[included.every], overage
+    return amount * _RESETS_PER_CENTURY[included.every], overage

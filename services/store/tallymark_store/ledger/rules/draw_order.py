@@ -1,7 +1,7 @@
 """The order in which usage draws on grants: what expires first is used first, counting rollover. Pure.
 
 1. The amount of a grant's window is split into **tranches** that expire at different times. Most grants have
-   one tranche, which expires with the window. What a plan would roll over expires later (`tranches_of`).
+   one tranche, which expires with the window. Units that a plan would roll over expire later (`tranches_of`).
 2. A grant's usage so far has used up its earliest tranches (`_remaining`).
 3. Usage draws on the remaining tranches of all grants by their expiry, and then by the grants' `Rank`
    (`shares_of`).
@@ -27,32 +27,32 @@ class Tranche(NamedTuple):
     """Units of a window's amount that expire together."""
 
     expires_ns: int
-    amount: int  # UNLIMITED
+    amount: int  # may be UNLIMITED
 
 
 class Rank(NamedTuple):
-    """Orders the grants whose tranches expire together; the lowest comes first."""
+    """Breaks ties between grants whose tranches expire together. The lowest rank is drawn on first."""
 
     end_ns: int  # of the window, or the grant's expiry if that is earlier
-    seniority: int  # the grant's start, which is 0 for a default allowance; of a plan grant `seniorities`
-    offset: int  # of the event that made the grant
+    seniority: int  # the grant's start; 0 for the default allowance; for a plan grant, see `seniorities`
+    offset: int  # of the event that created the grant
 
 
 class Offer(NamedTuple):
-    """What a grant in force has in its window."""
+    """A grant on which usage can draw: its rank, and the tranches and usage of its window."""
 
     rank: Rank
-    tranches: Sequence[Tranche]  # by their expiry
+    tranches: Sequence[Tranche]  # sorted by expiry
     used: int
 
 
 def tranches_of(
     plan: PlanGrant, window: Period, carried: Carried, time_ns: int, zone: ZoneTable
 ) -> list[Tranche]:
-    """Return the tranches of a plan grant's window, by the terms of one of its instants.
+    """Return the tranches of a plan grant's window, under the step that applies at `time_ns`.
 
-    What `Rollover.max` would remove expires with the window. The grant's end counts only in its last window,
-    so a cancellation never reorders the months before. A trial or a pause reorders nothing.
+    Units above `Rollover.max` expire with the window. The grant's end affects only its last window, so a
+    cancellation never changes the draw order of earlier months. A trial or a pause doesn't change it at all.
     """
     amount = plan.amount_at(time_ns, window.start_ns, carried)
     if amount == UNLIMITED or plan.lost_ns <= window.end_ns or not plan.rolls_over:
@@ -73,10 +73,10 @@ def tranches_of(
 
 
 def seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
-    """Return `Rank.seniority` of an account's plan grants by key. The order of subscribing has no part in it.
+    """Return the `Rank.seniority` of each plan grant, by key.
 
-    The default allowance comes first, then base plans, then add-ons, each by the name of the group, then
-    other grants.
+    The default allowance comes first, then base plans, then add-ons, then other grants. Plans of one kind are
+    ordered by the names of their groups, and not by when the account subscribed.
     """
     groups = {plan.key: (bool(plan.every & EVERY_ADD_ON), plan.group) for plan in plans}
     numbers = {group: number for number, group in enumerate(sorted(set(groups.values())), 1)}
@@ -84,7 +84,7 @@ def seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
 
 
 def shares_of(cost: int, offers: Sequence[Offer]) -> list[int]:
-    """Return how much of a cost each offer covers."""
+    """Return how much of a cost each candidate covers."""
     tranches = [
         (tranche.expires_ns, offer.rank, position, tranche.amount)
         for position, offer in enumerate(offers)
@@ -99,7 +99,7 @@ def shares_of(cost: int, offers: Sequence[Offer]) -> list[int]:
 
 
 def _remaining(offer: Offer) -> Iterator[Tranche]:
-    """Yield what the usage so far has left of a grant's tranches."""
+    """Yield a grant's tranches, less the usage so far."""
     used = offer.used
     for tranche in offer.tranches:
         if tranche.amount == UNLIMITED:

@@ -10,22 +10,22 @@ from tallymark_protocol.messages import ChangeKind, FirstMonth
 from tallymark_protocol.model import Allowance, Term
 from tallymark_store.ledger.rules.phases import Word
 
-# An instant, or the end of the term or the month in which a fact is announced.
+# When a fact takes effect: at an instant, or at the end of the term or month in which it is announced.
 Due = Word | Literal["term_end", "month_end"]
 Kind = ChangeKind | Literal["migration"]
 
 
 class _Fact(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    kind: ClassVar[Kind | None] = None  # by which a withdrawal names it
+    kind: ClassVar[Kind | None] = None  # the name by which a `Withdrawal` selects such facts
 
-    call: int  # the number of the call that has made it; later calls have higher numbers
+    call: int  # the number of the call that stated the fact; later calls have higher numbers
     announced_ns: Word  # the time of the call, or `due` if that is earlier
     due: Due
-    plan: str  # that the call names; "": all plans
+    plan: str  # the code of the plan that the call names; "": all plans
 
     @property
     def order(self) -> tuple[int, int]:
-        """Sorts facts as their calls would have come, had none been late."""
+        """A sort key that puts a backdated fact where it would be if its call had come on time."""
         return self.announced_ns, self.call
 
 
@@ -36,14 +36,15 @@ class Start(_Fact, frozen=True, tag=1):
 
     version: int
     keeps_version: bool = False  # whether an account that is on the plan by then keeps its own version
-    source: str | None = None  # None: it stays if the plan does
+    source: str | None = None  # None: the source is kept, unless the plan changes
     first_month: FirstMonth = "whole"
-    anchor_ns: Word = 0  # 0: it stays
+    anchor_ns: Word = 0  # 0: the anchor is kept
     is_utc: bool = False
-    term: Term | None = None  # None: an earlier "year" stays, and otherwise the plan's holds
-    trial_ends_ns: Word = 0  # 0: it is no trial
-    continues: bool = False  # whether the plan stays after the trial
-    shares_allowance: bool = False  # of a trial of rules 12, which has no grant of its own
+    # None: a "year" that an earlier call chose is kept; otherwise the plan's term applies
+    term: Term | None = None
+    trial_ends_ns: Word = 0  # 0: not a trial
+    continues: bool = False  # whether the plan continues as a paid subscription after the trial
+    shares_allowance: bool = False  # for a trial of rules version 12, which has no grant of its own
 
 
 class Quantity(_Fact, frozen=True, tag=2):
@@ -56,7 +57,7 @@ class Quantity(_Fact, frozen=True, tag=2):
 
 
 class Overrides(_Fact, frozen=True, tag=3):
-    """The account has some allowances in place of its plan's."""
+    """Some allowances replace those of the account's plan."""
 
     kind = "overrides"
 
@@ -65,7 +66,7 @@ class Overrides(_Fact, frozen=True, tag=3):
 
 
 class Anchoring(_Fact, frozen=True, tag=4):
-    """A subscription without an anchor keeps its months, while the account's billing day changes."""
+    """Gives a subscription an anchor, so that it keeps its months when the account's billing day changes."""
 
     anchor_ns: Word
 
@@ -79,7 +80,7 @@ class Migration(_Fact, frozen=True, tag=5):
     from_version: int | None = None  # None: every earlier version
 
     def covers(self, plan: str, version: int) -> bool:
-        """Return whether a version of a plan is migrated."""
+        """Return whether this migration applies to subscribers of a version of a plan."""
         if plan != self.plan or version == self.version:
             return False
         return version < self.version if self.from_version is None else version == self.from_version
@@ -90,11 +91,12 @@ class Cancellation(_Fact, frozen=True, tag=6):
 
     kind = "cancellation"
 
-    ends_contract: bool = False  # as in `Phase`, for a timeline of rules 12
+    # `Phase.ends_contract`, for a fact that was derived from a timeline of rules version 12
+    ends_contract: bool = False
 
 
 class ContractEnd(_Fact, frozen=True, tag=7):
-    """The subscription has the end that was agreed with its start."""
+    """The subscription ends on the date that was agreed when it started."""
 
     kind = "end"
 
@@ -112,10 +114,10 @@ class Resumption(_Fact, frozen=True, tag=9):
 
 
 class Withdrawal(_Fact, frozen=True, tag=10):
-    """The announced facts of some kinds, and of one plan or all, don't take effect if they are due at `due` or later."""
+    """Withdraws the announced facts of some kinds, for one plan or all, that are due at `due` or later."""
 
     kinds: tuple[Kind, ...]
-    only_waiting: bool = False  # whether facts with an instant of their own stay
+    only_waiting: bool = False  # withdraw only facts that wait for the end of a term or month
 
 
 Fact = (

@@ -1,4 +1,7 @@
-"""Converts between facts and the timelines of rules 12, which have none (ADR 47). Pure."""
+"""Converts between facts and the timelines of rules version 12, which were stored without facts (ADR 47).
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,9 @@ from tallymark_store.ledger.rules.phases import (
 
 
 def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
-    """Return the facts that give a timeline.
+    """Return facts from which a timeline of rules version 12 would be derived.
 
-    A change that is scheduled for the end of the account's month waits for the term's end.
+    A change that is scheduled for the end of the billing month becomes a fact that waits for the term's end.
     """
     found: list[Fact] = []
     previous = paid = NO_PLAN
@@ -51,7 +54,8 @@ def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str
         previous.plan == phase.plan,
         bool(phase.prorated) and phase.prorated != previous.prorated,
     )
-    if phase.is_migration:  # a call of its own, so that no withdrawal of the plan takes it
+    # It gets a call number of its own, so that withdrawing the plan's start doesn't withdraw the migration.
+    if phase.is_migration:
         yield Migration(-1 - head[0], *head[1:], phase.version, previous.version if is_same_plan else None)
         previous = replace(previous, version=phase.version)
     starts = settings_of(
@@ -74,7 +78,7 @@ def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str
 
 
 def as_earlier(timeline: Timeline, facts: list[Fact]) -> Timeline:
-    """Return a timeline with only what rules 12 know."""
+    """Return a timeline with only the fields that rules version 12 knows."""
     migrations = {(one.plan, one.version) for one in facts if isinstance(one, Migration)}
     found: list[Phase] = []
     for phase in timeline:

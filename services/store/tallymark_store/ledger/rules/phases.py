@@ -14,7 +14,7 @@ from tallymark_protocol.model import Allowance, Term
 
 Word = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
-EARLIER_FIELDS: Final = 11  # of a phase: those that rules 12 know
+EARLIER_FIELDS: Final = 11  # the leading fields of `Phase` that rules version 12 knows
 
 _start_of: Final = attrgetter("start_ns")
 
@@ -22,30 +22,30 @@ _start_of: Final = attrgetter("start_ns")
 class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An account's subscription in one group of plans, from an instant until the next phase."""
 
-    number: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]  # no other phase of the account has it
+    number: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]  # unique among the account's phases
     start_ns: Word
     plan: str = ""  # "": the account has no plan of the group
     version: int = 0
     quantity: Annotated[int, msgspec.Meta(ge=1)] = 1
     overrides: dict[int, Allowance] = {}  # by the uid of a feature
-    trial_ends_ns: Word = 0  # 0: it is no trial
-    continues: bool = False  # whether the plan stays after the trial
+    trial_ends_ns: Word = 0  # 0: not a trial
+    continues: bool = False  # whether the plan continues as a paid subscription after the trial
     source: str = ""
-    # By the uid of a feature, the amount of the window in which the phase starts.
+    # By feature uid, the prorated amount of the window in which the phase starts.
     prorated: dict[int, Word] = {}
-    is_migration: bool = False  # of rules 12: other changes leave its version scheduled
-    is_derived: bool = False  # whether it follows from facts; the fields below are only set then
-    anchor_ns: Word = 0  # from which the paid months count; 0: they are the account's billing months
-    is_utc: bool = False  # whether they count in UTC, and not in the account's zone
-    years_ns: Word = 0  # from which yearly terms count; 0: a term is a month
+    is_migration: bool = False  # rules version 12 only: the phase is a migration, which other changes keep
+    is_derived: bool = False  # whether the phase was derived from facts; only then are the fields below set
+    anchor_ns: Word = 0  # the anchor of the paid months; 0: they are the account's billing months
+    is_utc: bool = False  # whether the months count in UTC, and not in the account's time zone
+    years_ns: Word = 0  # the anchor of yearly terms; 0: terms are monthly
     restarts: bool = False  # whether a new term begins with the phase
-    trial_starts_ns: Word = 0  # 0: it is no trial, or a trial of rules 12, which shares the paid allowance
+    trial_starts_ns: Word = 0  # 0: not a trial, or a trial of rules version 12, which uses the paid allowance
     is_contract_end: bool = False  # whether `ends_at` has ended the subscription
-    suspended: Phase | None = None  # what this trial or pause interrupts
+    suspended: Phase | None = None  # the subscription that this trial or pause interrupts
 
     @property
     def term(self) -> Term:
-        """What one payment covers."""
+        """The length of time that one payment covers."""
         return "year" if self.years_ns else "month"
 
     @property
@@ -55,9 +55,10 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def ends_contract(self) -> bool:
-        """Whether a contract ends with the phase's start.
+        """Whether a contract ends when this phase starts.
 
-        Rules 12 don't tell that from a cancellation or a trial's end.
+        Rules version 12 doesn't distinguish that from a cancellation or the end of a trial, so all three
+        count.
         """
         return self.is_contract_end or not (self.is_derived or self.plan)
 
@@ -69,26 +70,26 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.suspended and self.suspended.paid
 
     def subscriptions(self) -> list[Phase]:
-        """Return the subscription that holds, and the suspended ones."""
+        """Return the active subscription, if any, followed by the suspended subscriptions."""
         return [self] * bool(self.plan) + (self.suspended.subscriptions() if self.suspended else [])
 
 
 NO_PLAN: Final = Phase(0, 0)
 
 Timeline = Sequence[Phase]  # in the order of time
-Timelines = Mapping[str, Timeline]  # of one account, by group; replaced, and never changed
+Timelines = Mapping[str, Timeline]  # one account's timelines by group of plans; never changed in place
 
 
 class PlanVersion(NamedTuple):
-    """A version of a plan that the log has."""
+    """A version of a plan that is stored in the log."""
 
-    offset: int  # of the first record with it
+    offset: int  # of the first record that contains the version
     record: PlanRecord
     allowances: dict[int, Allowance]  # by the uid of a feature
 
 
 def phase_at(timeline: Timeline, time_ns: int) -> Phase | None:
-    """Return the phase that holds at an instant; None before the first one."""
+    """Return the phase in effect at `time_ns`; None before the first phase."""
     count = bisect_right(timeline, time_ns, key=_start_of)
     return timeline[count - 1] if count else None
 
@@ -99,12 +100,12 @@ def phases_before(timeline: Timeline, time_ns: int) -> Timeline:
 
 
 def phases_from(timeline: Timeline, time_ns: int) -> Timeline:
-    """Return the phase that holds at an instant, if any, and all later ones."""
+    """Return the phase in effect at `time_ns`, if any, and all later phases."""
     return timeline[max(bisect_right(timeline, time_ns, key=_start_of) - 1, 0) :]
 
 
 def settings_of(phase: Phase) -> tuple[object, ...]:
-    """Return what must differ from the phase before for a phase to exist."""
+    """Return the settings of a phase. A new phase begins only when one of them changes."""
     return (
         phase.plan,
         phase.version,

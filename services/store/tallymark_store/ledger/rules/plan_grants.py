@@ -1,9 +1,9 @@
 """Derives an account's grants of a feature from its subscriptions (ADR 37). Pure.
 
 A **plan grant** lasts as long as the plans of one group include the feature without a gap, and with the same
-window length. A change of plan within that time is a **step** of the grant, so the usage and the rollover
-stay. A trial is a grant of its own, without rollover. After a trial or a pause, another grant **resumes** the
-paid one.
+window length. A change of plan within that time starts a new **step** of the same grant, which keeps its
+usage and rollover. A trial is a grant of its own, without rollover. After a trial or a pause, a new grant
+**resumes** the suspended paid grant.
 """
 
 from __future__ import annotations
@@ -26,24 +26,25 @@ from tallymark_store.ledger.rules.terms import MONTH, YEAR, Cycle, with_cycle
 
 Plans = Mapping[tuple[str, int], PlanVersion]
 
-LENGTHS: Final[Mapping[Every | None, int]] = {"month": MONTH, "year": YEAR}  # of windows that anchors move
+# The length in months of each kind of window that follows an anchor.
+LENGTHS: Final[Mapping[Every | None, int]] = {"month": MONTH, "year": YEAR}
 
 _start_of: Final = itemgetter(0)
-_CODES: Final = {every: EVERY_PLAN + code for code, every in enumerate((None, *EVERY))}
+_EVERY_CODES: Final = {every: EVERY_PLAN + code for code, every in enumerate((None, *EVERY))}
 
 
 class Included(NamedTuple):
-    """What a phase includes of a feature, for its quantity."""
+    """A phase's allowance of one feature, multiplied by the quantity where that applies."""
 
     every: Every | None
-    amount: int  # UNLIMITED
+    amount: int  # may be UNLIMITED
     overage_max: int
     rollover: Rollover | None
-    prorated: int | None  # the amount of the window in which the phase starts
+    prorated: int | None  # the prorated amount of the window in which the phase starts
 
 
 def included_by(phase: Phase, plans: Plans, uid: int) -> Included | None:
-    """Return what a phase includes of the feature with a uid; None if it lacks the feature."""
+    """Return a phase's allowance of the feature with a uid; None if the phase lacks the feature."""
     if not phase.plan:
         return None
     plan = plans[phase.plan, phase.version]
@@ -69,30 +70,30 @@ def features_of(phase: Phase, plans: Plans) -> set[int]:
 
 
 class PlanGrant(NamedTuple):
-    """A grant that follows from a subscription."""
+    """A grant that is derived from a subscription."""
 
-    key: int  # stands for the offset of a grant's event; below that of the default allowance
+    key: int  # identifies the grant in place of an event's offset; `_FIRST_KEY` or lower
     group: str
-    every: int  # as in GRANT
+    every: int  # the code of how often the grant resets, as in the core's `tm_grant`
     starts_ns: int
     expires_ns: int
-    # When the group's earlier grants with the same window length were in force; of days and months only the
-    # last one.
+    # When the group's earlier grants with the same window length were in force. For daily and monthly
+    # windows, only the last such grant is listed.
     earlier: list[Period]
-    steps: list[tuple[int, Phase, Included]]  # each from an instant on
-    cycles: Sequence[Cycle] = ()  # of its months or years, from those of the grant that it resumes on
-    fixed_term: Period | None = None  # of a trial or a contract, whose remainder joins the window before
-    trial_starts_ns: int = 0  # as in `Phase`
-    resumes: int = 0  # the key of a grant; 0: none
-    resumes_rollover: bool = False  # whether that grant rolls over
-    may_inherit: bool = True  # False: its first window begins unused, whatever other grants have covered
-    is_suspended: bool = False  # whether a trial or a pause ends it, so that its amounts don't expire with it
-    # When its amounts are lost: at its own end, or at the end of the grants that resume it.
+    steps: list[tuple[int, Phase, Included]]  # the start, phase and allowance of each step
+    cycles: Sequence[Cycle] = ()  # the anchors of its windows, including those of the grant that it resumes
+    fixed_term: Period | None = None  # the span of a trial or a contract, for `with_remainder`
+    trial_starts_ns: int = 0  # see `Phase.trial_starts_ns`
+    resumes: int = 0  # the key of the suspended grant that this grant resumes; 0: none
+    resumes_rollover: bool = False  # whether the resumed grant has a rollover
+    may_inherit: bool = True  # False: the first window never takes over the usage of earlier grants
+    is_suspended: bool = False  # whether a trial or a pause ends the grant, so that its amounts survive
+    # When the grant's amounts expire for good: at its own end, or at the end of the grants that resume it.
     lost_ns: int = TIME_END_NS
 
     @property
     def is_trial(self) -> bool:
-        """Whether the grant is a trial's own."""
+        """Whether the grant belongs to a trial."""
         return bool(self.trial_starts_ns)
 
     @property
@@ -103,14 +104,14 @@ class PlanGrant(NamedTuple):
         )
 
     def shares_windows(self, earlier: PlanGrant) -> bool:
-        """Return whether what an earlier grant of the group has covered counts against this one's first window.
+        """Return whether the usage of an earlier grant of the group counts against this grant's first window.
 
-        A trial uses up nothing that was paid for, and a subscription with another anchor or a restart was
-        paid for again.
+        A trial's usage doesn't count against a paid allowance. A subscription with another anchor or a
+        restart was paid for again, so it starts unused.
         """
         if earlier.trial_starts_ns != self.trial_starts_ns:
             return False
-        if self.cycles[:1] == earlier.cycles[:1]:  # of the same subscription
+        if self.cycles[:1] == earlier.cycles[:1]:  # both grants belong to the same subscription
             return True
         if self.cycles and self.cycles[0].anchor_ns and self.cycles[0].restarts:
             return False
@@ -118,26 +119,26 @@ class PlanGrant(NamedTuple):
         return not self.cycles or self.cycles[0].anchor_ns in {0, former_ns}
 
     def step_at(self, time_ns: int) -> tuple[int, Phase, Included]:
-        """Return the step that holds at an instant; the first one before the grant starts."""
+        """Return the step in effect at `time_ns`, or the first step if the grant hasn't started."""
         return self.steps[bisect_right(self.steps, time_ns, 1, key=_start_of) - 1]
 
     def turns_after(self, time_ns: int) -> int:
-        """Return when the next step starts; 0 if there is none."""
+        """Return when the first step after `time_ns` starts; 0 if there is none."""
         following = bisect_right(self.steps, time_ns, 1, key=_start_of)
         return self.steps[following][0] if following < len(self.steps) else 0
 
     @property
     def rolls_over(self) -> bool:
-        """Whether some step has a rollover, or the grant that it resumes."""
+        """Whether any step of this grant, or the grant that it resumes, has a rollover."""
         return self.resumes_rollover or any(included.rollover is not None for _, _, included in self.steps)
 
     def amount_at(self, time_ns: int, window_start_ns: int, carried: Carried) -> int:
-        """Return the amount of a window at one of its instants, with what was carried into the window."""
+        """Return the amount of a window at `time_ns`, including the rollover that was `carried` into it."""
         start_ns, _, included = self.step_at(time_ns)
         if included.amount == UNLIMITED:
             return UNLIMITED
-        # The timeline doesn't know that a remainder joins this window, so an unchanged allowance keeps its
-        # proration here.
+        # The timeline was prorated without knowing that a short remainder extends this window. A step that
+        # leaves the amount unchanged therefore keeps the proration of the step before it.
         while (
             self.fixed_term and included.prorated is None and max(window_start_ns, self.starts_ns) < start_ns
         ):
@@ -151,7 +152,7 @@ class PlanGrant(NamedTuple):
     def carried_from(
         self, window: Period, carried: Carried, used: int, *, is_whole_month: bool, is_by_expiry: bool
     ) -> Carried:
-        """Return what a window leaves to the next one, by the terms of its last instant."""
+        """Return the rollover from a window into the next, under the step in effect at the window's end."""
         own = self.amount_at(window.end_ns - 1, window.start_ns, ())
         rollover = self.step_at(window.end_ns - 1)[2].rollover
         return after_month(
@@ -159,33 +160,34 @@ class PlanGrant(NamedTuple):
         )
 
     def carried_through(self, first: Period, count: int, carried: Carried) -> Carried:
-        """Return what some unused whole months of one step leave."""
+        """Return the rollover after `count` whole unused months of one step, starting with `first`."""
         own = self.amount_at(first.end_ns - 1, first.start_ns, ())
         return after_unused_months(carried, self.step_at(first.start_ns)[2].rollover, own=own, count=count)
 
 
 def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, terms_ns: int) -> list[PlanGrant]:
-    """Return the grants of the feature with a uid that follow from one timeline.
+    """Return the grants of the feature with a uid that are derived from one timeline.
 
-    `terms_ns` as in `LogRules`.
+    `terms_ns` is when rules version 13 began.
     """
     found: list[PlanGrant] = []
-    last: Included | None = None  # of the phase before
+    last: Included | None = None  # the allowance of the previous phase
     suspended: PlanGrant | None = None
-    follows_trial = False  # one that has included the feature
-    months: Sequence[Cycle] = ()  # of the paid subscription, also while its plan lacks the feature
+    follows_trial = False  # whether the previous phase was a trial that included the feature
+    # The monthly cycles of the paid subscription, tracked even while its plan lacks the feature.
+    months: Sequence[Cycle] = ()
     for phase in timeline:
         included = included_by(phase, plans, uid)
         if included is not None and phase.trial_starts_ns:
             included = included._replace(rollover=None)
-        if last is not None and included is not None and _goes_on(found[-1], phase, included):
+        if last is not None and included is not None and _continues_in(found[-1], phase, included):
             found[-1] = _with_phase(found[-1], phase, included)
         else:
             if last is not None:
                 found[-1] = _ended_by(found[-1], phase, terms_ns)
                 suspended = suspended if found[-1].is_trial else found[-1]
             if included is not None:
-                grant = _begun_by(group, phase, included, plans, found, follows_trial=follows_trial)
+                grant = _new_grant(group, phase, included, plans, found, follows_trial=follows_trial)
                 if suspended is not None and not grant.is_trial and suspended.every == grant.every:
                     grant = _resuming(grant, suspended)
                 elif included.every == "month" and not grant.is_trial:
@@ -203,7 +205,7 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
 
 
 def _with_later_windows(grants: list[PlanGrant]) -> list[PlanGrant]:
-    """Return grants whose last windows and amounts end as those of the grants that resume them."""
+    """Copy the cycles, fixed term and `lost_ns` of each resuming grant to the grant that it resumes."""
     resuming: dict[int, PlanGrant] = {}  # by the key of the grant that it resumes
     found = []
     for grant in reversed(grants):
@@ -217,11 +219,11 @@ def _with_later_windows(grants: list[PlanGrant]) -> list[PlanGrant]:
     return found[::-1]
 
 
-def _goes_on(grant: PlanGrant, phase: Phase, included: Included) -> bool:
+def _continues_in(grant: PlanGrant, phase: Phase, included: Included) -> bool:
     return included.every == grant.steps[-1][2].every and phase.trial_starts_ns == grant.trial_starts_ns
 
 
-def _begun_by(
+def _new_grant(
     group: str,
     phase: Phase,
     included: Included,
@@ -230,10 +232,10 @@ def _begun_by(
     *,
     follows_trial: bool,
 ) -> PlanGrant:
-    """Return a grant without steps."""
+    """Return the grant that a phase starts, still without steps."""
     is_add_on = plans[phase.plan, phase.version].record.plan.kind == "add_on"
-    every = _CODES[included.every] + EVERY_ADD_ON * is_add_on
-    alike = partial(_alike, before, phase.trial_starts_ns)
+    every = _EVERY_CODES[included.every] + EVERY_ADD_ON * is_add_on
+    alike = partial(_grants_of_same_trial, before, phase.trial_starts_ns)
     earlier: list[Period] = []
     if (last := next((one for one in alike() if one.every == every), None)) is not None:
         earlier = [
@@ -254,8 +256,8 @@ def _begun_by(
     )
 
 
-def _alike(before: list[PlanGrant], trial_starts_ns: int) -> Iterator[PlanGrant]:
-    """Yield the grants of one trial, or the paid grants, the last one first."""
+def _grants_of_same_trial(before: list[PlanGrant], trial_starts_ns: int) -> Iterator[PlanGrant]:
+    """Yield the grants of the trial that began at `trial_starts_ns`, or for 0 the paid grants; latest first."""
     recent = takewhile(lambda one: one.starts_ns >= trial_starts_ns, reversed(before))
     return (one for one in recent if one.trial_starts_ns == trial_starts_ns)
 
@@ -267,7 +269,11 @@ def _resuming(grant: PlanGrant, suspended: PlanGrant) -> PlanGrant:
 
 
 def _following_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
-    """Return a suspended grant whose last window ends as the subscription's does, whatever anchor that gets meanwhile."""
+    """Return a suspended grant with the paid subscription's current anchor added to its cycles.
+
+    The grant's last window then ends with the subscription's, even if the anchor changes during the
+    suspension.
+    """
     every = suspended.steps[-1][2].every
     if every not in LENGTHS:
         return suspended
@@ -275,9 +281,9 @@ def _following_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
 
 
 def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant:
-    """Return a grant that lasts through a phase.
+    """Return a grant extended through a phase.
 
-    A step begins where the allowance changes, or the line of the bill.
+    A new step begins if the allowance changes, or if the phase starts a new plan line of the bill.
     """
     _, former, had = grant.steps[-1] if grant.steps else (0, phase, None)
     has_new_line = phase.is_derived and (
@@ -295,16 +301,16 @@ def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant
 
 
 def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
-    """Return a grant that ends with a phase's start."""
+    """Return a copy of a grant that ends, or is suspended, when a phase starts."""
     is_suspended = not grant.is_trial and phase.paid is not None and phase.paid is not phase
     grant = grant._replace(expires_ns=phase.start_ns, is_suspended=is_suspended)
     return grant if is_suspended else _lost_by(grant, phase, terms_ns)
 
 
 def _lost_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
-    """Return a grant whose amounts end with a phase's start.
+    """Return a copy of a grant whose amounts expire for good when a phase starts.
 
-    A remainder that began before `terms_ns` keeps its allowance.
+    A contract's short remainder that began before `terms_ns` keeps an allowance of its own.
     """
     term = grant.fixed_term
     if phase.ends_contract and terms_ns < phase.start_ns:

@@ -15,9 +15,8 @@ from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, Timeli
 from tallymark_store.ledger.rules.plan_grants import Included, Plans, features_of, included_by
 from tallymark_store.ledger.rules.terms import MONTH, YEAR, Periods
 
-DefaultAt = Callable[
-    [int, int], Included | None
-]  # returns the default allowance of a feature's uid at an instant
+# Returns the default allowance for a feature's uid and an instant.
+DefaultAt = Callable[[int, int], Included | None]
 
 
 def prorated_amounts(
@@ -29,9 +28,9 @@ def prorated_amounts(
     *,
     prorates: bool,
 ) -> dict[int, int]:
-    """Return by feature the amounts for the window in which a paid phase starts.
+    """Return, by feature uid, the prorated amount of the window in which a paid phase starts.
 
-    An unchanged allowance keeps its proration.
+    Without `prorates`, only an allowance that the phase leaves unchanged is listed: it keeps its proration.
     """
     previous, found = _last_paid(earlier), {}
     for uid in sorted(features_of(phase, plans)) if prorates or previous.prorated else ():
@@ -41,7 +40,7 @@ def prorated_amounts(
         if not length or gets.amount == UNLIMITED:
             continue
         window = periods[length].at(phase.start_ns)
-        # A later restart takes nothing back that was paid for.
+        # A later restart must not reduce an amount that was paid for, so prorate over the uncut window.
         if periods[length].is_cut_short(window.end_ns):
             window = Period(window.start_ns, periods[length].whole_at(phase.start_ns).end_ns)
         if window.start_ns == phase.start_ns or phase.restarts:
@@ -52,7 +51,11 @@ def prorated_amounts(
         former = had.amount if had is not None and had.every == gets.every and had.amount != UNLIMITED else 0
         base = had.prorated if had is not None and previous.start_ns >= window.start_ns else None
         if prorates:
-            month = periods[length].whole_at(phase.start_ns) if _is_part(earlier, phase, window) else window
+            month = (
+                periods[length].whole_at(phase.start_ns)
+                if _is_fraction_of_month(earlier, phase, window)
+                else window
+            )
             if window.start_ns < month.start_ns + DAY_NS and not phase.anchor_ns:
                 month = window  # a first month that begins on the billing day is whole, whatever the hour
             length_ns = month.end_ns - month.start_ns
@@ -64,12 +67,15 @@ def prorated_amounts(
 
 
 def replaces_default(phase: Phase, plans: Plans, uid: int) -> bool:
-    """Return whether a phase's allowance takes the place of a feature's default allowance."""
+    """Return whether a phase has a base plan that replaces a feature's default allowance."""
     return uid in features_of(phase, plans) and plans[phase.plan, phase.version].record.plan.kind == "base"
 
 
 def prorated_after(timelines: Timelines, time_ns: int) -> dict[str, int]:
-    """Return by group the start of the first phase after an instant whose proration may depend on another group."""
+    """Return, by group, the start of the first phase after `time_ns` whose proration may depend on others.
+
+    Such a phase may be prorated from the default allowance, which a plan of another group can replace.
+    """
     found: dict[str, int] = {}
     for group, timeline in timelines.items() if len(timelines) > 1 else ():
         for phase in phases_from(timeline, time_ns):
@@ -79,17 +85,17 @@ def prorated_after(timelines: Timelines, time_ns: int) -> dict[str, int]:
 
 
 def _last_paid(earlier: Timeline) -> Phase:
-    """Return the last phase of the paid subscription, also if a trial or a pause has suspended it since."""
+    """Return the last phase of the paid subscription, even if a trial or a pause has suspended it since."""
     for phase in reversed(earlier):
         if phase.paid is None or phase.paid is phase:
             return phase.paid or NO_PLAN
     return NO_PLAN
 
 
-def _is_part(earlier: Timeline, phase: Phase, window: Period) -> bool:
-    """Return whether a short window counts as a part of a month.
+def _is_fraction_of_month(earlier: Timeline, phase: Phase, window: Period) -> bool:
+    """Return whether a short window is prorated as a fraction of a whole month.
 
-    A window that has begun with a whole allowance doesn't.
+    A short window that began with a whole allowance is prorated over its own length.
     """
     first = phase
     for one in reversed(earlier):

@@ -1,12 +1,12 @@
-"""Rollover: what a month of a plan's allowance leaves to the next month. Pure.
+"""Rollover: how much of a month's allowance is carried into the next month. Pure.
 
 A month has its **own** amount, and the amounts that were **carried** into it. A carried amount is stored with
 its months left, the running month included. At the end of a month:
 
 1. The carried amounts become a month older, and those without months left expire.
 2. The own amount is added, for `Rollover.months`. Without a rollover it expires.
-3. What exceeds `Rollover.max` expires, beginning with what would expire first.
-4. The month's usage is subtracted: first from all that has just expired, and then from what expires first.
+3. The excess over `Rollover.max` expires, beginning with the units that would expire first.
+4. The month's usage is subtracted: first from the units that have just expired, then in order of expiry.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.model import Rollover
 from tallymark_store.ledger.rules.phases import Word
 
-Carried = tuple[tuple[int, Word], ...]  # amounts, each after the months that it has left; ascending
+Carried = tuple[tuple[int, Word], ...]  # pairs of months left and amount, sorted by months left
 
 FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
 
@@ -33,11 +33,11 @@ def after_month(
     is_whole_month: bool,
     is_by_expiry: bool,
 ) -> Carried:
-    """Return what a month leaves to the next month.
+    """Return the rollover from a month into the next month.
 
-    Usage under an UNLIMITED own amount leaves the carried amounts alone. Unless the month `is_by_expiry`, it
-    is from before rules 13, and its usage comes from the carried amounts first, even if the own amount
-    expires before them.
+    If the own amount is UNLIMITED, usage doesn't draw on the carried amounts. `is_by_expiry` is False for a
+    month from before rules version 13, whose usage drew on the carried amounts first, even if the own amount
+    expired before them.
     """
     if own == UNLIMITED:
         own = used = 0
@@ -51,26 +51,26 @@ def after_month(
 def surviving(
     carried: Carried, rollover: Rollover | None, *, own: int, is_whole_month: bool = True
 ) -> Carried:
-    """Return what a month without usage would leave. A month that was cut short brings no expiry nearer."""
+    """Return the rollover from a month without usage. A month that was cut short doesn't age the amounts."""
     left = _aged(carried, 1) if is_whole_month else carried
     if rollover is not None:
-        left = _with(left, [(lifetime(rollover), own)])
-    return _capped(left, rollover)
+        left = _with_added(left, [(lifetime(rollover), own)])
+    return _limited(left, rollover)
 
 
 def after_unused_months(carried: Carried, rollover: Rollover | None, *, own: int, count: int) -> Carried:
-    """Return what `count` whole months without usage leave, as `after_month` would for each of them in turn.
+    """Return the rollover after `count` whole months without usage, as repeated `after_month` would.
 
-    One cap at the end is enough: what the cap keeps in place of an amount outlasts that amount.
+    Applying `Rollover.max` once at the end is enough, because it always keeps the units that expire last.
     """
     left = _aged(carried, count)
     if rollover is not None and own != UNLIMITED:
         if rollover.months:
             ages = range(min(count, rollover.months))
-            left = _with(left, [(rollover.months - age, own) for age in ages])
+            left = _with_added(left, [(rollover.months - age, own) for age in ages])
         else:
-            left = _with(left, [(FOREVER, own * count)])
-    return _capped(left, rollover)
+            left = _with_added(left, [(FOREVER, own * count)])
+    return _limited(left, rollover)
 
 
 def total(carried: Carried) -> int:
@@ -79,7 +79,7 @@ def total(carried: Carried) -> int:
 
 
 def lifetime(rollover: Rollover) -> int:
-    """Return for how many months the rest of a month's own amount is carried."""
+    """Return for how many months the unused part of a month's own amount is carried."""
     return rollover.months or FOREVER
 
 
@@ -102,8 +102,8 @@ def _aged(carried: Carried, count: int) -> Carried:
     )
 
 
-def _with(carried: Carried, added: Iterable[tuple[int, int]]) -> Carried:
-    """Return the carried amounts and some more. Amounts that expire together become one amount."""
+def _with_added(carried: Carried, added: Iterable[tuple[int, int]]) -> Carried:
+    """Return the carried amounts plus `added`. Amounts that expire together are merged."""
     amounts = dict(carried)
     for months, amount in added:
         if amount:
@@ -111,8 +111,8 @@ def _with(carried: Carried, added: Iterable[tuple[int, int]]) -> Carried:
     return tuple(sorted(amounts.items()))
 
 
-def _capped(carried: Carried, rollover: Rollover | None) -> Carried:
-    """Return as much of the carried amounts as a rollover allows."""
+def _limited(carried: Carried, rollover: Rollover | None) -> Carried:
+    """Return the carried amounts, reduced to `Rollover.max`."""
     most = limits.VALUE_MAX
     if rollover is not None and rollover.max is not None:
         most = min(rollover.max, most)

@@ -17,7 +17,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
 from tallymark_store.ledger.rules.phases import Phase, Timeline, phase_at, phases_before
 
-REMAINDER_NS: Final = 3 * DAY_NS  # a shorter time is too short for an allowance that nobody has paid for
+REMAINDER_NS: Final = 3 * DAY_NS  # a shorter rest of a period gets no allowance of its own
 MONTH: Final = 1  # the lengths of periods, in months
 YEAR: Final = 12
 
@@ -25,26 +25,26 @@ PeriodAt = Callable[[int], Period]
 
 
 class Cycle(NamedTuple):
-    """An anchor, from an instant on."""
+    """An anchor that applies from `from_ns` on."""
 
     from_ns: int
-    anchor_ns: int  # 0: the periods are the account's
+    anchor_ns: int  # 0: the periods are the account's billing months
     is_utc: bool = False
     restarts: bool = False  # whether a new period begins at `from_ns`
 
 
 class Calendar(NamedTuple):
-    """The periods of an account, which a subscription without an anchor follows."""
+    """An account's billing months, which a subscription without an anchor follows."""
 
     months: AccountMonths
-    zone: ZoneTable  # of the calendar months before the account's first billing day
+    zone: ZoneTable  # the time zone of the calendar months before the account's first billing day
 
     def month_at(self, time_ns: int) -> Period:
-        """Return the account's month that has an instant."""
+        """Return the billing month that contains `time_ns`."""
         return self.months.month_at(time_ns, partial(month_of, zone=self.zone))
 
     def whole_month_at(self, time_ns: int) -> Period:
-        """Return that month as it would be if no change of the billing day had cut it."""
+        """Return the billing month that contains `time_ns`, as if no change of the billing day had cut it."""
         return self.months.whole_month_at(time_ns, partial(month_of, zone=self.zone))
 
     def is_restart(self, time_ns: int) -> bool:
@@ -53,7 +53,7 @@ class Calendar(NamedTuple):
         return time_ns in starts and self.months.is_restart(time_ns)
 
     def zone_at(self, time_ns: int) -> ZoneTable:
-        """Return the account's time zone at an instant, or else its first one."""
+        """Return the account's time zone at `time_ns`; before its first billing day, that billing day's zone."""
         billings = self.months.billings
         return (self.months.billing_at(time_ns) or billings[0]).zone if billings else self.zone
 
@@ -61,13 +61,13 @@ class Calendar(NamedTuple):
 class Periods:
     """The months, or the years, of one subscription.
 
-    They leave no gap, and the first one may begin before the first cycle.
+    The periods have no gaps, and the first period may begin before the first cycle.
 
     Args:
-        calendar: of the account.
+        calendar: the account's billing months.
         length: MONTH or YEAR.
-        cycles: in the order of time; one at least.
-        unanchored: returns the periods of a cycle without an anchor, if these aren't the account's months.
+        cycles: at least one, in time order.
+        unanchored: returns the periods of a cycle without an anchor. The default is the billing months.
     """
 
     def __init__(
@@ -75,9 +75,9 @@ class Periods:
     ) -> None:
         self._calendar, self._length, self._unanchored = calendar, length, unanchored
         self.cycles: list[Cycle] = []
-        self._starts: list[int] = []  # of the cycles
-        self._rules: list[PeriodAt] = []  # of each cycle by itself
-        self._firsts: list[Period] = []  # in which each cycle begins, as far as later cycles leave it
+        self._starts: list[int] = []  # the `from_ns` of each cycle
+        self._rules: list[PeriodAt] = []  # the periods of each cycle, ignoring the other cycles
+        self._firsts: list[Period] = []  # the period in which each cycle begins, ignoring later cycles
         for cycle in cycles:
             self.add(cycle)
 
@@ -93,23 +93,25 @@ class Periods:
         self._rules.append(rule)
 
     def _first_of(self, cycle: Cycle, rule: PeriodAt) -> Period:
-        """Return the period in which a later cycle begins: a new one, or the running one with another end."""
+        """Return the period in which a cycle begins: a new period, or the running period with a new end."""
         change_ns = cycle.from_ns
         running, anchored = self.at(change_ns - 1), rule(change_ns)
         began_ns = running.start_ns
-        if not self.cycles[-1].anchor_ns:  # a short first month stands for a term that began earlier
+        # A short first billing month counts as the rest of a whole month that began earlier.
+        if not self.cycles[-1].anchor_ns:
             began_ns = min(began_ns, self.whole_at(change_ns - 1).start_ns)
         has_just_renewed = began_ns + REMAINDER_NS <= anchored.start_ns > change_ns - REMAINDER_NS
         follows_an_end = running.end_ns == change_ns <= anchored.end_ns - REMAINDER_NS
         if cycle.restarts or has_just_renewed or follows_an_end:
             return Period(change_ns, anchored.end_ns)
-        if anchored.end_ns < began_ns + REMAINDER_NS:  # the running period stands for this renewal
+        # The anchor renews right after the running period began, so skip that renewal.
+        if anchored.end_ns < began_ns + REMAINDER_NS:
             anchored = rule(anchored.end_ns)
         return Period(running.start_ns, anchored.end_ns)
 
     def at(self, time_ns: int) -> Period:
-        """Return the period that has an instant."""
-        number = self._number_at(time_ns)
+        """Return the period that contains `time_ns`."""
+        number = self._cycle_index_at(time_ns)
         found = self._firsts[number]
         if not number or found.end_ns <= time_ns:
             found = self._rules[number](time_ns)
@@ -122,50 +124,50 @@ class Periods:
         return found
 
     def whole_at(self, time_ns: int) -> Period:
-        """Return the period that has an instant by the cycle of that instant alone."""
-        number = self._number_at(time_ns)
+        """Return the period that contains `time_ns`, ignoring earlier and later cycles."""
+        number = self._cycle_index_at(time_ns)
         if self.cycles[number].anchor_ns or self._unanchored:
             return self._rules[number](time_ns)
         return self._calendar.whole_month_at(time_ns)
 
     def is_cut_short(self, end_ns: int) -> bool:
-        """Return whether a restart has ended the period that ends at an instant."""
-        number = self._number_at(end_ns)
+        """Return whether the period that ends at `end_ns` was ended early by a restart."""
+        number = self._cycle_index_at(end_ns)
         if number and self._starts[number] == end_ns:
             return self.whole_at(end_ns - 1).end_ns > end_ns
         return not self.cycles[number].anchor_ns and self._calendar.is_restart(end_ns)
 
     def paid_until(self, time_ns: int) -> int:
-        """Return the end of the period that has an instant, or of the periods with which restarts have replaced it."""
+        """Return the end of the period that contains `time_ns`, or of its successor if a restart cut it short."""
         end_ns = self.at(time_ns).end_ns
         while self.is_cut_short(end_ns):
             end_ns = self.at(end_ns).end_ns
         return end_ns
 
-    def _number_at(self, time_ns: int) -> int:
+    def _cycle_index_at(self, time_ns: int) -> int:
         return bisect_right(self._starts, time_ns, 1) - 1
 
 
 def with_remainder(periods: Periods, time_ns: int, term: Period) -> Period:
-    """Return the window that has an instant of a trial or a contract.
+    """Return the window that contains `time_ns`, within the `term` of a trial or a contract.
 
-    A short remainder at the end joins the window before it.
+    A remainder at the end of the term that is shorter than `REMAINDER_NS` joins the window before it.
     """
     found = periods.at(time_ns)
     if found.end_ns + REMAINDER_NS <= term.end_ns:
         return found
     last = periods.at(term.end_ns - 1)
     is_short = term.start_ns < last.start_ns > term.end_ns - REMAINDER_NS
-    if not is_short or periods.is_cut_short(last.start_ns):  # a restart was paid for
+    if not is_short or periods.is_cut_short(last.start_ns):  # a window that a restart began was paid for
         return found
     before = periods.at(last.start_ns - 1)
     return Period(before.start_ns, term.end_ns) if before.start_ns <= time_ns < term.end_ns else found
 
 
 def with_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[Cycle]:
-    """Return the cycles of a grant or a subscription that goes on in a phase.
+    """Return `cycles` as they are once a phase begins: with a new cycle if the anchor changes or restarts.
 
-    Years keep their anchor unless they are terms.
+    Yearly windows keep their first anchor, unless the subscription has yearly terms.
     """
     anchor_ns = phase.trial_starts_ns or phase.anchor_ns
     restarts = phase.restarts and not phase.trial_starts_ns
@@ -183,9 +185,9 @@ def with_cycle(cycles: Sequence[Cycle], phase: Phase, length: int) -> Sequence[C
 
 
 def paid_phases(timeline: Timeline, time_ns: int) -> list[Phase]:
-    """Return the phases of the paid subscription of an instant, up to that instant.
+    """Return the phases, up to `time_ns`, of the paid subscription that exists at that instant.
 
-    Suspended phases count too.
+    Phases in which the subscription was suspended are included.
     """
     paid = []
     for phase in reversed(phases_before(timeline, time_ns + 1)):
@@ -208,9 +210,9 @@ def periods_of(paid: Sequence[Phase], calendar: Calendar, length: int) -> Period
 
 
 def term_end(timeline: Timeline, calendar: Calendar, time_ns: int, *, of_month: bool = False) -> int:
-    """Return the end of the term, or of the paid month, that has an instant.
+    """Return the end of the term that contains `time_ns`, or with `of_month` of the paid month.
 
-    Without a subscription it is the account's month.
+    Without a subscription, that is the end of the billing month.
     """
     current = phase_at(timeline, time_ns)
     if current is not None and current.trial_ends_ns and not of_month:

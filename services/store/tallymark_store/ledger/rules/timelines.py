@@ -1,8 +1,8 @@
 """Derives a subscription's timeline from its facts (ADR 47). Pure.
 
-Time moves from one instant at which something happens to the next. At each of them, in this order:
+The derivation steps through the instants at which something happens. At each instant, in this order:
 
-1. Facts are announced. A withdrawal removes announced facts, and every other fact joins them.
+1. Facts are announced. A withdrawal removes announced facts, and any other fact is scheduled.
 2. The facts that are due take effect, in the order of their calls.
 3. A trial whose time is over ends.
 4. The subscription gets a new phase, if it has changed.
@@ -55,47 +55,47 @@ class _Subscription(msgspec.Struct):
     quantity: int = 1
     overrides: dict[int, Allowance] = {}
     source: str = ""
-    term: Term | None = None  # None: the plan's
+    term: Term | None = None  # None: the plan's term
     anchor_ns: int = 0
     is_utc: bool = False
-    years_ns: int = 0  # from which its terms count, if they are years
+    years_ns: int = 0  # the anchor of its terms, if they are yearly
     trial_starts_ns: int = 0
-    start: Start | None = None  # the last one
+    start: Start | None = None  # the latest `Start` that took effect
 
 
 class _Scheduled(NamedTuple):
     """A fact that is announced, and not yet in effect."""
 
     fact: Fact
-    is_of_trial: bool = False  # whether its term is the trial
-    has_named_paid: bool = False  # whether it has named the paid plan when it was announced
+    is_of_trial: bool = False  # whether the fact waits for the end of the trial
+    has_named_paid: bool = False  # whether the fact named the paid plan when it was announced
 
 
 class Derivation:
-    """A subscription while time moves through its facts. Its phases before `from_ns` are those of `known`.
+    """Derives a timeline by stepping through its facts. The phases before `from_ns` are copied from `known`.
 
     Attributes:
-        phases: so far. New ones have no number.
+        phases: the timeline so far. New phases have no `number` yet.
     """
 
     def __init__(self, facts: Iterable[Fact], context: Context, known: Timeline, from_ns: int) -> None:
         self.phases = list(phases_before(known, from_ns))
         self._context, self._from_ns = context, from_ns
-        self._unannounced = sorted(facts, key=lambda one: one.order)[::-1]  # the next one last
+        self._unannounced = sorted(facts, key=lambda one: one.order)[::-1]  # a stack: the next fact is last
         self._scheduled: list[_Scheduled] = []
-        self._migrations: list[Migration] = []  # in effect
+        self._migrations: list[Migration] = []  # those that have taken effect
         self._now_ns = -1
         self._paid: _Subscription | None = None
         self._trial: _Subscription | None = None
         self._pause: Pause | None = None
         self._periods: dict[int, Periods] = {}  # of the paid subscription, by length
-        # What has happened at this instant:
+        # The effects of the facts at the current instant:
         self._first_month: FirstMonth = "whole"
         self._restarts = False  # a prorating fact at the same instant prorates the new term
         self._has_ended_contract = False
 
     def run_until(self, end_ns: int) -> None:
-        """Move through all instants before `end_ns`."""
+        """Step through all instants before `end_ns`."""
         while True:
             dues = [self._due_ns(one) for one in self._scheduled]
             following = [*dues, self._trial_ends_ns() or TIME_END_NS]
@@ -108,18 +108,19 @@ class Derivation:
             )
 
     def scheduled(self) -> list[tuple[object, ...]]:
-        """Return what is scheduled, without the calls that have made it."""
+        """Return the scheduled facts without their call numbers and announcement times, for comparison."""
         return [(type(one.fact), *astuple(one.fact)[2:]) for one in self._scheduled]
 
     def _step(self, time_ns: int, due: list[_Scheduled]) -> None:
         self._now_ns, self._first_month, self._has_ended_contract = time_ns, "whole", False
         self._restarts = False
-        for one in due:  # what happens at this instant can't move them any more
+        for one in due:  # Fix their due time, so that other facts of this instant can't move it.
             self._scheduled[self._scheduled.index(one)] = one._replace(fact=replace(one.fact, due=time_ns))
         announced = []
         while self._unannounced and self._unannounced[-1].announced_ns == time_ns:
             announced.append(self._unannounced.pop())
-        for fact in announced if due else ():  # what is due at this very instant can still be withdrawn
+        # Withdrawals come first, so that a fact that is due at this very instant can still be withdrawn.
+        for fact in announced if due else ():
             if isinstance(fact, Withdrawal):
                 self._announce(fact)
         for fact in announced:
@@ -157,11 +158,12 @@ class Derivation:
     # ------------------------------------------------------------ announcing
 
     def _announce(self, fact: Fact) -> None:
-        names_trial, names_paid = (_names(fact, one) for one in (self._trial, self._paid))
+        names_trial, names_paid = (_is_about(fact, one) for one in (self._trial, self._paid))
         has_trial_term = self._trial is not None and fact.due == "term_end"
         if isinstance(fact, Withdrawal):
             self._withdraw(fact, self._due_ns(_Scheduled(fact, has_trial_term)))
-        elif isinstance(fact, Cancellation) and has_trial_term:  # each runs to the end of its own term
+        # The trial and the paid subscription each run to the end of their own term.
+        elif isinstance(fact, Cancellation) and has_trial_term:
             self._scheduled += [_Scheduled(fact, is_of_trial=True)] * names_trial
             self._scheduled += [_Scheduled(fact, has_named_paid=True)] * names_paid
         else:
@@ -169,7 +171,7 @@ class Derivation:
             self._scheduled.append(_Scheduled(fact, is_of_trial, names_paid))
 
     def _withdraw(self, withdrawal: Withdrawal, from_ns: int) -> None:
-        """Remove the facts that a withdrawal names. A plan takes the other facts of its call with it."""
+        """Remove the facts that a withdrawal selects. Withdrawing a `Start` removes all facts of its call."""
         named = [
             one
             for one in self._scheduled
@@ -213,18 +215,20 @@ class Derivation:
             case ContractEnd():
                 self._trial, self._has_ended_contract = None, True
                 self._end_paid()
-            case Pause() if scheduled.has_named_paid or _names(fact, self._trial) or _names(fact, self._paid):
+            case Pause() if (
+                scheduled.has_named_paid or _is_about(fact, self._trial) or _is_about(fact, self._paid)
+            ):
                 self._pause = fact
             case Resumption():
                 self._pause = None
 
     def _start(self, fact: Start) -> None:
-        """Begin a plan. It ends the trial and the pause that earlier calls have begun."""
+        """Start a plan, which ends any trial or pause that an earlier call began."""
         if self._pause is not None and self._pause.order < fact.order:
             self._pause = None
         trial = self._trial
         if self._has_later_trial(fact):
-            trial = None  # the fact changes the paid subscription beneath a later trial
+            trial = None  # the fact changes only the paid subscription that a later trial suspends
         else:
             self._trial = None
         started = self._started(fact, [one for one in (trial, self._paid) if one is not None])
@@ -232,21 +236,22 @@ class Derivation:
             started.trial_starts_ns = trial.trial_starts_ns if trial else self._now_ns
             self._trial = started
             if trial is not None and trial.plan != fact.plan and not fact.continues:
-                self._keep_continuation(trial, fact.trial_ends_ns)
+                self._schedule_continuation(trial, fact.trial_ends_ns)
         elif fact.continues or not fact.trial_ends_ns:
             self._paid = started
-            if trial is not None:  # what has waited for the trial's end waits for the paid term's
+            # Facts that waited for the end of the trial now wait for the end of the paid term.
+            if trial is not None:
                 self._scheduled = [
-                    _Scheduled(one.fact, False, _names(one.fact, started)) if one.is_of_trial else one
+                    _Scheduled(one.fact, False, _is_about(one.fact, started)) if one.is_of_trial else one
                     for one in self._scheduled
                 ]
         self._first_month = fact.first_month
         self._restarts = fact.first_month == "new" or (self._restarts and fact.first_month == "prorated")
 
-    def _keep_continuation(self, trial: _Subscription, latest_ns: int) -> None:
-        """Schedule the paid subscription that a trial was to become, now that the trial of another plan replaces it."""
+    def _schedule_continuation(self, trial: _Subscription, latest_ns: int) -> None:
+        """Schedule the paid subscription that was to follow a trial, when another plan's trial replaces it."""
         is_cancelled = any(
-            isinstance(one.fact, Cancellation) and _names(one.fact, trial) for one in self._scheduled
+            isinstance(one.fact, Cancellation) and _is_about(one.fact, trial) for one in self._scheduled
         )
         if (start := trial.start) is not None and start.continues and not is_cancelled:
             start = replace(
@@ -257,12 +262,17 @@ class Derivation:
             self._scheduled += [_Scheduled(one) for one in facts]
 
     def _started(self, fact: Start, former: list[_Subscription]) -> _Subscription:
-        """Return a subscription with what it keeps of the former ones: their quantity and anchor, and more if the plan stays."""
+        """Return the subscription that a `Start` creates.
+
+        It inherits the quantity and the anchor of a former subscription, and all settings if the plan is the
+        same.
+        """
         same = next((one for one in former if one.plan == fact.plan), None)
         found = _Subscription(fact.plan, fact.version) if same is None else replace(same, trial_starts_ns=0)
         if same is None or not fact.keeps_version:
             found.version = fact.version
-            for migration in self._migrations:  # of a plan that was scheduled then
+            # Apply the migrations that took effect while this start was scheduled.
+            for migration in self._migrations:
                 has_waited = (
                     fact.keeps_version
                     and isinstance(migration.due, int)
@@ -291,11 +301,11 @@ class Derivation:
         return found
 
     def _change(self, fact: Quantity | Overrides) -> None:
-        """Change the subscription to the fact's plan.
+        """Apply a quantity or overrides to the subscription to the fact's plan.
 
-        A quantity belongs to the group, so it also changes another plan.
+        A quantity belongs to the group, so it also applies if the account is on another plan of the group.
         """
-        changed = self._trial if _names(fact, self._trial) else self._paid or self._trial
+        changed = self._trial if _is_about(fact, self._trial) else self._paid or self._trial
         if changed is None:
             return
         if isinstance(fact, Quantity):
@@ -306,12 +316,12 @@ class Derivation:
             self._first_month = "prorated"
 
     def _cancel(self, scheduled: _Scheduled) -> None:
-        """End a trial, the paid subscription, or both, and what earlier calls have scheduled for them."""
+        """End the trial, the paid subscription or both, and drop the facts that earlier calls scheduled."""
         fact, waits_for_paid = scheduled.fact, scheduled.has_named_paid and not scheduled.is_of_trial
         has_own_end = any(one.is_of_trial and one.fact.call == fact.call for one in self._scheduled)
-        if _names(fact, self._trial) and not has_own_end and not self._has_later_trial(fact):
+        if _is_about(fact, self._trial) and not has_own_end and not self._has_later_trial(fact):
             self._trial = None
-        ends_paid = waits_for_paid or (_names(fact, self._paid) and not scheduled.is_of_trial)
+        ends_paid = waits_for_paid or (_is_about(fact, self._paid) and not scheduled.is_of_trial)
         if ends_paid:
             self._end_paid()
         self._scheduled = [
@@ -335,7 +345,7 @@ class Derivation:
         if trial.start.continues:
             self._paid = replace(trial, trial_starts_ns=0)
             self._scheduled = [
-                one._replace(has_named_paid=_names(one.fact, trial))
+                one._replace(has_named_paid=_is_about(one.fact, trial))
                 if isinstance(one.fact, Cancellation)
                 else one
                 for one in self._scheduled
@@ -350,7 +360,7 @@ class Derivation:
     def _follow_anchor(self, paid: _Subscription) -> None:
         """Add a cycle to the paid months and years if their anchor has changed.
 
-        Years count from when they were first paid for.
+        Years count from the start of the first paid term.
         """
         calendar, now_ns = self._context.calendar, self._now_ns
         if not paid.years_ns:
@@ -409,5 +419,5 @@ class Derivation:
         return replace(phase, trial_starts_ns=trial.trial_starts_ns, suspended=paid)
 
 
-def _names(fact: Fact, subscription: _Subscription | None) -> bool:
+def _is_about(fact: Fact, subscription: _Subscription | None) -> bool:
     return subscription is not None and fact.plan in {"", subscription.plan}

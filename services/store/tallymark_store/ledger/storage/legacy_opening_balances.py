@@ -1,6 +1,7 @@
-"""Opening balances: the grants and months of features at the point where the ledger began to keep usage rows.
+"""Opening balances: the grants and months that a feature had when the ledger began to recount it.
 
-A recount never goes back further than these balances.
+Only a feature that was created before rules version 12, or without usage tracking, has them. The ledger has
+no usage rows from before that point, so a recount starts from these balances.
 """
 
 from __future__ import annotations
@@ -13,13 +14,11 @@ from tallymark_store.ledger.storage.tables import MONTH, WHOLE_GRANT, Rows, Tabl
 
 
 class Openings:
-    """The opening balances of one ledger.
-
-    Its arrays are sorted by account; they are replaced, and never changed.
+    """The opening balances of one ledger. Immutable.
 
     Attributes:
-        grants: WHOLE_GRANT.
-        months: MONTH.
+        grants: WHOLE_GRANT rows, sorted by account.
+        months: MONTH rows, sorted by account.
     """
 
     def __init__(self, grants: Rows | None = None, months: Rows | None = None) -> None:
@@ -41,7 +40,7 @@ class Openings:
         return grants[grants["feature"] == place], months[months["feature"] == place]
 
     def plus(self, tables: Tables, places: Collection[int]) -> Openings:
-        """Return these balances, and those that some further features have now."""
+        """Return a copy that also has the current rows of some more features as their opening balances."""
         chosen = np.isin(tables.grants["feature"], list(places))
         grants = np.zeros(int(chosen.sum()), WHOLE_GRANT)
         for rows in (tables.grants[chosen], tables.side_rows_of(np.flatnonzero(chosen))):
@@ -50,7 +49,7 @@ class Openings:
         return Openings(_sorted(self.grants, grants), _sorted(self.months, months))
 
     def only(self, places: Collection[int]) -> Openings:
-        """Return the balances of some features."""
+        """Return a copy with only the opening balances of some features."""
         return Openings(
             *(rows[np.isin(rows["feature"], list(places))] for rows in (self.grants, self.months))
         )

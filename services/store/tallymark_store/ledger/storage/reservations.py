@@ -1,7 +1,7 @@
 """Reservations: amounts of features that are held for an account until they are settled, released or expired.
 
-Reservations are part of the ledger: they are at the judge's offset, and changes by uncommitted records are
-tracked for rollback. Expiry is passive: a reservation no longer counts for records appended at or after its
+Like the rest of the ledger, reservations are at the judge's offset, and the changes of uncommitted records
+can be rolled back. Expiry is passive: a reservation no longer counts for records appended at or after its
 expiry time, and nothing runs at that time.
 """
 
@@ -15,7 +15,7 @@ import msgspec
 from tallymark_protocol.periods.boundaries import DAY_NS
 
 _LATE_SETTLEMENT_NS: Final = 7 * DAY_NS
-_SWEEP_MIN: Final = 1_024  # reservations below which none is looked for that has expired
+_SWEEP_RESERVATIONS_MIN: Final = 1_024  # with fewer reservations, `commit` doesn't look for expired ones
 
 
 class Held(NamedTuple):
@@ -23,25 +23,26 @@ class Held(NamedTuple):
 
     amount: int
     expires_ns: int
-    properties: bytes = b""  # of the usage, encoded
-    made_ns: int = 0  # 0 before rules 13, and for a feature that isn't recounted
+    properties: bytes = b""  # the encoded properties by which caps count the reserved usage
+    made_ns: int = 0  # when it was made; 0 before rules version 13, or if the feature isn't recounted
     outlasts_ns: int = 0  # the first change of the account's grants that was due before the expiry; 0: none
 
     @property
     def kept_ns(self) -> int:
-        """Until when the ledger keeps the reservation.
+        """Until when the ledger remembers the reservation.
 
-        A client's queue may deliver a settlement long after its time.
+        A reservation that outlasts a change of grants is remembered past its expiry, because a client's queue
+        may deliver the settlement late.
         """
         return self.expires_ns + _LATE_SETTLEMENT_NS if self.outlasts_ns else self.expires_ns
 
 
 class ReservationRow(NamedTuple):
-    """A reservation, with all that names it."""
+    """A reservation with its account, feature and key."""
 
     account: int
-    place: int  # of the feature
-    key: bytes  # of the reservation's id
+    place: int
+    key: bytes  # `key_of` the reservation's id
     held: Held
 
 
@@ -60,18 +61,20 @@ class Reservations:
     """The reservations of one replica of a partition."""
 
     def __init__(self) -> None:
-        self._held: dict[tuple[int, int], dict[bytes, Held]] = {}  # by account and place, by key
+        self._held: dict[tuple[int, int], dict[bytes, Held]] = {}  # by chain, then by key
         self._count = 0
-        self._sweep_at = _SWEEP_MIN  # the number of reservations at which expired ones are dropped
-        # What a reservation was before the record at an offset changed it; None: it wasn't there.
-        self._changes: deque[tuple[int, int, int, bytes, Held | None]] = deque()
+        self._sweep_at = (
+            _SWEEP_RESERVATIONS_MIN  # the number of reservations at which expired ones are dropped
+        )
+        # The undo log: offset, account, feature index, key, and the former reservation or None.
+        self._undo_log: deque[tuple[int, int, int, bytes, Held | None]] = deque()
 
     def __bool__(self) -> bool:
         return self._count > 0
 
     @property
     def memory_bytes(self) -> int:
-        """About the memory of the reservations."""
+        """The approximate memory use of the reservations."""
         return 400 * len(self._held) + 300 * self._count
 
     def total(self, account: int, place: int, now_ns: int) -> int:
@@ -80,17 +83,17 @@ class Reservations:
         return 0 if held is None else sum(one.amount for one in held.values() if one.expires_ns > now_ns)
 
     def of(self, account: int, place: int) -> dict[bytes, Held]:
-        """Return by key an account's reservations of a feature, also those that have expired."""
+        """Return an account's reservations of a feature by key, including expired ones."""
         return self._held.get((account, place), {})
 
     def find(self, account: int, place: int, key: bytes, now_ns: int) -> Held | None:
-        """Return a reservation; None where there is none, or has expired."""
+        """Return a reservation; None if it doesn't exist or has expired."""
         found = self._held.get((account, place), {}).get(key)
         return found if found is not None and found.expires_ns > now_ns else None
 
     def put(self, offset: int, account: int, place: int, key: bytes, held: Held | None) -> None:
-        """Make a reservation by the record at an offset, or (None) end it."""
-        self._changes.append((offset, account, place, key, self._held.get((account, place), {}).get(key)))
+        """Store a reservation for the record at `offset`, or remove it if `held` is None."""
+        self._undo_log.append((offset, account, place, key, self._held.get((account, place), {}).get(key)))
         self._set(account, place, key, held)
 
     def _set(self, account: int, place: int, key: bytes, held: Held | None) -> None:
@@ -104,19 +107,19 @@ class Reservations:
                 del self._held[account, place]
 
     def commit(self, end_offset: int, append_ns: int) -> None:
-        """Forget what changed below an offset, which is committed; and now and then what had expired by then."""
-        while self._changes and self._changes[0][0] < end_offset:
-            self._changes.popleft()
+        """Trim the undo log below `end_offset`, and occasionally drop expired reservations."""
+        while self._undo_log and self._undo_log[0][0] < end_offset:
+            self._undo_log.popleft()
         if self._count >= self._sweep_at:
             for entry in self._entries():
                 if entry.held.kept_ns <= append_ns:
                     self._set(entry.account, entry.place, entry.key, None)
-            self._sweep_at = max(2 * self._count, _SWEEP_MIN)
+            self._sweep_at = max(2 * self._count, _SWEEP_RESERVATIONS_MIN)
 
     def roll_back(self, applied: int) -> None:
-        """Take back what records from an offset on have changed."""
-        while self._changes and self._changes[-1][0] >= applied:
-            self._set(*self._changes.pop()[1:])
+        """Undo the changes of the records from an offset on."""
+        while self._undo_log and self._undo_log[-1][0] >= applied:
+            self._set(*self._undo_log.pop()[1:])
 
     def _entries(self) -> list[ReservationRow]:
         return [
@@ -126,11 +129,14 @@ class Reservations:
         ]
 
     def encode(self, applied: int, last_ns: int) -> bytes:
-        """Return the reservations as of the folded offset, whose last record was appended at `last_ns`; b"" if there are none."""
+        """Serialise the reservations as of the folded offset; b"" if there are none.
+
+        `last_ns` is the append time of the last folded record.
+        """
         known: dict[tuple[int, int, bytes], Held | None] = {
             entry[:3]: entry.held for entry in self._entries()
         }
-        for offset, account, place, key, before in reversed(self._changes):
+        for offset, account, place, key, before in reversed(self._undo_log):
             if offset >= applied:
                 known[account, place, key] = before
         listed = sorted(
@@ -141,7 +147,7 @@ class Reservations:
         return msgspec.msgpack.encode(listed) if listed else b""
 
     def load(self, data: bytes) -> None:
-        """Take what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        """Load the output of `encode`. Raises msgspec.DecodeError for other bytes."""
         for one in msgspec.msgpack.decode(data, type=list[_Stored]) if data else ():
             account, place, key, *held = msgspec.structs.astuple(one)
             self._set(account, place, key, Held(*held))

@@ -1,4 +1,4 @@
-"""Starting points: the balances from which recounts go on once a chain's ended months are shed to month records (ADR 50).
+"""Starting points: the balances from which a recount continues after earlier months were shed (ADR 50).
 
 Memory keeps one summary for each chain with shed months. Like the rest of the ledger, the summaries are at
 the judge's offset.
@@ -15,56 +15,57 @@ import msgspec
 from tallymark_protocol.arithmetic import int128
 from tallymark_store.ledger.rules.rollover import Carried
 
-Wide = int | bytes  # a number of 128 bits, as bytes only where MessagePack has no room for it
-# The fields of an `account_grants.Counter`.
+Wide = int | bytes  # a 128-bit number, as bytes only if it doesn't fit in 64 bits
+# The fields of a `WindowCounter`, in their order.
 SavedCounter = tuple[int, int, Wide, Wide, int | None, bool, Carried, Wide]
 
 _SUMMARY_OVERHEAD: Final = 130  # bytes of the Python objects around an encoded summary
 
 
 def packed(number: int) -> Wide:
-    """Return a number as it is stored."""
+    """Return a 128-bit number in a form that MessagePack can encode."""
     return number if -(2**63) <= number < 2**63 else int128.to_bytes(number)
 
 
 def unpacked(number: Wide) -> int:
-    """Return a stored number."""
+    """Return the number that `packed` has encoded."""
     return number if isinstance(number, int) else int128.from_bytes(number)
 
 
 class StartingPoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a replay has found by the end of one of an account's months."""
+    """The state of a replay at the end of one of an account's billing months."""
 
-    time_ns: int  # the end of the account's last month that ends in or before `month`
-    month: int  # the UTC month of the record that ends here
-    # `AccountGrants.digest_before` of that instant; None: no replay can start here, as a settlement has drawn
-    # across it.
+    time_ns: int  # the end of the last billing month that ends in or before `month`
+    month: int  # the UTC month of the month record that ends at this point
+    # `AccountGrants.digest_before(time_ns)`. None: no replay can start here, because later usage was settled
+    # against an earlier window, or because earlier rows have yet to be measured.
     terms: bytes | None
-    rule: int = 0  # as in `Source`
-    counters: list[tuple[int, list[SavedCounter]]] = []  # after the offset of their source
+    rule: int = 0  # `DefaultAllowance.rule` of the default allowance's counters
+    counters: list[tuple[int, list[SavedCounter]]] = []  # pairs of a grant's offset and its counters
 
 
 ORIGIN: Final = StartingPoint(0, -1, b"")  # before all usage, or at the opening balance
 
 
 class ShedLoad(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A load that has shed usage rows."""
+    """A load of which some usage rows were shed."""
 
     source: int
-    first_ns: int  # the start of its first row
-    last_ns: int  # that of its last row
-    spans: list[int]  # in which the shed months have counted the load
+    first_ns: int  # the start of its first shed row
+    last_ns: int  # the start of its last shed row
+    spans: list[int]  # the ranges of event time in which the load counted when it was shed
 
 
 class ShedSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What memory keeps of a chain's shed months."""
 
-    point: StartingPoint  # the tables have the months from this point on
-    first_month: int = 0  # no record has an earlier month
-    first_ns: int = 0  # no shed row starts earlier
-    last_ns: int = -1  # no shed event is later
+    point: StartingPoint  # the months from this point on are in the tables
+    first_month: int = 0  # a lower bound on the UTC months of the chain's month records
+    first_ns: int = 0  # a lower bound on the starts of the shed usage rows
+    last_ns: int = -1  # an upper bound on the event times of the shed usage
     loads: list[ShedLoad] = []
-    settled: list[int] = []  # the `used_ns` of the shed `Settled` notes, which bound the rows of late events
+    # The `used_ns` of the shed `Settled` notes. The usage rows of late events must end at these instants.
+    settled: list[int] = []
 
 
 NOTHING_SHED: Final = ShedSummary(ORIGIN)
@@ -74,25 +75,25 @@ decode_summary: Final = msgspec.msgpack.Decoder(ShedSummary).decode
 
 
 class ShedSummaries:
-    """The summaries of one ledger.
+    """The `ShedSummary` of each chain of one ledger.
 
     Attributes:
-        latest_ns: no starting point is later.
-        unfolded: by month and account, the month records of log records that the fold lacks, the oldest
-            first.
-        memory_bytes: about the memory of the summaries.
+        latest_ns: an upper bound on the times of all starting points.
+        unfolded: by UTC month and account, the month records that are in the log but not yet in the fold, the
+            oldest first.
+        memory_bytes: the approximate memory use of the summaries.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
-        """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
         self.latest_ns = self.memory_bytes = 0
         self.unfolded: dict[tuple[int, int], list[bytes]] = {}
-        self._by_place: dict[int, dict[int, bytes]] = {}  # by account
+        self._by_feature: dict[int, dict[int, bytes]] = {}  # by feature index, then by account
         self._with_loads: set[tuple[int, int]] = set()  # the chains that have had a `ShedLoad`
-        self._loads: set[int] = set()  # their sources
-        # By uncommitted records: offset, account, place, the former summary, and the months of the new month
+        self._loads: set[int] = set()  # the sources of those loads
+        # The undo log: offset, account, feature index, the former summary, and the months of new month
         # records.
-        self._changes: deque[tuple[int, int, int, bytes | None, list[int]]] = deque()
+        self._undo_log: deque[tuple[int, int, int, bytes | None, list[int]]] = deque()
         stored = msgspec.msgpack.decode(encoded, type=dict[int, dict[int, bytes]]) if encoded else {}
         for place, summaries in stored.items():
             for account, summary in summaries.items():
@@ -100,11 +101,11 @@ class ShedSummaries:
 
     def of(self, account: int, place: int) -> ShedSummary:
         """Return the summary of a chain."""
-        found = self._by_place[place].get(account) if place in self._by_place else None
+        found = self._by_feature[place].get(account) if place in self._by_feature else None
         return NOTHING_SHED if found is None else decode_summary(found)
 
     def with_loads(self, sources: Collection[int]) -> Iterator[tuple[int, int]]:
-        """Yield the chains that have shed rows of some loads."""
+        """Yield the chains that have shed usage rows of any of the given loads."""
         for chain in () if self._loads.isdisjoint(sources) else sorted(self._with_loads):
             if any(load.source in sources for load in self.of(*chain).loads):
                 yield chain
@@ -112,15 +113,15 @@ class ShedSummaries:
     def put(
         self, offset: int, account: int, place: int, summary: bytes, records: list[tuple[int, bytes]]
     ) -> None:
-        """Take a chain's summary, and its new month records, from the log record at an offset."""
-        former = self._by_place.get(place, {}).get(account)
+        """Store a chain's summary and its new month records, for the log record at `offset`."""
+        former = self._by_feature.get(place, {}).get(account)
         self._set(account, place, summary)
-        self._changes.append((offset, account, place, former, [month for month, _ in records]))
+        self._undo_log.append((offset, account, place, former, [month for month, _ in records]))
         for month, record in records:
             self.unfolded.setdefault((month, account), []).append(record)
 
     def _set(self, account: int, place: int, encoded: bytes | None) -> None:
-        summaries = self._by_place.setdefault(place, {})
+        summaries = self._by_feature.setdefault(place, {})
         if (former := summaries.get(account)) is not None:
             self.memory_bytes -= len(former) + _SUMMARY_OVERHEAD
         if encoded is None:
@@ -134,15 +135,15 @@ class ShedSummaries:
             self._loads.update(load.source for load in summary.loads)
 
     def commit(self, end_offset: int) -> None:
-        """Forget the changes of the records below an offset, which are folded."""
-        while self._changes and self._changes[0][0] < end_offset:
-            _, account, _, _, months = self._changes.popleft()
+        """Trim the undo log below `end_offset`. The fold has the month records of those log records now."""
+        while self._undo_log and self._undo_log[0][0] < end_offset:
+            _, account, _, _, months = self._undo_log.popleft()
             self._forget_unfolded(account, months, 0)
 
     def roll_back(self, applied: int) -> None:
-        """Take back the changes of the records from an offset on."""
-        while self._changes and self._changes[-1][0] >= applied:
-            _, account, place, former, months = self._changes.pop()
+        """Undo the changes of the records from an offset on."""
+        while self._undo_log and self._undo_log[-1][0] >= applied:
+            _, account, place, former, months = self._undo_log.pop()
             self._set(account, place, former)
             self._forget_unfolded(account, months, -1)
 
@@ -153,19 +154,19 @@ class ShedSummaries:
                 del self.unfolded[month, account]
 
     def encode(self, applied: int, keeps: Callable[[int], bool] | None = None) -> bytes:
-        """Return the summaries as of the folded offset, of all accounts or of some; empty where there are none."""
-        by_place = {place: dict(summaries) for place, summaries in sorted(self._by_place.items())}
-        for offset, account, place, former, _ in reversed(self._changes):
+        """Serialise the summaries as of the folded offset; b"" if there are none. `keeps` filters accounts."""
+        by_feature = {place: dict(summaries) for place, summaries in sorted(self._by_feature.items())}
+        for offset, account, place, former, _ in reversed(self._undo_log):
             if offset < applied:
                 break
             if former is None:
-                del by_place[place][account]
+                del by_feature[place][account]
             else:
-                by_place[place][account] = former
+                by_feature[place][account] = former
         if keeps is not None:
-            by_place = {
+            by_feature = {
                 place: {account: one for account, one in summaries.items() if keeps(account)}
-                for place, summaries in by_place.items()
+                for place, summaries in by_feature.items()
             }
-        by_place = {place: summaries for place, summaries in by_place.items() if summaries}
-        return msgspec.msgpack.encode(by_place) if by_place else b""
+        by_feature = {place: summaries for place, summaries in by_feature.items() if summaries}
+        return msgspec.msgpack.encode(by_feature) if by_feature else b""

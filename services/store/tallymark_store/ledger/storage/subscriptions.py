@@ -1,4 +1,4 @@
-"""The subscriptions of a partition's accounts: for each account and group of plans, facts and a timeline (ADR 47)."""
+"""The subscriptions of a partition: facts and a timeline for each account and group of plans (ADR 47)."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from tallymark_store.ledger.rules.phases import (
 )
 
 _NONE: Final[Timelines] = {}
-_DECODED_MAX: Final = 2_048  # accounts whose timelines are kept decoded
+_DECODED_ACCOUNTS_MAX: Final = 2_048  # accounts whose timelines are kept decoded
 _ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
-_END_BYTES: Final = 80  # of an entry of `Subscriptions._ended_ns`
+_ENDED_ENTRY_BYTES: Final = 80  # of an entry of `Subscriptions._ended_ns`
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_timelines: Final = msgspec.msgpack.Decoder(dict[str, list[Phase]]).decode
@@ -43,28 +43,28 @@ class Subscriptions:
     """The subscriptions of one ledger. They are kept encoded, which takes a quarter of the memory.
 
     Attributes:
-        plans: by code and version.
-        accounts: that have ever subscribed, in the order of the log.
-        capped: the uids of the features that some plan or override has had caps for.
-        memory_bytes: about the memory of the timelines and facts; those that were taken back still count.
+        plans: the plan versions in the log, by code and version.
+        accounts: the accounts that have ever subscribed, in log order.
+        capped: the uids of the features for which any plan or override has had caps.
+        memory_bytes: the approximate memory use of the timelines and facts. A rollback doesn't lower it.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
-        """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
         stored = msgspec.msgpack.decode(encoded, type=_Stored) if encoded else _Stored([], {})
         self.plans: dict[tuple[str, int], PlanVersion] = {}
         self.accounts = list(stored.timelines)
         self.capped: set[int] = set()
         self.memory_bytes = 0
-        # By account, each a map by group.
+        # By account, an encoded map from each group to its timeline, or to its facts.
         self._timelines: dict[int, bytes] = {}
         self._facts: dict[int, bytes] = {}
         self._decoded: dict[int, Timelines] = {}
-        # By account, since when it has no plan at all. Most accounts of an old store have left, and a closing
-        # skips them undecoded.
+        # By account, when its last subscription ended. Most accounts of an old store have left, and closing
+        # their bills can skip them without decoding their timelines.
         self._ended_ns: dict[int, int] = {}
-        # By uncommitted records: offset, account, former timelines, former facts.
-        self._replaced: list[tuple[int, int, bytes | None, bytes | None]] = []
+        # The undo log: offset, account, former timelines, former facts.
+        self._undo_log: list[tuple[int, int, bytes | None, bytes | None]] = []
         for offset, record in stored.plans:
             self.add_plan(record, offset)
         for account, raw in stored.timelines.items():
@@ -84,7 +84,7 @@ class Subscriptions:
     def _note_end(self, account: int, timelines: Timelines) -> None:
         lasts = [timeline[-1] for timeline in timelines.values() if timeline]
         if lasts and not any(phase.plan for phase in lasts):
-            self.memory_bytes += 0 if account in self._ended_ns else _END_BYTES
+            self.memory_bytes += 0 if account in self._ended_ns else _ENDED_ENTRY_BYTES
             self._ended_ns[account] = max(phase.start_ns for phase in lasts)
         else:
             self._ended_ns.pop(account, None)
@@ -97,7 +97,7 @@ class Subscriptions:
         if (found := self._decoded.get(account)) is None:
             if (encoded := self._timelines.get(account)) is None:
                 return _NONE
-            if len(self._decoded) >= _DECODED_MAX:
+            if len(self._decoded) >= _DECODED_ACCOUNTS_MAX:
                 self._decoded.clear()
             found = self._decoded[account] = _decode_timelines(encoded)
         return found
@@ -105,7 +105,7 @@ class Subscriptions:
     def with_timelines(
         self, account: int, timelines: Timelines, plans: dict[tuple[str, int], PlanVersion]
     ) -> Subscriptions:
-        """Return a copy, only for reading one account, in which the account has other timelines."""
+        """Return a shallow copy in which an account has other timelines. Only that account may be read."""
         found = copy.copy(self)
         found.plans, found._decoded = plans, {account: timelines}
         return found
@@ -126,13 +126,13 @@ class Subscriptions:
         return _decode_facts(self._facts[account]) if account in self._facts else {}
 
     def next_number(self, account: int) -> int:
-        """Return a number above those of an account's phases."""
+        """Return the next unused `Phase.number` of an account."""
         return (
             max((timeline[-1].number for timeline in self.of(account).values() if timeline), default=-1) + 1
         )
 
     def endings(self, account: int, time_ns: int, *, has_facts: bool) -> list[TimelineChange]:
-        """Return the changes that end all subscriptions of an account at an instant, for good."""
+        """Return the changes that end all of an account's subscriptions at `time_ns`, scheduled ones included."""
         facts: list[Fact] = [Cancellation(0, time_ns, time_ns, "")] if has_facts else []
         return [
             TimelineChange(account, group, time_ns, [Phase(number, time_ns, is_derived=has_facts)], facts)
@@ -140,18 +140,18 @@ class Subscriptions:
         ]
 
     def add_plan(self, record: PlanRecord, offset: int) -> None:
-        """Keep a version of a plan, unless it is known."""
+        """Add a version of a plan, unless the ledger has it already."""
         if (record.plan.code, record.plan.version) not in self.plans:
             self.plans[record.plan.code, record.plan.version] = version = version_of(record, offset)
             self.capped.update(uid for uid, one in version.allowances.items() if one.caps)
 
     def change(self, change: TimelineChange, offset: int) -> None:
-        """Apply a change of the record at an offset."""
+        """Apply a change to a timeline, for the record at `offset`."""
         account, group, former = change.account, change.group, self.of(change.account)
         if former is _NONE:
             self.accounts.append(account)
         self._note_caps(change.phases)
-        self._replaced.append((offset, account, self._timelines.get(account), self._facts.get(account)))
+        self._undo_log.append((offset, account, self._timelines.get(account), self._facts.get(account)))
         if change.facts:
             facts = self._all_facts(account)
             self._put(self._facts, account, {**facts, group: [*facts.get(group, ()), *change.facts]})
@@ -161,22 +161,22 @@ class Subscriptions:
         self._decoded.pop(account, None)
 
     def commit(self, end_offset: int) -> None:
-        """Forget what the committed records below an offset have replaced."""
-        if self._replaced and self._replaced[0][0] < end_offset:
-            del self._replaced[: bisect_right(self._replaced, end_offset - 1, key=lambda one: one[0])]
+        """Trim the undo log below `end_offset`."""
+        if self._undo_log and self._undo_log[0][0] < end_offset:
+            del self._undo_log[: bisect_right(self._undo_log, end_offset - 1, key=lambda one: one[0])]
 
     def roll_back(self, applied: int) -> None:
-        """Take back the changes of the records from an offset on."""
+        """Undo the changes of the records from an offset on."""
         self._undo(self._timelines, self._facts, applied)
         self._decoded.clear()
-        for account in {account for offset, account, _, _ in self._replaced if offset >= applied}:
+        for account in {account for offset, account, _, _ in self._undo_log if offset >= applied}:
             self._note_end(account, self.of(account))
-        self._replaced = [one for one in self._replaced if one[0] < applied]
+        self._undo_log = [one for one in self._undo_log if one[0] < applied]
         del self.accounts[len(self._timelines) :]
         self.plans = {key: one for key, one in self.plans.items() if one.offset < applied}
 
     def _undo(self, timelines: dict[int, bytes], facts: dict[int, bytes], applied: int) -> None:
-        for offset, account, former, former_facts in reversed(self._replaced):
+        for offset, account, former, former_facts in reversed(self._undo_log):
             if offset < applied:
                 break
             if former is None:
@@ -189,7 +189,10 @@ class Subscriptions:
                 facts[account] = former_facts
 
     def encode(self, applied: int, keeps: Callable[[int], bool] | None = None) -> bytes:
-        """Return the subscriptions as of the folded offset, of all accounts or of some; empty where there are none."""
+        """Serialise the subscriptions as of the folded offset; b"" if there are none.
+
+        `keeps` filters accounts.
+        """
         timelines, facts = dict(self._timelines), dict(self._facts)
         self._undo(timelines, facts, applied)
         if keeps is not None:
@@ -207,7 +210,7 @@ class Subscriptions:
 
 
 def _as_earlier(timelines: dict[int, bytes]) -> object:
-    """Return timelines as a release without facts encodes them, so that the digests of replicas agree in an upgrade."""
+    """Return timelines as a release without facts encodes them, so that digests agree during an upgrade."""
     astuple = msgspec.structs.astuple
     return {
         account: {
@@ -219,5 +222,5 @@ def _as_earlier(timelines: dict[int, bytes]) -> object:
 
 
 def version_of(record: PlanRecord, offset: int = -1) -> PlanVersion:
-    """Return a plan's record with its allowances by uid."""
+    """Return a plan's record as a `PlanVersion`, whose allowances are keyed by feature uid."""
     return PlanVersion(offset, record, {record.uids[code]: one for code, one in record.plan.features.items()})

@@ -1,7 +1,11 @@
-"""The ledger rows that the core updates: grants, months, usage and postings.
+"""The ledger's rows that the core updates: grants, months, usage rows and pending events.
 
-Before an uncommitted record changes a grant, month or usage row, the previous row is saved. A store that
-stops leading can then roll the change back, and checkpoints and digests can reflect the folded offset.
+The rows of one account and feature form a **chain**: linked lists that start at the row of the account's
+first grant. That row also has the state of the whole chain, such as the alert state.
+
+Before an uncommitted record changes a grant, month or usage row, the previous row is saved in an undo log. A
+store that stops leading can then roll the change back, and checkpoints and digests can reflect the folded
+offset.
 """
 
 from __future__ import annotations
@@ -24,14 +28,14 @@ from tallymark_store.ledger.storage.arrays import Ints
 from tallymark_store.ledger.storage.tranches import Tranches
 
 Rows = npt.NDArray[Any]
-Row = Any  # of `Rows`: its fields are read and written by name
+Row = Any  # one element of `Rows`, whose fields are read and written by name
 
 
 def _fields(kind: str, names: str, *shape: int) -> list[tuple[Any, ...]]:
     return [(name, kind, *shape) for name in names.split()]
 
 
-# The core's header says what the fields mean.
+# The fields are documented at the core's structs: `tm_grant`, `tm_month`, `tm_usage` and so on.
 GRANT: Final = np.dtype(
     [
         ("account", "<u8"),
@@ -52,10 +56,10 @@ SIDE_ROW: Final = np.dtype(
     ]
 )
 WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *SIDE_ROW.descr])
-SAVED_SIDE_ROW: Final = np.dtype(
-    [("row", "<i8"), *SIDE_ROW.descr]
-)  # checkpoints have the annexes that aren't 0
-EARLIER_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])  # of a ledger that recounts no feature
+# A side row in a checkpoint, which omits the side rows that are all zeros.
+SAVED_SIDE_ROW: Final = np.dtype([("row", "<i8"), *SIDE_ROW.descr])
+# The same without the fields for recounts, which is how releases before rules version 12 saved it.
+EARLIER_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])
 MONTH: Final = np.dtype(
     [
         ("account", "<u8"),
@@ -65,7 +69,8 @@ MONTH: Final = np.dtype(
         *_fields("<u4", "feature next"),
     ]
 )
-IS_WITHHELD: Final = "unused"  # checkpoints store the names of fields, and those of format 12 have this one
+# The field that flags withheld overage. It keeps the name under which checkpoints of format 12 saved it.
+IS_WITHHELD: Final = "unused"
 USAGE: Final = np.dtype(
     [
         ("account", "<u8"),
@@ -85,23 +90,25 @@ PENDING_EVENT: Final = np.dtype(
     ]
 )
 
-UNUSED: Final = -(
-    2**62
-)  # the offset in a row whose plan grant was withdrawn; the next plan grant takes the row
-HARD: Final = "prepaid"  # the field of a month that has `hard` once its feature is recounted
+# The "offset" of a row whose plan grant was withdrawn. The chain's next plan grant reuses the row.
+UNUSED: Final = -(2**62)
+# The field of a month with the overage under a hard limit. If the feature isn't recounted, the field has the
+# usage that one-time grants covered.
+HARD: Final = "prepaid"
 
 _SIDE_ROW_FIELDS: Final = list(SIDE_ROW.names or ())
 _OF_SIDE_ROW: Final = frozenset(_SIDE_ROW_FIELDS)
 _ROWS_RESERVED: Final = 1 << 26
-_LISTED_RESERVED: Final = 1 << 20
-_LISTED_KEPT: Final = 1 << 16  # a list with more room gives its memory back once it is empty
-_FIRST_ROOM: Final = 1_024
-# rows for which `ready` has room in each list: more than one step of the core needs, but for long chains
-_SLACK: Final = 64
+_LIST_ROWS_RESERVED: Final = 1 << 20
+_LISTED_KEPT: Final = 1 << 16  # an undo log or queue with more capacity frees its memory once it is empty
+_FIRST_CAPACITY: Final = 1_024
+# The free rows that `ready` guarantees in each undo log and in the queue of pending events. That is enough
+# for one step of the core, except on a long chain.
+_SPARE_ROWS: Final = 64
 
 
 def number_of(words: Any) -> int:
-    """Return a field of 128 bits as a number."""
+    """Return the value of a 128-bit field, which numpy holds as two words."""
     return int128.from_words(*words.tolist())
 
 
@@ -123,15 +130,15 @@ class Grant:
             self._grant[name] = value
 
 
-def _are_set(side_rows: Rows) -> npt.NDArray[np.bool_]:
-    """Return by annex whether some field of it isn't 0."""
+def _are_nonzero(side_rows: Rows) -> npt.NDArray[np.bool_]:
+    """Return for each side row whether any of its fields is nonzero."""
     return np.asarray(
         np.ascontiguousarray(side_rows).view(np.int64).reshape(-1, SIDE_ROW.itemsize // 8).any(axis=1)
     )
 
 
 def with_fields(rows: Rows, kind: np.dtype[Any]) -> Rows:
-    """Return rows with more fields, which are 0, or with fewer."""
+    """Convert rows to a dtype with more fields, which become 0, or with fewer fields."""
     found, common = (
         np.zeros(len(rows), kind),
         [name for name in kind.names or () if name in (rows.dtype.names or ())],
@@ -140,7 +147,7 @@ def with_fields(rows: Rows, kind: np.dtype[Any]) -> Rows:
     return found
 
 
-def _change_of(row: np.dtype[Any]) -> np.dtype[Any]:
+def _undo_entry_dtype(row: np.dtype[Any]) -> np.dtype[Any]:
     return np.dtype([("offset", "<i8"), ("row", "<i8"), ("before", row)])
 
 
@@ -148,11 +155,11 @@ class Tables:
     """The rows of one ledger.
 
     Args:
-        salt: of the process's tables.
+        salt: the process's seed for hash tables.
 
     Attributes:
-        counters: `layouts.LedgerCounters`.
-        tranches: of plan grants, as far as the core has asked for them.
+        counters: row counts and requests that Python shares with the core, indexed by `LedgerCounters`.
+        tranches: the tranches of those plan grants for which the core has asked.
     """
 
     def __init__(self, salt: int) -> None:
@@ -166,24 +173,27 @@ class Tables:
         self._months = Arena(MONTH, reserve_rows=_ROWS_RESERVED)
         self._usages = Arena(USAGE, reserve_rows=_ROWS_RESERVED)
         self._index = Index()
-        self._list_arenas = {  # by their counters
-            LedgerCounters.CHANGES: Arena(_change_of(WHOLE_GRANT), reserve_rows=_LISTED_RESERVED),
-            LedgerCounters.MONTH_CHANGES: Arena(_change_of(MONTH), reserve_rows=_LISTED_RESERVED),
-            LedgerCounters.USAGE_CHANGES: Arena(_change_of(USAGE), reserve_rows=_LISTED_RESERVED),
-            LedgerCounters.PENDING_EVENTS: Arena(PENDING_EVENT, reserve_rows=_LISTED_RESERVED),
+        # the undo logs and the pending events, by the counter of their length
+        self._list_arenas = {
+            LedgerCounters.CHANGES: Arena(_undo_entry_dtype(WHOLE_GRANT), reserve_rows=_LIST_ROWS_RESERVED),
+            LedgerCounters.MONTH_CHANGES: Arena(_undo_entry_dtype(MONTH), reserve_rows=_LIST_ROWS_RESERVED),
+            LedgerCounters.USAGE_CHANGES: Arena(_undo_entry_dtype(USAGE), reserve_rows=_LIST_ROWS_RESERVED),
+            LedgerCounters.PENDING_EVENTS: Arena(PENDING_EVENT, reserve_rows=_LIST_ROWS_RESERVED),
         }
-        self._lists = {counter: arena.array[:_FIRST_ROOM] for counter, arena in self._list_arenas.items()}
+        self._lists = {counter: arena.array[:_FIRST_CAPACITY] for counter, arena in self._list_arenas.items()}
         self._hints: Ints = np.zeros(ChangeHints.WORDS, np.int64)
-        self._others: dict[str, Any] = {"seed": salt}  # fields of the core's struct that other objects own
+        self._extra_fields: dict[str, Any] = {
+            "seed": salt
+        }  # the fields of `tm_ledger` that other objects own
         self._native: Structure | None = None
 
     @property
     def grants(self) -> Rows:
-        """The grants."""
+        """The rows of all grants."""
         return self._grants.array[: self.counters[LedgerCounters.GRANTS]]
 
     def side_row(self, row: int) -> Row:
-        """Return the annex of a grant, to be read: grants without one of their own share an empty one."""
+        """Return a grant's side row, for reading only: all grants without a side row share one empty row."""
         return self._side_rows.array[self._side_row_index.array.item(row)]
 
     def side_row_field(self, name: str) -> Rows:
@@ -210,7 +220,7 @@ class Tables:
 
     @property
     def months(self) -> Rows:
-        """The months."""
+        """The rows of the accounts' monthly usage."""
         return self._months.array[: self.counters[LedgerCounters.MONTHS]]
 
     @property
@@ -220,40 +230,40 @@ class Tables:
 
     @property
     def pending_events(self) -> Rows:
-        """The postings, but for most of those whose events are committed."""
-        return self._used(LedgerCounters.PENDING_EVENTS)
+        """The pending events. Some at the front may be written and committed already."""
+        return self._entries(LedgerCounters.PENDING_EVENTS)
 
     @property
     def change_bytes(self) -> int:
-        """The memory of the postings, and of the rows that are saved for a rollback."""
-        return sum(self._used(counter).nbytes for counter in self._lists)
+        """The memory use of the undo logs and the pending events."""
+        return sum(self._entries(counter).nbytes for counter in self._lists)
 
     @property
     def grant_bytes(self) -> int:
-        """About the memory of the grants, their annexes, their index and their tranches."""
+        """The approximate memory use of the grants, with their side rows, index and tranches."""
         rows = len(self.grants) * (GRANT.itemsize + self._side_row_index.row_bytes)
         rows += self.counters.item(LedgerCounters.SIDE_ROWS) * SIDE_ROW.itemsize
         return rows + self._index.memory_bytes + 250 * len(self.tranches.rows)
 
-    def _used(self, counter: int) -> Rows:
+    def _entries(self, counter: int) -> Rows:
         return self._lists[counter][: self.counters[counter]]
 
     def usage_chain(self, first: int) -> Iterator[int]:
-        """Yield the usage rows of the chain that a grant begins."""
+        """Yield the row numbers of a chain's usage rows. `first` is the row of the chain's first grant."""
         row, following = int(self.side_row(first)["usage"]) - 1, self.usages["next"]
         while row >= 0:
             yield row
             row = int(following[row]) - 1
 
     def month_chain(self, first: int) -> Iterator[int]:
-        """Yield the months of the chain that a grant begins."""
+        """Yield the row numbers of a chain's months. `first` is the row of the chain's first grant."""
         row, following = int(self.side_row(first)["month"]) - 1, self.months["next"]
         while row >= 0:
             yield row
             row = int(following[row]) - 1
 
     def chain(self, account: int, place: int) -> Iterator[int]:
-        """Yield the rows of an account's grants of a feature; the first one has the book."""
+        """Yield the row numbers of an account's grants of a feature. The first row has the alert state."""
         row = core.first_grant(self.native, account, place)
         while row >= 0:
             yield row
@@ -262,13 +272,13 @@ class Tables:
     # ------------------------------------------------------------ for the core
 
     def use(self, **others: Any) -> None:
-        """Have the core go by other features, draws or billing days; the names are those of its struct."""
-        self._others |= others
+        """Set fields of the core's `tm_ledger` that other objects own, such as the features or the rates."""
+        self._extra_fields |= others
         self._native = None
 
     @property
     def native(self) -> Structure:
-        """The ledger for the core, which may lack room."""
+        """The core's `tm_ledger`. Use `ready` for a call that adds rows."""
         if self._native is None:
             changes, month_changes, usage_changes, pending_events = self._lists.values()
             arrays = {
@@ -286,28 +296,30 @@ class Tables:
                 side_row_index=self._side_row_index.array,
                 counters=self.counters,
                 hints=self._hints,
-                **self._others,
+                **self._extra_fields,
             )
         return self._native
 
     def ready(self) -> Structure:
-        """Return the ledger for the core, with room for a few rows of each kind."""
-        self._make_room()
+        """Return the core's `tm_ledger`, with capacity for a few more rows in each table."""
+        self._ensure_capacity()
         return self.native
 
     def enlarge(self) -> None:
-        """Make the room for which the core has stopped."""
-        if not self._make_room():
-            self._double(LedgerCounters.CHANGES)  # for a long chain
+        """Add capacity after the core has stopped for lack of it."""
+        if not self._ensure_capacity():
+            self._double_list(
+                LedgerCounters.CHANGES
+            )  # a long chain can need more than `_SPARE_ROWS` undo entries
 
-    def _make_room(self) -> bool:
-        """Return whether there was too little room."""
+    def _ensure_capacity(self) -> bool:
+        """Grow each table that is nearly full. Return whether any table was."""
         counts, was_short = self.counters.tolist(), self._index.is_full
         if self._index.make_room():
             self._native = None
         for counter, rows in self._lists.items():
-            if counts[counter] + _SLACK > len(rows):
-                self._double(counter)
+            if counts[counter] + _SPARE_ROWS > len(rows):
+                self._double_list(counter)
                 was_short = True
         for counter, arena in (
             (LedgerCounters.GRANTS, self._grants),
@@ -321,101 +333,97 @@ class Tables:
         return was_short
 
     def _grow_side_rows(self) -> None:
-        room = len(self._grants.array)
-        for arena, rows in ((self._side_rows, room + 1), (self._side_row_index, room)):
+        capacity = len(self._grants.array)
+        for arena, rows in ((self._side_rows, capacity + 1), (self._side_row_index, capacity)):
             if len(arena.array) < rows:
                 arena.ensure(rows)
                 self._native = None
 
-    def _double(self, counter: int) -> None:
-        self._lengthen(counter, 2 * len(self._lists[counter]))
+    def _double_list(self, counter: int) -> None:
+        self._resize_list(counter, 2 * len(self._lists[counter]))
 
-    def _lengthen(self, counter: int, room: int) -> None:
+    def _resize_list(self, counter: int, capacity: int) -> None:
         arena = self._list_arenas[counter]
-        arena.ensure(room)
-        self._lists[counter], self._native = arena.array[:room], None
+        arena.ensure(capacity)
+        self._lists[counter], self._native = arena.array[:capacity], None
 
     def save_grant(self, offset: int, row: int) -> Grant:
-        """Return a grant that the record at an offset is about to change."""
+        """Save a grant in the undo log, and return it for the record at `offset` to change."""
         core.save_grant(self.ready(), offset, row)
         if self.tranches.rows:
             self.tranches.forget(self._grants.array["account"].item(row))
         return self.grant(row)
 
     def save_month(self, offset: int, row: int) -> Row:
-        """Return a month that the record at an offset is about to change."""
+        """Save a month in the undo log, and return it for the record at `offset` to change."""
         core.save_month(self.ready(), offset, row)
         return self._months.array[row]
 
     def save_usage(self, offset: int, row: int) -> Row:
-        """Return a usage row that the record at an offset is about to change."""
+        """Save a usage row in the undo log, and return it for the record at `offset` to change."""
         core.save_usage(self.ready(), offset, row)
         return self._usages.array[row]
 
     def add_pending_event(self, fields: tuple[int, ...]) -> None:
-        """Add a posting, given the fields of PENDING_EVENT."""
-        self._make_room()
+        """Queue a pending event, given the fields of PENDING_EVENT in their order."""
+        self._ensure_capacity()
         self._lists[LedgerCounters.PENDING_EVENTS][self.counters[LedgerCounters.PENDING_EVENTS]] = fields
         self.counters[LedgerCounters.PENDING_EVENTS] += 1
 
     def drop(self, offset: int, *, months: Iterable[int], usages: Iterable[int]) -> None:
-        """Remove some months and usage rows.
-
-        The last rows of the tables take their places, so the tables shrink.
-        """
+        """Remove some months and usage rows. The last rows of each table move into the gaps."""
         for row in sorted(months, reverse=True):
             core.drop_month(self.ready(), offset, row)
         for row in sorted(usages, reverse=True):
             core.drop_usage(self.ready(), offset, row)
 
     def made_stale(self, offset: int) -> Rows:
-        """Return the first grants of the chains whose recounts the records from an offset on have made due.
-
-        These records aren't committed.
-        """
-        rows = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, offset) :]["row"]
+        """Return the first grant of each stale chain that the uncommitted records from `offset` on changed."""
+        rows = self._entries(LedgerCounters.CHANGES)[self._count_below(LedgerCounters.CHANGES, offset) :][
+            "row"
+        ]
         rows = rows[rows >= 0]
         found: Rows = self.grants[sorted_distinct(rows[self.side_rows_of(rows)["is_stale"] != 0])]
         return found
 
     def make_stale(self, offset: int, firsts: Ints) -> None:
-        """Make the recounts of the chains due that some grants begin."""
+        """Flag some chains as needing a recount. `firsts` has the row of each chain's first grant."""
         done = 0
         while done < len(firsts):
             done = core.make_stale(self.ready(), firsts, done, len(firsts), offset)
 
-    # ------------------------------------------------------------ committed records, and lost leaderships
+    # ------------------------------------------------------------ commit and rollback
 
     def commit(self, end_offset: int) -> None:
-        """Forget, now or later, how rows were before the records below an offset, which are committed."""
+        """Trim the undo logs below `end_offset`, if that is worth the copying."""
         for counter in (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES):
             if self.counters.item(counter):
-                self.drop_settled(counter, self._below(counter, end_offset))
+                self.drop_settled(counter, self._count_below(counter, end_offset))
 
-    def _below(self, counter: int, offset: int) -> int:
-        """Return how many entries of a list are of records below an offset."""
-        offsets = self._used(counter)["offset"]
+    def _count_below(self, counter: int, offset: int) -> int:
+        """Return how many entries of an undo log, or of the pending events, lie below `offset`."""
+        offsets = self._entries(counter)["offset"]
         return bisect_left(offsets, offset)  # numpy's search would copy the column first
 
     def drop_settled(self, counter: int, count: int) -> bool:
-        """Drop the first entries of the list that a counter belongs to, or return False.
+        """Drop the first `count` entries of an undo log, or of the pending events. Return whether they went.
 
-        Entries of committed records do no harm, so they stay until they outnumber those that have to be
-        moved.
+        Entries of committed records do no harm, so they stay until they are at least as many as the entries
+        that have to be moved.
         """
-        rest = self._used(counter)[count:]
+        rest = self._entries(counter)[count:]
         if len(rest) > count:
             return False
         if len(rest):
             self._lists[counter][: len(rest)] = rest
         elif len(self._lists[counter]) > _LISTED_KEPT:
-            self._list_arenas[counter] = Arena(rest.dtype, reserve_rows=_LISTED_RESERVED)
-            self._lengthen(counter, _FIRST_ROOM)
+            self._list_arenas[counter] = Arena(rest.dtype, reserve_rows=_LIST_ROWS_RESERVED)
+            self._resize_list(counter, _FIRST_CAPACITY)
         self.counters[counter] = len(rest)
         return True
 
     def roll_back(self, applied: int) -> None:
-        """Take back what records from an offset on have changed."""
+        """Undo the changes of the records from an offset on."""
         core.roll_back_grants(self.native, applied)
         self.tranches.forget_all()
         self.counters[LedgerCounters.MONTHS] = core.earlier_months(self.native, applied, self._months.array)
@@ -426,7 +434,7 @@ class Tables:
             LedgerCounters.USAGE_CHANGES,
             LedgerCounters.PENDING_EVENTS,
         ):
-            self.counters[counter] = self._below(counter, applied)
+            self.counters[counter] = self._count_below(counter, applied)
 
     # ------------------------------------------------------------ checkpoints
 
@@ -436,9 +444,9 @@ class Tables:
         return copy[: core.earlier_grants(self.native, applied, copy)]
 
     def earlier_side_rows(self, applied: int) -> Rows:
-        """Return the annexes that aren't 0 as of the folded offset, as SAVED_SIDE_ROW."""
-        changes = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, applied) :]
-        are_set = _are_set(self._side_rows.array[: self.counters[LedgerCounters.SIDE_ROWS] + 1])
+        """Return the nonzero side rows as of the folded offset, as SAVED_SIDE_ROW."""
+        changes = self._entries(LedgerCounters.CHANGES)[self._count_below(LedgerCounters.CHANGES, applied) :]
+        are_set = _are_nonzero(self._side_rows.array[: self.counters[LedgerCounters.SIDE_ROWS] + 1])
         if not len(changes) and not are_set.any():
             return np.zeros(0, SAVED_SIDE_ROW)
         count = int((~changes["row"][changes["row"] < 0]).min(initial=len(self.grants)))
@@ -451,20 +459,20 @@ class Tables:
         side_rows[rows.searchsorted(changed)] = changes["before"][_SIDE_ROW_FIELDS][firsts]
         found = np.zeros(len(rows), SAVED_SIDE_ROW)
         found["row"], found[_SIDE_ROW_FIELDS] = rows, side_rows
-        return found.compress(_are_set(side_rows))
+        return found.compress(_are_nonzero(side_rows))
 
     def earlier_months(self, applied: int) -> Rows:
         """Return a copy of the months as of the folded offset."""
-        copy = self._with_dropped(self.months, LedgerCounters.MONTH_CHANGES)
+        copy = self._copy_with_spare_rows(self.months, LedgerCounters.MONTH_CHANGES)
         return copy[: core.earlier_months(self.native, applied, copy)]
 
     def earlier_usages(self, applied: int) -> Rows:
         """Return a copy of the usage rows as of the folded offset."""
-        copy = self._with_dropped(self.usages, LedgerCounters.USAGE_CHANGES)
+        copy = self._copy_with_spare_rows(self.usages, LedgerCounters.USAGE_CHANGES)
         return copy[: core.earlier_usages(self.native, applied, copy)]
 
-    def _with_dropped(self, rows: Rows, changes: int) -> Rows:
-        """Return a copy of a table, with room for the rows that its changes have dropped."""
+    def _copy_with_spare_rows(self, rows: Rows, changes: int) -> Rows:
+        """Return a copy of a table, with spare rows for those that a rollback would restore."""
         copy = np.zeros(len(rows) + self.counters.item(changes), rows.dtype)
         copy[: len(rows)] = rows
         return copy
@@ -478,7 +486,7 @@ class Tables:
         pending_events: Rows,
         feature_count: int,
     ) -> None:
-        """Take the rows of a checkpoint. Raises ValueError where they don't fit together."""
+        """Load the rows of a checkpoint. Raises ValueError if they are inconsistent."""
         if side_rows.dtype == EARLIER_SIDE_ROW:
             side_rows = with_fields(side_rows, SAVED_SIDE_ROW)
         if [rows.dtype for rows in (grants, side_rows, months, usages, pending_events)] != [
@@ -501,7 +509,7 @@ class Tables:
         self._grow_side_rows()
         self._months.fill(months)
         self._usages.fill(usages)
-        self._lengthen(LedgerCounters.PENDING_EVENTS, len(pending_events) + _FIRST_ROOM)
+        self._resize_list(LedgerCounters.PENDING_EVENTS, len(pending_events) + _FIRST_CAPACITY)
         self._lists[LedgerCounters.PENDING_EVENTS][: len(pending_events)] = pending_events
         counted = [
             LedgerCounters.GRANTS,

@@ -1,8 +1,8 @@
-"""Holds the tranches of plan grants for the core, which draws on them in the order of `rules.draw_order`.
+"""Caches the tranches of plan grants for the core, which draws on them in the order of `rules.draw_order`.
 
-Tranches follow from a grant's row, its rollover and its subscription, so no checkpoint has them. The core
-asks for them when an event has several grants to choose from, and they hold until Python changes one of the
-account's grants.
+Tranches are derived from a grant's row, its rollover and its subscription, so no checkpoint has them. The
+core asks for them when an event has several grants to choose from. They stay valid until Python changes one
+of the account's grants.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tallymark_protocol import limits
 from tallymark_store.ledger.rules.draw_order import Tranche
 from tallymark_store.ledger.storage.arrays import Ints
 
-_FIRST_ROOM: Final = 256
+_FIRST_CAPACITY: Final = 256
 
 
 class Tranches:
@@ -30,12 +30,13 @@ class Tranches:
     def __init__(self) -> None:
         self.rows: dict[int, list[int]] = {}
         self._tranches: Ints = np.zeros((0, Fields.WORDS), np.int64)
-        self._count = 0  # of the tranches in use, and of those that were forgotten
-        self._starts: Ints = np.zeros(0, np.int64)  # by the row of a grant: its first tranche, plus one
+        self._count = 0  # rows of `_tranches` that are filled, including forgotten ones
+        # by the row of a grant, the index of its first tranche plus one
+        self._starts: Ints = np.zeros(0, np.int64)
 
     @property
     def native(self) -> dict[str, Any]:
-        """The fields of the core's struct."""
+        """The fields of the core's `tm_ledger` that point to the tranches."""
         return {
             "tranches": self._tranches,
             "tranche_starts": self._starts,
@@ -43,10 +44,10 @@ class Tranches:
         }
 
     def put(self, account: int, row: int, tranches: Sequence[Tranche], seniority: int) -> bool:
-        """Give a grant its tranches. Return whether `native` has changed."""
+        """Store the tranches of the grant in `row`. Return whether the arrays in `native` were reallocated."""
         has_moved = row >= len(self._starts) or self._count + len(tranches) > len(self._tranches)
         if has_moved:
-            self._make_room(row, len(tranches))
+            self._reallocate(row, len(tranches))
         self._starts[row], until = self._count + 1, 0
         for position, tranche in enumerate(tranches, 1):
             until += tranche.amount
@@ -62,7 +63,7 @@ class Tranches:
         return has_moved
 
     def has(self, row: int) -> bool:
-        """Return whether a grant has its tranches."""
+        """Return whether the tranches of the grant in `row` are cached."""
         return row < len(self._starts) and bool(self._starts[row])
 
     def forget(self, account: int) -> None:
@@ -75,16 +76,16 @@ class Tranches:
         self.rows, self._count = {}, 0
         self._starts[:] = 0
 
-    def _make_room(self, row: int, more: int) -> None:
-        """Move the tranches that aren't forgotten to a new array, with room for a row and some more tranches."""
+    def _reallocate(self, row: int, more: int) -> None:
+        """Compact the tranches into a new array, with capacity for the grant in `row` and `more` tranches."""
         if row >= len(self._starts):
-            self._starts = np.concatenate([self._starts, np.zeros(row + _FIRST_ROOM, np.int64)])
+            self._starts = np.concatenate([self._starts, np.zeros(row + _FIRST_CAPACITY, np.int64)])
         rows = np.flatnonzero(self._starts)
         firsts = self._starts[rows] - 1
         lasts = np.flatnonzero(self._tranches[: self._count, Fields.IS_LAST])
         counts = lasts[lasts.searchsorted(firsts)] + 1 - firsts
         moved = counts.cumsum() - counts
         self._count = int(counts.sum())
-        tranches = np.zeros((2 * (self._count + more) + _FIRST_ROOM, Fields.WORDS), np.int64)
+        tranches = np.zeros((2 * (self._count + more) + _FIRST_CAPACITY, Fields.WORDS), np.int64)
         tranches[: self._count] = self._tranches[np.arange(self._count) + np.repeat(firsts - moved, counts)]
         self._tranches, self._starts[rows] = tranches, moved + 1

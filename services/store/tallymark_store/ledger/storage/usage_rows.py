@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class UsageRow(NamedTuple):
-    """The core's `tm_usage`."""
+    """The cost of an account's events in one interval of event time: the core's `tm_usage`."""
 
     start_ns: int
     end_ns: int
@@ -36,10 +36,10 @@ class UsageRow(NamedTuple):
     source: int
     cost: int
     over: int = 0
-    withheld: int = 0  # the part of `over` that was posted as withheld; in a stored row all or nothing
+    withheld: int = 0  # the part of `over` that was reported as withheld; in a stored row, all of it or 0
 
     def plus(self, other: UsageRow) -> UsageRow:
-        """Return the row that also has the events of another one, which starts no earlier."""
+        """Return this row merged with another row, which starts no earlier."""
         return self._replace(
             end_ns=max(self.end_ns, other.end_ns),
             last_ns=max(self.last_ns, other.last_ns),
@@ -53,13 +53,13 @@ FREE: Final = UsageRow(0, 0, -1, 0, 0)
 
 
 def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
-    """Return the usage rows of the chain that a grant begins, by position."""
+    """Return a chain's usage rows in list order. `first` is the row of the chain's first grant."""
     usages = tables.usages
     return [read_usage_row(usages, row) for row in tables.usage_chain(first)]
 
 
 def read_usage_row(usages: Rows, row: int) -> UsageRow:
-    """Return one row of a table of usage."""
+    """Decode one row of the table of usage rows."""
     _, start_ns, end_ns, last_ns, cost, over, _, source, _, is_withheld = usages[row].item()
     posted = number_of(over)
     return UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), posted, posted if is_withheld else 0)
@@ -73,9 +73,9 @@ def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
 
 
 def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int, append_ns: int) -> None:
-    """Put an account's recounted rows in place of the ledger's.
+    """Replace an account's rows with the results of its recount.
 
-    Raises RemoteProtocolError where the account lacks a grant.
+    Raises RemoteProtocolError if the recount names a grant or a row that the account lacks.
     """
     tables, account = ledger.tables, recount.account
     rows = {
@@ -107,9 +107,8 @@ def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: i
             _apply_month(ledger, first, month, offset)
     pending_events = [(time_ns, value, 0) for time_ns, value in recount.overage]
     pending_events += [(time_ns, 0, value) for time_ns, value in recount.withheld]
-    for pending_event in sorted(
-        pending_events, key=itemgetter(0)
-    ):  # the core merges neighbours with the same time
+    # the core merges adjacent entries with the same time
+    for pending_event in sorted(pending_events, key=itemgetter(0)):
         core.queue_overage(tables.ready(), offset, account, place, *pending_event)
     head = tables.save_grant(offset, first)
     head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
@@ -120,10 +119,7 @@ def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: i
 def _apply_shedding(
     ledger: Ledger, first: int, recount: AccountRecount, shedding: Shedding, offset: int
 ) -> int:
-    """Move the starting point of the chain that a grant begins, and drop what lies before it.
-
-    Return its time.
-    """
+    """Move a chain's starting point, and drop the rows and notes before it. Return the point's time."""
     tables, account, place = ledger.tables, recount.account, ledger.tables.grants["feature"].item(first)
     try:
         summary = decode_summary(shedding.summary)
@@ -140,8 +136,8 @@ def _apply_shedding(
     for note in shedding.notes:
         ledger.notes.add(msgspec.structs.replace(note, offset=offset))
     if any(load.spans not in ([], [0, TIME_END_NS]) for load in summary.loads):
-        # The core asks for an outline of a chain that has changed, and only the outline has the spans of shed
-        # loads.
+        # The core asks for boundary rules only if a chain has changed, and only those rules have the spans of
+        # shed loads.
         head = tables.save_grant(offset, first)
         head["changed_ns"] = max(int(head["changed_ns"]), 1)
     return time_ns

@@ -1,4 +1,4 @@
-"""Applies an event batch to a ledger: first its voids, then its grants and its usage in their order."""
+"""Applies an event batch to a ledger: first its voids, then its grants and usage in payload order."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def apply_batch(
     *,
     version: int,
 ) -> None:
-    """Do the work of `Ledger.apply`."""
+    """Implement `Ledger.apply`."""
     slots = schemas.metrics_of(data, columns).slots
     ledger.urgent = {}
     has_draws, has_voids, has_grants, posts, _ = ledger.payload_uses(schemas, slots)
@@ -46,7 +46,7 @@ def apply_batch(
     kept = np.zeros(columns[C_EVENTS], np.int64) if has_voids else None
     settled = []
     if kept is not None:
-        # First: an event that is amended in this record may use what it gives back.
+        # Voids come first, so that an amended event in this record can use what its original frees.
         settled = voids.apply_voids(
             ledger, data, columns, schemas, slots, verdicts, kept, base_offset, append_ns, is_exact=is_exact
         )

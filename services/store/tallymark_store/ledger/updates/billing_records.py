@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int) -> None:
-    """Give an account a billing day, and move its windows and months to that day."""
+    """Set an account's billing day, and align its windows and months with that day."""
     account, is_first = change.account, not ledger.billings.rows_of(change.account)
     ledger.billings.add(
         offset, account, change.from_ns, change.day, change.zone, change.set_ns, change.clock_ns
@@ -32,14 +32,14 @@ def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int)
         if is_first:
             move_to_billing(ledger.tables, rows, ledger.windows(account, place), change.from_ns, offset)
         if place in ledger.versions.beginnings:
-            _note_windows(ledger, rows if is_first else [], change.from_ns, offset)
+            _note_kept_windows(ledger, rows if is_first else [], change.from_ns, offset)
             ledger.make_stale(rows[0], offset)
         if is_first:
             draws.review(ledger, [account], place, offset, append_ns)
 
 
-def _note_windows(ledger: Ledger, rows: Iterable[int], from_ns: int, offset: int) -> None:
-    """Note the windows of some grants that have kept their ends, though the account's first billing begins before these."""
+def _note_kept_windows(ledger: Ledger, rows: Iterable[int], from_ns: int, offset: int) -> None:
+    """Add a `KeptWindow` note for each daily or monthly window that runs on past the first billing day."""
     for grant in map(ledger.tables.grant, rows):
         account, place = int(grant["account"]), int(grant["feature"])
         start_ns, end_ns = int(grant["window_start"]), int(grant["window_end"])

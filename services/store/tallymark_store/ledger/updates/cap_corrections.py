@@ -1,7 +1,7 @@
-"""Gives caps their room back when usage is voided or corrected, and takes it again when a correction is reverted (ADR 38).
+"""Updates the counts of caps when usage is voided or corrected, or a correction is reverted (ADR 38).
 
-An event is in the counts of the caps that held when it was stored. A count can outlive its cap and be used by
-a later one, so the present caps don't say which counts have the event.
+An event was counted by the caps that applied when it was stored. A count can outlive its cap and be reused by
+a later cap, so the current caps don't tell which counts include the event.
 """
 
 from __future__ import annotations
@@ -30,24 +30,27 @@ from tallymark_store.ledger.storage.tables import Rows
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-# The count of this shape begins with the month's usage, so it also has loads, and events from before its cap.
-_MONTH: Final = HeldCap(Cap("month", None, "month"), "feature")
-_capping: Final = attrgetter("plan", "version", "overrides", "trial_starts_ns", "anchor_ns")  # of a phase
+# Stands for any cap on the whole billing month. Such a count starts from the month's usage, so it also
+# includes loads, and events from before the cap was set.
+_BILLING_MONTH_CAP: Final = HeldCap(Cap("month", None, "month"), "feature")
+# The fields of a phase that can affect its caps.
+_cap_inputs: Final = attrgetter("plan", "version", "overrides", "trial_starts_ns", "anchor_ns")
 
 
 def correct_counts(ledger: Ledger, changes: Iterable[ChangedUse], offset: int, append_ns: int) -> None:
-    """Apply changes of stored events to the running counts, by the record at an offset."""
+    """Apply changes in the costs of stored events to the running counts, for the record at `offset`."""
     caps = ledger.caps
     if caps is None:
         return
     known: list[HeldCap] | None = None
     rule, place = 0, -1
     for change in changes:
+        # before rules version 13, the current caps decide which counts change
         if caps.is_exact:
-            held = _held_when_stored(ledger, change)
+            held = _caps_when_stored(ledger, change)
             if not any(one.month for one in held):
-                held.append(_MONTH)
-        else:  # earlier rules go by the present caps
+                held.append(_BILLING_MONTH_CAP)
+        else:
             held = (
                 caps.held_by(change.account, change.place, append_ns) if change.place in caps.places else []
             )
@@ -56,7 +59,7 @@ def correct_counts(ledger: Ledger, changes: Iterable[ChangedUse], offset: int, a
         caps.correct(rule, change, offset, append_ns)
 
 
-def _held_when_stored(ledger: Ledger, change: ChangedUse) -> list[HeldCap]:
+def _caps_when_stored(ledger: Ledger, change: ChangedUse) -> list[HeldCap]:
     uid, log = ledger.features[change.place].uid, ledger.feature_log
     earlier = reversed(range(bisect_left(log, change.offset, key=lambda entry: entry[0])))
     record = next((log[at][1] for at in earlier if log[at][1].uid == uid), None)
@@ -71,7 +74,7 @@ def _held_when_stored(ledger: Ledger, change: ChangedUse) -> list[HeldCap]:
 def note_backdated(
     ledger: Ledger, change: TimelineChange, before: Timeline, offset: int, append_ns: int
 ) -> None:
-    """Keep the phases that a change of a timeline has replaced in the past, if their caps may have been other ones."""
+    """Save the phases that a backdated change has replaced, if they may have had other caps."""
     if change.from_ns >= append_ns or not before or ledger.terms_ns == NEVER:
         return
     after = ledger.subscriptions.of(change.account)[change.group]
@@ -86,7 +89,7 @@ def note_backdated(
 
 
 def _may_differ_in_caps(ledger: Ledger, old: Phase, new: Phase) -> bool:
-    if _capping(old) == _capping(new):
+    if _cap_inputs(old) == _cap_inputs(new):
         return False
     allowances = [record.plan.allowance for record in ledger.features if record.plan]
     for phase in (old, new):
@@ -97,7 +100,7 @@ def _may_differ_in_caps(ledger: Ledger, old: Phase, new: Phase) -> bool:
 
 
 def changes_in(ledger: Ledger, step: Step) -> Iterator[ChangedUse]:
-    """Yield what the step of a correction changes. Raises RemoteProtocolError."""
+    """Yield the changes in cost that a correction step makes for caps. Raises RemoteProtocolError."""
     try:
         sets = [property_set(one.items()) for one in step.cap_properties]
     except (ValueError, OverflowError) as error:
@@ -115,7 +118,7 @@ def changes_in(ledger: Ledger, step: Step) -> Iterator[ChangedUse]:
 
 
 def take_out_loads(ledger: Ledger, usages: Rows, offset: int, now_ns: int) -> None:
-    """Take the usage rows of reverted loads out of the counts of the running month."""
+    """Subtract the usage rows of reverted loads from the counts of the running billing month."""
     if ledger.caps is None or not ledger.caps.is_exact:
         return
     ledger.move_to(now_ns)
@@ -131,7 +134,10 @@ def take_out_loads(ledger: Ledger, usages: Rows, offset: int, now_ns: int) -> No
 
 
 def capped_properties(ledger: Ledger, accounts: Iterable[int]) -> set[str] | None:
-    """Return the properties that the present and former caps of some accounts may name; None if corrections change no count."""
+    """Return the properties by which the current and former caps of some accounts may count or filter.
+
+    Return None if corrections change no counts: there is no cap, or the log is before rules version 13.
+    """
     if ledger.caps is None or not ledger.caps.is_exact:
         return None
     caps = [cap for _, record in ledger.feature_log for cap in record.feature.caps]

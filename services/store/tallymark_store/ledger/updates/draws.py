@@ -1,4 +1,8 @@
-"""Has the core draw usage and review marks, and makes the windows, months and room that it stops for."""
+"""Calls the core to draw usage and to check alert thresholds, and supplies what the core stops for.
+
+The core does the work for each event. When it needs a new window, a month, tranches, boundary rules or more
+capacity, it returns early with a request in the tables' counters, and is called again.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ def draw(
     base_offset: int,
     append_ns: int,
 ) -> None:
-    """Draw the accepted events of a payload from position `first` up to `last`."""
+    """Draw the accepted events at the positions `[first, last)` of a payload from their accounts' grants."""
     tables = ledger.tables
     try:
         while (
@@ -49,7 +53,7 @@ def draw(
 
 
 def add_cost(ledger: Ledger, account: int, charge: Charge, offset: int, append_ns: int) -> None:
-    """Add a cost to an account's usage rows, or take it out, and make its recount urgent."""
+    """Add a cost, which may be negative, to an account's usage rows, and make its recount urgent."""
     place, source, time_ns, cost, precedes_feature = charge
     if precedes_feature and not 0 < ledger.measured_ns(account, place) <= max(time_ns, 1):
         return
@@ -61,7 +65,7 @@ def add_cost(ledger: Ledger, account: int, charge: Charge, offset: int, append_n
 
 
 def complete(ledger: Ledger, step: Callable[[], bool], offset: int, append_ns: int) -> None:
-    """Repeat a call of the core until the core needs nothing more."""
+    """Call `step`, a function of the core, until it succeeds, serving the core's request after each failure."""
     try:
         while not step():
             _serve_need(ledger, offset, append_ns)
@@ -73,7 +77,10 @@ def complete(ledger: Ledger, step: Callable[[], bool], offset: int, append_ns: i
 def review(
     ledger: Ledger, accounts: npt.ArrayLike, place: int, offset: int, append_ns: int, *, arms: bool = True
 ) -> None:
-    """Post alerts for the marks of a feature that accounts have reached; with `arms`, arm those again that are ahead."""
+    """Queue an alert for each threshold of a feature that some accounts have reached.
+
+    With `arms`, a threshold that an account is no longer past can fire again.
+    """
     record = ledger.features[place]
     if record.deleted or not record.feature.has_marks:
         return
@@ -87,7 +94,7 @@ def review(
 
 
 def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
-    """Make the window, the month, the terms, the tranches or the room for which the core has stopped."""
+    """Supply what the core has stopped for: capacity, tranches, boundary rules, a window or a month."""
     tables = ledger.tables
     counters = tables.counters
     row, time_ns = counters.item(LedgerCounters.NEED), counters.item(LedgerCounters.NEED_NS)
@@ -110,12 +117,16 @@ def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
 
 
 def renew(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
-    """Begin the window of a grant that contains a record's append time; with books the last one, if the grant has expired."""
+    """Advance a grant's row to the window that contains `append_ns`.
+
+    If the feature tracks usage, an expired grant advances only to its last window.
+    """
     grant = ledger.tables.grant(row)
     account, place = int(grant["account"]), int(grant["feature"])
 
     def kept(plan: PlanGrant) -> Inherited:
-        # A record's meaning mustn't depend on the replay, so the leader recounts.
+        # Finding the inherited usage takes a replay, which may differ between releases. Every replica must
+        # apply a record alike, so the leader recounts and logs the result.
         if ledger.may_inherit(account, place, plan):
             ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
         return resume_marks(ledger, row, offset, append_ns)

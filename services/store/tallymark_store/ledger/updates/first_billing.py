@@ -10,23 +10,23 @@ from tallymark_store.ledger.storage.tables import HARD, Tables
 def move_to_billing(
     tables: Tables, rows: list[int], windows: GrantWindows, from_ns: int, offset: int
 ) -> None:
-    """End an account's running month, and its unused daily and monthly windows, where its first billing begins.
+    """End an account's running month, and its unused daily and monthly windows, at its first billing day.
 
-    A window that was drawn on keeps its end. Later calendar months are emptied: a recount has to follow.
+    A window that has usage keeps its end. Later calendar months are emptied, so a recount has to follow.
 
     Args:
-        tables: of the ledger.
-        rows: of the account's grants of a feature.
-        windows: of these grants, with the billing.
-        from_ns: when the billing begins.
-        offset: of its record.
+        tables: the ledger's rows.
+        rows: the row numbers of the account's grants of a feature.
+        windows: the windows of those grants under the new billing day.
+        from_ns: when the billing day begins to apply.
+        offset: of the record that sets the billing day.
     """
     _cut_months(tables, rows[0], from_ns, offset)
     for row in rows:
         grant = tables.grant(row)
         if windows.every_of(grant) in {"day", "month"} and windows.has_same_rule(grant):
             stored = windows.stored(grant)
-            cut = _cut(stored, from_ns, int(grant["starts_ns"]))
+            cut = _cut_windows(stored, from_ns, int(grant["starts_ns"]))
             if cut != stored:
                 windows.write(tables.save_grant(offset, row), cut)
 
@@ -43,8 +43,8 @@ def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
         row = int(tables.months[row]["next"]) - 1
 
 
-def _cut(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
-    """Return a grant's windows without their unused time from an instant on; the grant's next use begins another window there."""
+def _cut_windows(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
+    """Return a grant's windows, cut off at `from_ns` if unused. The next use starts a new window there."""
     present, past = stored
     if present.used or present.beyond or present.period.end_ns <= from_ns:
         return stored
@@ -52,4 +52,4 @@ def _cut(stored: Windows, from_ns: int, starts_ns: int) -> Windows:
         return Windows(present._replace(period=Period(present.period.start_ns, from_ns)), past)
     if past is None:
         return Windows(present._replace(period=Period(starts_ns, starts_ns)))
-    return _cut(Windows(past), from_ns, starts_ns)
+    return _cut_windows(Windows(past), from_ns, starts_ns)

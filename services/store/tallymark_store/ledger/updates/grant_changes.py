@@ -1,4 +1,4 @@
-"""Applies the events that make or change grants, and those that begin or end reservations."""
+"""Applies the events that create or change grants, and those that begin or end reservations."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from tallymark_store.ledger.updates.settlements import held_by
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-_URGENT_GRANTS_MAX: Final = 16  # in a row; more are an import, whose recounts run in the background
+# More consecutive grants than this count as an import, whose recounts run in the background.
+_URGENT_GRANTS_MAX: Final = 16
 
 
 def make_grants(
@@ -35,7 +36,7 @@ def make_grants(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Make the grants of `found` from position `first` up to `end`."""
+    """Create the grants of the events `[first, end)` of `found`."""
     places, events = found.places[first:end], found.events[first:end]
     reviewed = {
         place: account_numbers(data, columns)[events[places == place]]
@@ -63,16 +64,17 @@ def make_grants(
         )
     for place, accounts in reviewed.items():
         draws.review(ledger, accounts, place, offset, append_ns)
-    # Whoever tops an account up expects its new balance, even right after a late event's recount.
+    # A caller who tops up an account expects the new balance at once, even right after a late event's
+    # recount.
     if ledger.tables.counters.item(LedgerCounters.HAS_STALE) and len(events) <= _URGENT_GRANTS_MAX:
         chains = zip(account_numbers(data, columns)[events].tolist(), places.tolist(), strict=True)
         ledger.urgent |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
 
 
 def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, offset: int) -> None:
-    """Make the recounts due for new grants that may cover shed usage.
+    """Flag the chains for a recount in which a new grant may cover shed usage.
 
-    The core knows only the rows in the tables.
+    The core does the same for the usage rows that are in the tables.
     """
     firsts = [
         core.first_grant(ledger.tables.native, account, place)
@@ -87,7 +89,7 @@ def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, off
 def apply_single_event(
     ledger: Ledger, event: SingleEvent, place: int, offset: int, append_ns: int, *, is_exact: bool
 ) -> None:
-    """Take an event that changes a grant, or that begins or ends a reservation."""
+    """Apply an event that changes a grant, or that begins or ends a reservation."""
     record, properties = ledger.features[place], parse_properties(event.properties)
     if ended := ended_by(properties):
         key = key_of(event.account, record.uid, ended).tobytes()
@@ -101,16 +103,16 @@ def apply_single_event(
         if row >= 0:
             draws.review(ledger, [event.account], place, offset, append_ns)
             if terms.revised:
-                _revise(ledger, row, terms.revised, offset)
+                _revise_grant(ledger, row, terms.revised, offset)
             else:
-                _change(ledger, row, terms, offset, append_ns, is_exact=is_exact)
+                _change_grant(ledger, row, terms, offset, append_ns, is_exact=is_exact)
                 if terms.amount == 0 and is_of_join(event.id) and append_ns >= ledger.terms_ns:
                     _note_move(ledger, row, offset)
             draws.review(ledger, [event.account], place, offset, append_ns)
 
 
 def has_moved(ledger: Ledger, row: int) -> bool:
-    """Return whether a join has moved the rest of a grant to another account."""
+    """Return whether a join has moved what was left of a grant to another account."""
     grant = ledger.tables.grants[row]
     moved = ledger.notes.of(int(grant["account"]), int(grant["feature"]), Moved)
     return any(one.grant == grant["offset"] for one in moved)
@@ -122,28 +124,30 @@ def _note_move(ledger: Ledger, row: int, offset: int) -> None:
         ledger.notes.add(Moved(offset, int(grant["account"]), place, int(grant["offset"])))
 
 
-def _change(ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int, *, is_exact: bool) -> None:
+def _change_grant(
+    ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int, *, is_exact: bool
+) -> None:
     if append_ns >= ledger.tables.grants[row]["window_end"]:
         draws.renew(ledger, row, offset, append_ns)
-    _note_terms(ledger, row, offset, append_ns)
+    _note_former_terms(ledger, row, offset, append_ns)
     grant = ledger.tables.save_grant(offset, row)
     if terms.amount is not None:
         grant["amount"] = terms.amount
     if terms.overage_max is not None:
         grant["overage_max"] = terms.overage_max
     if terms.expires_ns is not None:
-        # Events used the grant until now, also where the change names an earlier end: a voided one gives back
-        # to this grant alone.
+        # From rules version 7 on, a grant can't expire in the past. Events have drawn on it until now, and
+        # voiding one of them must refund this grant and no other.
         was_until_ns = min(int(grant["expires_ns"]), append_ns)
         grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if is_exact else terms.expires_ns
 
 
-def _revise(ledger: Ledger, row: int, difference: int, offset: int) -> None:
-    """Change the amount with which a grant was made, for as long as that amount has held."""
+def _revise_grant(ledger: Ledger, row: int, difference: int, offset: int) -> None:
+    """Retroactively change a grant's original amount, for the time until its amount was first changed."""
     grant = ledger.tables.save_grant(offset, row)
     account, place, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
     former = [one for one in ledger.notes.former_terms(account, place) if one.grant == made]
-    # A move ends that time, also if earlier revisions have left the amount at the 0 that the move sets.
+    # A move by a join ends that time too, even if revisions had already made the amount 0, as the move does.
     moves = [one.offset for one in ledger.notes.of(account, place, Moved) if one.grant == made]
     before_move = (one for one in former if not moves or one.offset <= moves[0])
     same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
@@ -155,8 +159,8 @@ def _revise(ledger: Ledger, row: int, difference: int, offset: int) -> None:
         ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
 
 
-def _note_terms(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
-    """Note the terms of a grant that is about to change, for recounts."""
+def _note_former_terms(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
+    """Save the terms of a grant that is about to change in a `FormerTerms` note, for recounts."""
     grant = ledger.tables.grant(row)
     account, place = int(grant["account"]), int(grant["feature"])
     if place not in ledger.versions.beginnings:
@@ -165,5 +169,5 @@ def _note_terms(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
     ledger.notes.add(FormerTerms(offset, account, place, int(grant["offset"]), append_ns, *terms))
     first = core.first_grant(ledger.tables.native, account, place)
     ledger.tables.save_grant(offset, first)["changed_ns"] = append_ns
-    if core.has_usage_from(ledger.tables.native, first, append_ns):  # of this very record
+    if core.has_usage_from(ledger.tables.native, first, append_ns):  # usage earlier in this same record
         ledger.make_stale(first, offset)

@@ -1,11 +1,12 @@
-"""Applies a correction step to grants: events that it removes are refunded, and events that it restores are charged again.
+"""Applies a correction step to the grants of features that aren't recounted.
 
-Refunds follow the same rule as voids (`given_back`). An account's events that fall in the same grant, window
-and month are refunded together.
+Events that the step removes are refunded by the rule for voids (`legacy_refunds`), and events that it
+restores are charged again. An account's events that fall in the same grant, window and month are handled
+together.
 
-A grant keeps two windows. An event from an earlier window refunds overage first, then credits.
-`Step.refunded` records how much of each was refunded by corrections in a month, and a restored event is
-charged no more than that.
+A grant's row has two windows. An event from an earlier window refunds overage first, then one-time grants.
+`Step.refunded` records how much corrections have refunded in each month, and a restored event is charged no
+more than that.
 """
 
 from __future__ import annotations
@@ -38,22 +39,22 @@ class CorrectedUses(NamedTuple):
     draw: Callable[[Voided, Cost], None]
 
     def apply(self, step: Step) -> Charges:
-        """Change the grants. Return the changes of `Step.refunded`."""
+        """Refund and charge the grants. Return the changes to `Step.refunded`."""
         refunded = Counter({(account, uid, month): amount for account, uid, month, amount in step.refunded})
         before = refunded.copy()
-        for event, cost in self._alike(unpacked(step.given_back, Use.WORDS)):
+        for event, cost in self._grouped(unpacked(step.given_back, Use.WORDS)):
             key, charged = self._month_key(event, cost), self._charged(event, cost)
             self.give_back(event, cost)
             if self._is_forgotten(event, cost):
                 refunded[key] += charged - self._charged(event, cost)
-        for event, cost in self._alike(unpacked(step.used_again, Use.WORDS)):
+        for event, cost in self._grouped(unpacked(step.used_again, Use.WORDS)):
             if self._is_forgotten(event, cost):
                 key = self._month_key(event, cost)
                 charged = min(cost.amount, refunded[key])
                 refunded[key] -= charged
-                self._include(event, cost._replace(amount=cost.amount - charged))
+                self._add_included(event, cost._replace(amount=cost.amount - charged))
                 self.draw(event, cost._replace(amount=charged))
-            elif cost.tracks_usage or self._is_in_its_windows(event, cost):
+            elif cost.tracks_usage or self._has_same_windows_now(event, cost):
                 self.draw(event, cost)
         refunded.subtract(before)
         return [
@@ -62,10 +63,11 @@ class CorrectedUses(NamedTuple):
             if amount
         ]
 
-    def _alike(self, uses: Ints) -> Iterator[tuple[Voided, Cost]]:
-        """Yield an event for each set of events that are alike, with the cost of all.
+    def _grouped(self, uses: Ints) -> Iterator[tuple[Voided, Cost]]:
+        """Group the events that are refunded or charged alike. Yield one event of each group, with its total
+        cost.
 
-        Rows of one account and feature are neighbours.
+        The rows of one account and feature must be adjacent.
         """
         changes = (np.diff(uses[:, : Use.OFFSET], axis=0) != 0).any(axis=1)
         for rows in np.split(uses, np.flatnonzero(changes) + 1) if len(uses) else ():
@@ -74,7 +76,7 @@ class CorrectedUses(NamedTuple):
             if (place := self.ledger.place_of(uid)) < 0:
                 continue
             times = np.minimum(rows[:, Use.TIME], rows[:, Use.STORED]).clip(0)
-            instants, offsets = self._edges(account, place, times)
+            instants, offsets = self._group_bounds(account, place, times)
             keys = (
                 instants.searchsorted(times, side="right"),
                 instants.searchsorted(rows[:, Use.STORED], side="right"),
@@ -88,8 +90,8 @@ class CorrectedUses(NamedTuple):
                 event = Voided(account, -1, 0, row[Use.OFFSET], row[Use.STORED], max(row[Use.TIME], 0), {})
                 yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(tracks_usage))
 
-    def _edges(self, account: int, place: int, times: Ints) -> tuple[Ints, Ints]:
-        """Return the instants and the offsets from which on an account's events are treated otherwise, both ascending."""
+    def _group_bounds(self, account: int, place: int, times: Ints) -> tuple[Ints, Ints]:
+        """Return the sorted instants and offsets that separate an account's events into such groups."""
         ledger, instants, offsets = self.ledger, [], []
         windows, rows = ledger.windows(account, place), list(ledger.tables.chain(account, place))
         for grant in map(ledger.tables.grant, rows):
@@ -115,8 +117,8 @@ class CorrectedUses(NamedTuple):
             self.ledger.tables, self._rows(event, cost), windows, event, self.append_ns
         )
 
-    def _is_in_its_windows(self, event: Voided, cost: Cost) -> bool:
-        """Return whether an event without books would use the same windows now."""
+    def _has_same_windows_now(self, event: Voided, cost: Cost) -> bool:
+        """Return whether an event from before usage tracking would still draw on the same windows now."""
         if self.ledger.features[self.ledger.place_of(cost.uid)].tracking_uids is not None:
             return False
         grants = self.ledger.tables.grants[self._rows(event, cost)]
@@ -139,13 +141,13 @@ class CorrectedUses(NamedTuple):
         )
 
     def _charged(self, event: Voided, cost: Cost) -> int:
-        """Return the overage and the used credits of an event's month."""
+        """Return the overage of an event's month, plus the usage that one-time grants covered in it."""
         row = self._month_row(event, cost)
         months = self.ledger.tables.months
         return 0 if row < 0 else number_of(months[row]["over"]) + int(months[row]["prepaid"])
 
-    def _include(self, event: Voided, cost: Cost) -> None:
-        """Add a cost to the usage that the plan of an event's month includes."""
+    def _add_included(self, event: Voided, cost: Cost) -> None:
+        """Add a cost to the included usage of an event's month, without drawing on a grant."""
         if (row := self._month_row(event, cost)) >= 0:
             month = self.ledger.tables.save_month(self.offset, row)
             month["included"] = int128.to_words(number_of(month["included"]) + cost.amount)

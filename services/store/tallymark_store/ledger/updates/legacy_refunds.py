@@ -1,9 +1,7 @@
-"""Refunds to an account what its voided events used of a feature.
+"""Refunds voided events to the grants of features that aren't recounted.
 
-A voiding event is a copy of the voided event, and names that event's place in the log and its append time.
-The cost is computed from the feature as it was at that place. Refunds apply to features that aren't recounted
-(`versions`): features in logs before rules version 12, and features without monthly usage and overage
-tracking.
+Those are the features in logs before rules version 12, and features without usage tracking. An event's cost
+is computed from the feature as it was at the event's offset.
 """
 
 from __future__ import annotations
@@ -39,22 +37,22 @@ class Voided(NamedTuple):
     """An event that was voided."""
 
     account: int
-    slot: int  # of its metric
+    slot: int  # of the event's metric
     value: int
     offset: int
     stored_ns: int
     time_ns: int
     properties: Mapping[str, str]
-    amended: int = -1  # the position in the payload of the event that is stored in its place
-    reserved: Mapping[str, str] = {}  # the properties that caps took from its reservation
+    amended: int = -1  # the position in the payload of the event that replaces it; -1: none
+    reserved: Mapping[str, str] = {}  # the properties of its reservation, by which caps counted it
 
 
 class Cost(NamedTuple):
-    """What an event had used of a feature."""
+    """What an event cost when it was stored."""
 
     uid: int  # of the feature
     amount: int
-    tracks_usage: bool  # whether the feature had books when the event came
+    tracks_usage: bool  # whether the feature tracked usage when the event was stored
 
 
 def voided_events(
@@ -62,7 +60,7 @@ def voided_events(
 ) -> list[Voided]:
     """Return the events that a payload's accepted events void.
 
-    `owners` has by the slot of voided events the slot of the metric that they are subtracted from.
+    `owners` maps each slot that holds voided events to the slot of the metric that they are subtracted from.
     """
     owner_of = np.array([owners.get(slot, -1) for slot in slots.tolist()], np.int64)[
         metric_numbers(data, columns)
@@ -94,10 +92,7 @@ def voided_events(
 
 
 def _amends(data: Bytes, columns: Ints, verdicts: Bytes | None, event: int, voided: VoidedPlace) -> bool:
-    """Return whether an event of a payload is stored in place of a voided one.
-
-    Such an event comes right before the copy.
-    """
+    """Return whether the event at a position replaces a voided event, whose copy then follows it directly."""
     if event < 0 or (verdicts is not None and verdicts[event]):
         return False
     return read_event(data, columns, event).id == encode_event_id(
@@ -106,9 +101,9 @@ def _amends(data: Bytes, columns: Ints, verdicts: Bytes | None, event: int, void
 
 
 def cost_of(voided: Voided, log: Iterable[tuple[int, FeatureRecord]], schemas: SchemaTable) -> Cost | None:
-    """Return what a voided event had used; None where its metric drew on no feature when it came.
+    """Return what a voided event cost; None if its metric drew on no feature when it was stored.
 
-    `log` has each change of a feature with its offset.
+    `log` has each FEATURE record with its offset.
     """
     counts = not aggregation(schemas, voided.slot).has_values
     return cost_at(
@@ -125,7 +120,10 @@ def cost_at(
     *,
     counts: bool,
 ) -> Cost | None:
-    """Return `cost_of` for the event at an offset, of the metric with a uid; `counts` as in `Drawing`."""
+    """Return what an event of the metric with a uid cost at `offset`; None if it drew on no feature.
+
+    `log` has each FEATURE record with its offset. With `counts`, the event's value is ignored.
+    """
     newest = {record.uid: record for changed, record in log if changed < offset}
     for record in newest.values():
         if uid in record.metrics and not record.deleted:
@@ -139,19 +137,19 @@ def cost_at(
 def give_back(
     tables: Tables, rows: list[int], voided: Voided, cost: int, offset: int, append_ns: int, *, is_exact: bool
 ) -> None:
-    """Give back what an event had used without books: first of its overage, then of grants, the last used one first.
+    """Refund an event of a feature without usage tracking: first overage, then grants in reverse draw order.
 
-    A grant whose window is over gets nothing back. But that grant may have the event's overage, and overage
-    was no use of other grants.
+    A grant whose window has ended gets no refund. From rules version 7 on, the overage in such a window is
+    still refunded first, because that part of the cost drew on no other grant.
 
     Args:
-        tables: of the ledger.
-        rows: of the account's grants of the feature.
+        tables: the ledger's rows.
+        rows: the row numbers of the account's grants of the feature.
         voided: the event.
-        cost: of the event.
+        cost: the event's cost.
         offset: of the record that voids the event.
         append_ns: of that record.
-        is_exact: whether the log's rules take overage from grants that are over.
+        has_v7_rules: whether the log has reached rules version 7.
     """
     grants = tables.grants
 
@@ -175,7 +173,7 @@ def give_back(
 
 
 class Amended(NamedTuple):
-    """The event that is stored in place of a voided one."""
+    """The time and the cost of the event that replaces a voided event."""
 
     time_ns: int
     cost: int
@@ -191,14 +189,14 @@ def give_back_tracked(
     append_ns: int,
     amended: Amended | None,
 ) -> int:
-    """Take an event's cost out of its month: first out of the overage, which is posted, then out of the grants of its time.
+    """Refund an event of a feature with usage tracking: first its month's overage, then its grants.
 
-    The arguments are those of `give_back`, the windows of the account's grants, and the event that amends
-    this one.
+    The change of the overage is queued as a pending event. Most arguments are those of `give_back`.
 
     Returns:
-        The part of the cost that stays for the amended event. In the same windows only the difference is
-        given back or drawn, because these may be forgotten, or have a lower amount by now.
+        The part of the cost that stays drawn for the `amended` event. If both events fall in the same
+            windows, only the difference is refunded or drawn, because the rows may no longer have those
+            windows, or their amounts may have been lowered.
     """
     time_ns = min(voided.time_ns, voided.stored_ns)
     month_row = core.find_month(tables.native, rows[0], time_ns) if rows else -1
@@ -208,23 +206,23 @@ def give_back_tracked(
     included, over = number_of(month["included"]), number_of(month["over"])
     cost, kept = min(cost, limits.VALUE_MAX, included + over), 0
 
-    def sources_at(at_ns: int) -> _Sources:
-        return _Sources(
+    def windows_at(at_ns: int) -> _RefundWindows:
+        return _RefundWindows(
             tables, windows, _in_force(tables.grants, rows, voided.offset, at_ns), at_ns, append_ns
         )
 
-    sources = sources_at(time_ns)
+    refunded = windows_at(time_ns)
     is_in_month = amended is not None and month["start_ns"] <= amended.time_ns < month["end_ns"]
-    if amended is not None and is_in_month and sources_at(amended.time_ns).windows == sources.windows:
+    if amended is not None and is_in_month and windows_at(amended.time_ns).windows == refunded.windows:
         kept = min(cost, max(amended.cost, 0))
         cost -= kept
-    # The windows say whether there was overage at the event's time. The month does where they are forgotten,
-    # or where there were none.
-    is_known = sources.are_remembered and not month["bare_start"] <= voided.offset < month["bare_end"]
-    less_over = max(min(cost, over, sources.beyond if is_known else cost), cost - included)
-    sources.lower_overage(less_over)
-    month["prepaid"] = sources.lower_use(cost - less_over, int(month["prepaid"]))
-    sources.write(offset)
+    # The windows tell whether there was overage at the event's time. If the rows no longer have those
+    # windows, or no grant was in force, the month's overage has to do.
+    is_known = refunded.are_remembered and not month["bare_start"] <= voided.offset < month["bare_end"]
+    less_over = max(min(cost, over, refunded.beyond if is_known else cost), cost - included)
+    refunded.lower_overage(less_over)
+    month["prepaid"] = refunded.lower_use(cost - less_over, int(month["prepaid"]))
+    refunded.write(offset)
     month["included"], month["over"] = (
         int128.to_words(included - cost + less_over),
         int128.to_words(over - less_over),
@@ -237,16 +235,16 @@ def give_back_tracked(
 
 
 def is_forgotten(tables: Tables, rows: list[int], windows: GrantWindows, voided: Voided, now_ns: int) -> bool:
-    """Return whether a grant that an event may have used has forgotten the window of the event's time."""
+    """Return whether the row of a grant that an event may have drawn on no longer has the event's window."""
     time_ns = min(voided.time_ns, voided.stored_ns)
-    sources = _Sources(
+    refunded = _RefundWindows(
         tables, windows, _in_force(tables.grants, rows, voided.offset, time_ns), time_ns, now_ns
     )
-    return None in sources.windows.values()
+    return None in refunded.windows.values()
 
 
 def _in_force(grants: Rows, rows: list[int], offset: int, time_ns: int) -> list[int]:
-    """Return the grants that the event at an offset may have used: a grant that was made later has given nothing."""
+    """Return the rows of the grants that the event at `offset` may have drawn on, which were created before it."""
     granted = [
         row
         for row in rows
@@ -259,12 +257,12 @@ def _in_force(grants: Rows, rows: list[int], offset: int, time_ns: int) -> list[
     return granted + [row for row in rows if grants[row]["every"] == EVERY_DEFAULT]
 
 
-class _Sources:
-    """The windows that have an event's time, of the grants that the event may have used.
+class _RefundWindows:
+    """The windows that contain an event's time, of the grants that the event may have drawn on.
 
     Attributes:
-        are_remembered: whether there are such grants, and each one remembers its window.
-        windows: by the rows of the grants, as they were found; None: forgotten.
+        are_remembered: whether there are such grants, and all their rows still have the window.
+        windows: by the row of each grant, its window before any refund; None if the row no longer has it.
     """
 
     def __init__(
@@ -290,9 +288,8 @@ class _Sources:
                 grant["offset"],
             )
 
-        self._found = {
-            row: found[row] for row in sorted(found, key=order)
-        }  # in the order in which events use them up
+        # The windows in draw order.
+        self._found = {row: found[row] for row in sorted(found, key=order)}
 
     @property
     def beyond(self) -> int:
@@ -307,7 +304,7 @@ class _Sources:
             amount -= part
 
     def lower_use(self, amount: int, prepaid: int) -> int:
-        """Give an amount back, to grants that come once at most `prepaid`. Return the rest of that."""
+        """Refund `amount`, of which one-time grants get at most `prepaid`. Return what is left of `prepaid`."""
         for row, window in reversed(self._found.items()):
             comes_once = self._windows.every_of(self._tables.grants[row]) is None
             part = min(amount, window.used, prepaid if comes_once else amount)

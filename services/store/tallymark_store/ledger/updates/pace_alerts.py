@@ -1,7 +1,7 @@
-"""Decides whether an account that is on course to run out gets an alert, and applies the record of such alerts (ADR 57).
+"""Raises an alert for an account that will run out at its current pace, once for each window (ADR 57).
 
-The leader finds the accounts, because the pace rests on the fold. Its record leaves a posting and a note on
-every replica. The note keeps any later leader from raising the alert again.
+The leader finds such accounts, because the pace is computed from the fold. Its record adds a pending event
+and a note on every replica. The note keeps a later leader from raising the same alert again.
 """
 
 from __future__ import annotations
@@ -14,13 +14,17 @@ from tallymark_store.ledger.records import PaceAlert
 from tallymark_store.ledger.storage.pending_events import PACE
 from tallymark_store.ledger.storage.tables import Tables
 
-# One-time grants have no reset, so every account that uses them runs out some day. The alert comes so long
-# before.
+# One-time grants never reset, so every account that uses them runs out some day. Its alert is raised this
+# long before that day.
 _NOTICE_NS: Final = 14 * DAY_NS
 
 
 def is_due(notes: Notes, place: int, alert: PaceAlert, now_ns: int) -> bool:
-    """Return whether an alert is the first of its window; for a date beyond the window, the first since a top-up."""
+    """Return whether a pace alert should be raised.
+
+    An account that runs out within its window gets one alert for each window. An account that runs out later
+    gets one alert after each top-up, at most `_NOTICE_NS` ahead.
+    """
     is_in_window = alert.runs_out_ns < alert.end_ns
     if not is_in_window and alert.runs_out_ns > now_ns + _NOTICE_NS:
         return False

@@ -1,4 +1,4 @@
-"""Folds a LEDGER record: marks the accounts whose closed bill lines it may change, and keeps its month records."""
+"""Folds a LEDGER record: flags the accounts whose closed bills it may change, and stores its month records."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX
 
 
 def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
-    """Take notice of a committed record."""
+    """Fold a committed LEDGER record."""
     flags = fold.bills.flags
     if (billing := billing_in(change)) is not None and billing.from_ns < flags.until_ns:
         flags.flag(billing.account, ReviewFlag(billing.from_ns, TIME_END_NS), offset)
@@ -40,16 +40,15 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             changed_ns = min(
                 (time_ns for time_ns, _ in (*recount.overage, *recount.withheld)), default=TIME_END_NS
             )
-            if (
-                not recount.is_final and fold.rules.version >= V13_TERMS
-            ):  # its postings wait for the measurement
+            # Its changes of the overage are held back until the rows are measured.
+            if not recount.is_final and fold.rules.version >= V13_TERMS:
                 changed_ns = max(months[0].start_ns, 0)
             flag = ReviewFlag(max(months[0].start_ns, 0), changed_ns, is_sealed)
             flags.flag(recount.account, flag, offset, is_effect=True, until_ns=recount.until_ns)
         if flags.until_ns and fold.rules.version >= V13_TERMS:
             _mark_new_grants(flags, recount, offset)
-            # Usage that has moved within a month changes no month, but may change what the month carries
-            # over.
+            # Usage that has moved within a month leaves the month's totals unchanged, but may change its
+            # rollover.
             flags.extend(recount.account, recount.until_ns, offset)
 
 
@@ -62,7 +61,10 @@ def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) ->
 
 
 def _mark_new_grants(flags: ReviewFlags, recount: AccountRecount, offset: int) -> None:
-    """Mark an account whose backdated grant may cover what a plan had covered. That changes no month."""
+    """Flag an account whose backdated grant may now cover usage that a plan had covered.
+
+    That changes the plan lines of a bill, although the month's totals stay the same.
+    """
     seen = flags.seen_of(recount.account)
     starts = [(one.past or one.present).start_ns for one in recount.grants if one.grant >= seen]
     if recount.shedding is not None and recount.shedding.records and recount.grants:

@@ -26,28 +26,28 @@ if TYPE_CHECKING:
 
 
 class Settlement(NamedTuple):
-    """The events of a payload that were used under a reservation."""
+    """The events of a payload that settle a reservation."""
 
-    first: int  # the position of the event before them
-    end: int  # that of the event that ends the reservation
+    first: int  # the position of the marker event that precedes them
+    end: int  # the position of the event after them, which ends the reservation
     account: int
     place: int
     held: Held
 
 
 def held_by(ledger: Ledger, hold: Hold, account: int, place: int, offset: int, append_ns: int) -> Held:
-    """Return the reservation that an event makes."""
+    """Return the reservation that an event with a `Hold` creates."""
     held = Held(hold.amount, append_ns + hold.for_ns, property_set(hold.properties.items()))
     if append_ns < ledger.terms_ns or place not in ledger.versions.beginnings:
         return held
-    _, next_ns = _changes(ledger, account, place, offset, append_ns)
+    _, next_ns = _last_and_next_change(ledger, account, place, offset, append_ns)
     return held._replace(made_ns=append_ns, outlasts_ns=next_ns if next_ns < held.expires_ns else 0)
 
 
 def settlements_in(
     ledger: Ledger, data: Bytes, columns: Ints, found: GrantEvents, append_ns: int
 ) -> Iterator[Settlement]:
-    """Yield a payload's settlements of reservations that the ledger still keeps."""
+    """Yield the settlements in a payload whose reservations the ledger still remembers."""
     first = -1
     for at in np.flatnonzero(found.pattern_of < 0).tolist():
         position, place = int(found.events[at]), int(found.places[at])
@@ -71,14 +71,14 @@ def note_if_ended(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Note a settlement for `reserved_usage` if something that it had reserved has ended.
+    """Add a `Settled` note if a window from which the reservation was made has ended before its usage.
 
-    Its events aren't drawn yet.
+    The settlement's events must not be drawn yet. The recount that follows uses the note (`reserved_usage`).
     """
     first, end, account, place, held = settlement
     if not held.made_ns or place not in ledger.versions.beginnings:
         return
-    changed_ns, _ = _changes(ledger, account, place, offset, append_ns)
+    changed_ns, _ = _last_and_next_change(ledger, account, place, offset, append_ns)
     if changed_ns <= held.made_ns:
         return
     sent_ns = read_time(data, columns, first + 1)
@@ -94,14 +94,13 @@ def note_if_ended(
         ledger.notes.add(Settled(offset, account, place, held.made_ns, used_ns, amount))
         row = core.first_grant(tables.native, account, place)
         head = tables.save_grant(offset, row)
-        head["changed_ns"] = max(
-            int(head["changed_ns"]), used_ns + 1
-        )  # the running interval begins behind it
+        # The current interval now begins after the settled usage.
+        head["changed_ns"] = max(int(head["changed_ns"]), used_ns + 1)
         ledger.make_stale(row, offset)
 
 
-def _changes(ledger: Ledger, account: int, place: int, offset: int, append_ns: int) -> list[int]:
-    """Return when a grant or a window of an account has changed last, and when the next one will."""
+def _last_and_next_change(ledger: Ledger, account: int, place: int, offset: int, append_ns: int) -> list[int]:
+    """Return when an account's grants or windows last changed, and when they will next change."""
     found = np.zeros(2, np.int64)
     draws.complete(
         ledger,

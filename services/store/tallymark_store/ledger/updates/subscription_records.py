@@ -1,4 +1,4 @@
-"""Applies the records of subscriptions to a ledger: the timelines, and the rows of plan grants."""
+"""Applies a record of subscription changes to a ledger's timelines, and to the rows of plan grants."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 
 
 def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int, append_ns: int) -> None:
-    """Take the record at an offset that changes subscriptions."""
+    """Apply the `SubscriptionChanges` record at `offset`."""
     ledger.urgent = {}
     if record.billing is not None:
         billing_records.set_billing(ledger, record.billing, offset, append_ns)
     if record.plan is not None:
         ledger.subscriptions.add_plan(record.plan, offset)
     plans = ledger.subscriptions.plans
-    # By account and place, whether the record has changed a grant. A pause of several plans is one change for
-    # alerts.
-    reviewed: dict[tuple[int, int], bool] = {}
+    # The chains whose alerts were checked before the change, each with whether the record changed a grant.
+    # They are checked again only at the end, so that pausing several plans counts as one change for alerts.
+    checked: dict[tuple[int, int], bool] = {}
     for change in record.changes:
         named = [*(one for phase in change.phases for one in phase.subscriptions()), *change.facts]
         if any(
@@ -50,9 +50,9 @@ def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int
             place for place in map(ledger.place_of, uids) if place >= 0 and not ledger.features[place].deleted
         ]
         for place in places:
-            if (account, place) not in reviewed or append_ns < ledger.terms_ns:
+            if (account, place) not in checked or append_ns < ledger.terms_ns:
                 draws.review(ledger, [account], place, offset, append_ns)
-                reviewed[account, place] = False
+                checked[account, place] = False
         ledger.subscriptions.change(change, offset)
         note_backdated(ledger, change, before, offset, append_ns)
         ledger.follow_caps(account, ledger.subscriptions.capped)
@@ -64,17 +64,17 @@ def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int
             )
             if old != new:
                 suspend_marks(ledger, account, place, old, new, offset, append_ns)
-                _follow_plans(ledger, change, place, old, new, offset, append_ns)
+                _update_plan_rows(ledger, change, place, old, new, offset, append_ns)
                 if append_ns < ledger.terms_ns:
                     draws.review(ledger, [account], place, offset, append_ns)
                 else:
-                    reviewed[account, place] = True
-    for (account, place), has_changed in reviewed.items():
+                    checked[account, place] = True
+    for (account, place), has_changed in checked.items():
         if has_changed:
             draws.review(ledger, [account], place, offset, append_ns)
 
 
-def _follow_plans(
+def _update_plan_rows(
     ledger: Ledger,
     change: TimelineChange,
     place: int,
@@ -83,9 +83,9 @@ def _follow_plans(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Change an account's plan grants of a feature.
+    """Update the rows of an account's plan grants of a feature.
 
-    A recount is due unless only their terms change, from now on.
+    A recount follows if the change is backdated, or if it changes more than steps and the account has usage.
     """
     account, tables = change.account, ledger.tables
     PlanRows(tables, ledger.notes, account, place, offset).follow(

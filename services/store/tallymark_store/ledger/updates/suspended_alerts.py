@@ -1,7 +1,7 @@
-"""Carries an account's alert marks over a pause or a trial, so that no mark fires twice in one window of a paid allowance.
+"""Keeps an account's alert state across a pause or a trial, so that no threshold fires twice in a window.
 
-The account's book serves whatever is in force meanwhile. A `Suspended` note keeps the book for the grant that
-resumes the window.
+During the suspension, the chain's alert state follows whatever grants are in force. A `Suspended` note saves
+the earlier state for the grant that resumes the paid window.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from tallymark_store.ledger.storage.tables import number_of
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-_KEPT: Final = ("percent", "percent_high", "left", "left_low")  # of a book, in the order of `Suspended.book`
+# The fields of the alert state that a `Suspended` note saves, in their order.
+_SAVED_FIELDS: Final = ("percent", "percent_high", "left", "left_low")
 
 
 def suspend_marks(
@@ -32,9 +33,9 @@ def suspend_marks(
     offset: int,
     append_ns: int,
 ) -> None:
-    """Keep the marks if a record suspends a grant in force, or replaces its row.
+    """Save the alert state if a record suspends a plan grant in force, or replaces its row.
 
-    The last review was by the old grants.
+    The alerts must have just been checked under the `old` grants.
     """
     if append_ns < ledger.terms_ns or not ledger.features[place].feature.has_marks:
         return
@@ -44,27 +45,28 @@ def suspend_marks(
             continue
         if grant.expires_ns <= append_ns:
             if grant.is_suspended:
-                _note_book(ledger, account, place, grant.key, offset)
+                _save_alert_state(ledger, account, place, grant.key, offset)
         elif not keeps_row(former, grant) and ledger.has_usage(account, place):
             if former.step_at(append_ns)[2] == grant.step_at(append_ns)[2]:
-                # The new row is unused until the recount, which must not look like a larger amount.
+                # The new row shows no usage until the recount. That must not look like a top-up, which rearms
+                # thresholds.
                 book = ledger.tables.save_grant(offset, next(ledger.tables.chain(account, place)))
                 book["percent"], book["left"] = 0, limits.VALUE_MAX
             if grant.resumes:
-                _note_book(ledger, account, place, grant.resumes, offset)
+                _save_alert_state(ledger, account, place, grant.resumes, offset)
 
 
-def _note_book(ledger: Ledger, account: int, place: int, key: int, offset: int) -> None:
+def _save_alert_state(ledger: Ledger, account: int, place: int, key: int, offset: int) -> None:
     book = ledger.tables.side_row(next(ledger.tables.chain(account, place)))
-    percent, percent_high, left, left_low = (int(book[name]) for name in _KEPT)
+    percent, percent_high, left, left_low = (int(book[name]) for name in _SAVED_FIELDS)
     ledger.notes.add(Suspended(offset, account, place, key, (percent, percent_high, left, left_low)))
 
 
 def resume_marks(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inherited:
-    """Restore the book if a row is about to get its first window, and that window continues a suspended one.
+    """Restore the alert state if a row is about to get its first window, which continues a suspended one.
 
-    Return what the suspended window has by its row, which stands until the recount. No note exists for a
-    scheduled suspension: the marks that this usage has reached then count as fired.
+    Return the usage and the rollover in the suspended grant's row, which serve until the recount. A scheduled
+    suspension has no note: the thresholds that this usage has reached then count as already fired.
     """
     tables = ledger.tables
     grant = tables.grants[row]
@@ -84,7 +86,7 @@ def resume_marks(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inher
     book = tables.save_grant(offset, chain[0])
     if notes:
         book["period_start"] = plan.starts_ns
-        for name, value in zip(_KEPT, notes[-1].book, strict=True):
+        for name, value in zip(_SAVED_FIELDS, notes[-1].book, strict=True):
             book[name] = value
     else:
         book["marks"] = 0

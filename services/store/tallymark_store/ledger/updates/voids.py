@@ -47,16 +47,16 @@ def apply_voids(
     *,
     is_exact: bool,
 ) -> list[tuple[int, int, bytes]]:
-    """Give back what the events that a batch voids had used.
+    """Refund the events that a batch voids.
 
-    `kept` gets, by event, what stays for an amended event. Return the amended events that caps count by the
-    properties of a reservation, as `Caps.count` takes them.
+    For each amended event, `kept` receives the part of its cost that stays drawn from the original. Return
+    the amended events that caps count by a reservation's properties, in the form that `Caps.count` takes.
     """
     settled = []
     for voided in voided_events(data, columns, slots, verdicts, ledger.metrics.voids):
         if voided.amended >= 0 and voided.reserved:
             settled.append((voided.amended, voided.amended + 1, property_set(voided.reserved.items())))
-        if _take_out_of_rows(ledger, voided, schemas, base_offset, append_ns):
+        if _subtract_from_usage_rows(ledger, voided, schemas, base_offset, append_ns):
             continue
         amended = _amended(ledger, voided, data, columns, slots, append_ns)
         cost = cost_of(voided, ledger.feature_log, schemas)
@@ -67,7 +67,7 @@ def apply_voids(
 
 
 def apply_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) -> Charges:
-    """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
+    """Apply the correction step at `offset`. Return the changes to `Step.refunded`."""
     ledger.urgent = {}
     if not step.given_back and not step.used_again and not step.charged and not step.capped:
         return []
@@ -98,12 +98,12 @@ def apply_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) ->
     return CorrectedUses(ledger, offset, append_ns, give_back, draw).apply(step)
 
 
-def _take_out_of_rows(
+def _subtract_from_usage_rows(
     ledger: Ledger, voided: Voided, schemas: SchemaTable, offset: int, append_ns: int
 ) -> bool:
-    """Take a voided event's cost out of the usage rows.
+    """Subtract a voided event's cost from the usage rows and from the counts of caps.
 
-    Return False where the event has used a feature that isn't recounted.
+    Return False if the event drew on a feature that isn't recounted, and so needs a legacy refund.
     """
     value = voided.value if aggregation(schemas, voided.slot).has_values else 1
     uid, times = int(schemas.uids[voided.slot]), (voided.time_ns, voided.stored_ns)
@@ -121,7 +121,7 @@ def _take_out_of_rows(
 def _amended(
     ledger: Ledger, voided: Voided, data: Bytes, columns: Ints, slots: Ints, append_ns: int
 ) -> Amended | None:
-    """Return the event of a payload that is stored in place of a voided one, if it draws on a feature."""
+    """Return the event of a payload that replaces a voided event, if it has the same account and metric."""
     drawing = ledger.metrics.drawing.get(voided.slot)
     if (
         voided.amended < 0
@@ -148,7 +148,7 @@ def _give_back(
     *,
     is_exact: bool,
 ) -> int:
-    """Give back what a voided event had used. Return the part that stays for the amended event."""
+    """Refund a voided event. Return the part of its cost that stays drawn for the amended event."""
     place = -1 if cost is None else ledger.place_of(cost.uid)
     if cost is None or place < 0:
         return 0
