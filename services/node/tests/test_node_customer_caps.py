@@ -18,7 +18,7 @@ from tallymark_store.calls.customer_calls import CustomerCalls
 from tallymark_store.fold import rules
 from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.ledger.caps import counter, sources
-from tallymark_store.ledger.caps.sources import AccountCaps, Label
+from tallymark_store.ledger.caps.sources import AccountCaps, AlertLabel
 from tallymark_store.ledger.caps.tables import digest_shape
 from tallymark_store.replication import fitness
 
@@ -200,8 +200,8 @@ def test_labels_with_the_same_digest_get_different_numbers(monkeypatch, is_custo
     digest = sources.hashlib.blake2b(digest_size=8)
     monkeypatch.setattr(sources.hashlib, "blake2b", lambda *_, **__: digest)
     own = AccountCaps()
-    labels = [Label(offset, 7, "member", value) for offset, value in enumerate(["ann", "bob", "ann"])]
-    numbers = [own.add_label(one, is_customers=is_customers, is_exact=True) for one in labels]
+    labels = [AlertLabel(offset, 7, "member", value) for offset, value in enumerate(["ann", "bob", "ann"])]
+    numbers = [own.add_label(one, is_customers=is_customers, has_v13_rules=True) for one in labels]
     assert [own.label(7, number).value for number in numbers] == ["ann", "bob", "ann"]
     first = own.encode(1)
     own.roll_back(1)

@@ -29,7 +29,7 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.corrections.usage_rows import Measurement
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
-from tallymark_store.ledger.recount.recounter import replay
+from tallymark_store.ledger.recount.recounter import recount_account
 from tallymark_store.queries import raw_reads
 from tallymark_store.queries.scan.value_pages import ValuesScan
 
@@ -142,8 +142,8 @@ async def test_a_recount_finds_what_the_core_has_drawn(site, seed):
         await site.use(rng.randint(1, 30))
         ledger = site.ledger
         account, now_ns = ledger.tables.grants["account"].item(0), to_ns(await client.advance_clock())
-        drawn = {one.offset: (one.used, one.beyond) for one in ledger.balances(account, 0, now_ns)}
-        recount = replay(ledger, account, 0, now_ns, 0).recount
+        drawn = {one.offset: (one.used, one.beyond) for one in ledger.grant_balances(account, 0, now_ns)}
+        recount = recount_account(ledger, account, 0, now_ns, 0).recount
         assert (recount.months, recount.overage) == ([], [])
         for grant in recount.grants:
             assert drawn[grant.grant] == tuple(

@@ -11,7 +11,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_store.engine import ledger_keeper
 from tallymark_store.ledger.recount.account_grants import AccountGrants
-from tallymark_store.ledger.storage.usage_rows import FREE, UsageRow, usage_rows
+from tallymark_store.ledger.storage.usage_rows import FREE_ROW, UsageRow, usage_rows
 from tallymark_store.ledger.updates import draws
 
 from .test_node_caps import at, site
@@ -40,9 +40,9 @@ def with_event(rows, ledger, event, append_ns):
         start_ns, end_ns = interval.start_ns, min(interval.end_ns, append_ns + 1)
         found = [n for n, row in enumerate(rows) if start_ns <= row.start_ns < row.end_ns <= end_ns]
         if not found:
-            if FREE not in rows:
-                rows.insert(0, FREE)
-            found = [rows.index(FREE)]
+            if FREE_ROW not in rows:
+                rows.insert(0, FREE_ROW)
+            found = [rows.index(FREE_ROW)]
             rows[found[0]] = UsageRow(0, 0, time_ns, 0, 0)
         rows[found[0]] = rows[found[0]]._replace(start_ns=start_ns, end_ns=end_ns)
     row = rows[found[0]]

@@ -157,7 +157,10 @@ ALL = [
     Mutation("drop_rollover_on_a_change", "BILL-", _PLANS, _drop_rollover_on_a_change),
     Mutation("migrate_with_each_change", "BILL-", _PLANS, _migrate_with_each_change),
     Mutation(
-        "forget_the_months_usage", "BILL-", _PLANS, lambda: [(AccountGrants, "_replaced_use", lambda *_: 0)]
+        "forget_the_months_usage",
+        "BILL-",
+        _PLANS,
+        lambda: [(AccountGrants, "_inherited_usage", lambda *_: 0)],
     ),
     Mutation("downgrade_at_once", "BILL-", _PLANS, lambda: [(Schedule, "_is_downgrade", lambda *_: False)]),
     Mutation(

@@ -110,7 +110,7 @@ def _post_again_after_takeover() -> list[Patch]:
 
     def forgetful(method: Any) -> Any:
         def take(self: Any, *arguments: Any) -> None:
-            with mock.patch.object(PendingEvents, "note_posted"):
+            with mock.patch.object(PendingEvents, "note_written"):
                 method(self, *arguments)
 
         return take
@@ -131,12 +131,12 @@ def _keep_lost_months() -> list[Patch]:
 
 
 def _arm_by_voids() -> list[Patch]:
-    original = draws.review
+    original = draws.check_alerts
 
-    def review(*arguments: Any, **_: Any) -> None:
-        original(*arguments, arms=True)
+    def check_alerts(*arguments: Any, **_: Any) -> None:
+        original(*arguments, rearms=True)
 
-    return [(draws, "review", review)]
+    return [(draws, "check_alerts", check_alerts)]
 
 
 def _wait_for_an_event() -> list[Patch]:

@@ -170,7 +170,7 @@ def check_ledger(
             grant.renew(now_ns)
         found = {
             one.offset if one.every != EVERY_DEFAULT else -1: (one.used, one.beyond)
-            for one in ledger.balances(account, 0, now_ns)
+            for one in ledger.grant_balances(account, 0, now_ns)
         }
         for grant in wanted:
             if found.get(grant.offset) != (grant.used, grant.beyond):

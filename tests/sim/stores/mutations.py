@@ -553,7 +553,7 @@ def keep_lost_draws() -> list[Patch]:
     "a checkpoint has what uncommitted records have used up", "kill", "power", "checkpoint", recycle=True
 )
 def checkpoint_draws_ahead() -> list[Patch]:
-    return [(Tables, "earlier_grants", lambda self, _applied: self.grants.copy())]
+    return [(Tables, "folded_grants", lambda self, _applied: self.grants.copy())]
 
 
 @_mutation("refused events use grants up", "kill")

@@ -77,17 +77,18 @@ def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: 
     month. Returns 0 for none.
     """
     ledger, schemas, found = partition.judged.ledger, partition.judged.schemas, [0]
-    ledger.learn(schemas)
+    ledger.sync_metrics(schemas)
     for place, record in enumerate(ledger.features):
         if record.deleted or (first := next(ledger.tables.chain(account, place), -1)) < 0:
             continue
-        beginning = ledger.versions.beginnings.get(place)
+        beginning = ledger.versions.recount_starts.get(place)
         if beginning is None or partition.judged.rules.version < V13_TERMS:
             found += [min(end_ns, now_ns + 1) for _, end_ns, *_ in ledger.months_of(first)]
             continue
-        opened_ns = beginning.append_ns if beginning.has_opening else 0
+        opened_ns = beginning.append_ns if beginning.has_opening_balance else 0
         found += [
-            min(end_ns, opened_ns) for end_ns in ledger.openings.of(account, place)[1]["end_ns"].tolist()
+            min(end_ns, opened_ns)
+            for end_ns in ledger.opening_balances.of(account, place)[1]["end_ns"].tolist()
         ]
         kept_ns = max(raw_events_ns(ledger, schemas, place, now_ns), opened_ns)
         slots = [slot for slot in map(schemas.slot_of_uid, record.metrics) if slot >= 0]

@@ -376,11 +376,11 @@ class EntitlementCalls:
         if record is None:
             raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
         uid = record.uid
-        place = partition.judged.ledger.place_of(uid)
+        place = partition.judged.ledger.feature_index_of(uid)
         if place < 0:
             self._store.raise_rules(partition)
             self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
-            place = partition.judged.ledger.place_of(uid)
+            place = partition.judged.ledger.feature_index_of(uid)
         if place < 0:
             raise UnavailableError(
                 "features require all stores in the cluster to run a release that supports them: finish the "

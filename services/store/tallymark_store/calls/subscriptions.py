@@ -152,7 +152,7 @@ class SubscriptionCalls:
         """Have the log know subscriptions, and the features of a plan."""
         store = self._store
         if record is not None and any(
-            partition.judged.ledger.place_of(uid) < 0 for uid in record.uids.values()
+            partition.judged.ledger.feature_index_of(uid) < 0 for uid in record.uids.values()
         ):
             await store.features.catch_up()
             partition.schemas_stale = True
@@ -217,7 +217,7 @@ class SubscriptionCalls:
                 raise NotFoundError(f"there is no feature {code!r:.80}")
             check_fits(allowance, feature)
             found[feature.uid] = allowance
-            partition.schemas_stale |= partition.judged.ledger.place_of(feature.uid) < 0
+            partition.schemas_stale |= partition.judged.ledger.feature_index_of(feature.uid) < 0
         return dict(sorted(found.items()))
 
     def _write_change(

@@ -145,7 +145,7 @@ def _of_ledger(ledger: Ledger) -> dict[str, int]:
         "definitions": _DEFINITION_BYTES * (len(ledger.feature_log) + len(ledger.subscriptions.plans)),
     }
     if ledger.feature_log:
-        tables, openings = ledger.tables, ledger.openings
+        tables, openings = ledger.tables, ledger.opening_balances
         kinds["grants"] = tables.grant_bytes + openings.grants.nbytes
         kinds["ledger_months"] = tables.months.nbytes + tables.usages.nbytes + openings.months.nbytes
         kinds["ledger_months"] += ledger.shed.memory_bytes

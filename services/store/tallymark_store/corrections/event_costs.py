@@ -69,9 +69,12 @@ def _between(ascending: Ints, numbers: Ints) -> Ints:
 def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) -> Costs:
     """Return the costs of those of a slot's events that have used a feature.
 
-    Their choices are those of `Versions.prices`.
+    Their choices are those of `Versions.rated_values`.
     """
-    times_ns, prices = np.minimum(events.times_ns, events.stored_ns).clip(0), versions.prices(slot.metric_uid)
+    times_ns, prices = (
+        np.minimum(events.times_ns, events.stored_ns).clip(0),
+        versions.rated_values(slot.metric_uid),
+    )
     traits = [*events.choices]
     for bounds, numbers in zip(versions.bounds(slot.metric_uid), (times_ns, events.offsets), strict=True):
         if len(within := _between(np.array(bounds, np.int64), numbers)):
@@ -83,7 +86,7 @@ def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) ->
         chosen = zip(prices.items(), events.choices[:, sample].tolist(), strict=True)
         properties = {key: values[choice - 1] for (key, values), choice in chosen if choice}
         charge = versions.charge_of(Usage(slot.metric_uid, slot.source, *when, 1, properties))
-        if charge is not None and charge.place == place:
+        if charge is not None and charge.feature_index == place:
             charges[:, kind] = charge.cost, charge.source, charge.precedes_feature
     rates, sources, precedes = (
         np.broadcast_to(row[0], len(kinds)) if len(set(row.tolist())) == 1 else row[kinds] for row in charges
@@ -125,7 +128,7 @@ def voided_costs(versions: Versions, place: int, slot: UsageSlot, copies: Sequen
                 stored_ns=voided.stored_ns if voided.stored_ns >= 0 else copy.event_time_ns,
                 properties=voided_properties(copy.properties),
             )
-            if (charge := versions.charge_of(usage)) is not None and charge.place == place:
+            if (charge := versions.charge_of(usage)) is not None and charge.feature_index == place:
                 found.append(
                     (
                         signed(copy.account_id),

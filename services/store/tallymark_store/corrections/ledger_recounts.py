@@ -110,7 +110,7 @@ class LedgerRecounts:
             judged = partition.judged
             if not partition.epoch or partition.error is not None:
                 return
-            if judged.rules.version < V13_TERMS or not judged.ledger.versions.beginnings:
+            if judged.rules.version < V13_TERMS or not judged.ledger.versions.recount_starts:
                 return
             now_ns = store.wall_ns(number)
             generation, last_month = store.generation(number), last_month_to_shed(now_ns)
@@ -149,7 +149,7 @@ class LedgerRecounts:
         chains: Sequence[Chain],
         measured: Mapping[int, list[UsageRow]] = {},
         *,
-        gives_up: bool = False,
+        skips_measuring: bool = False,
         loaded: Container[Chain] = (),
         last_month: int = NO_MONTH,
     ) -> Recounted:
@@ -159,7 +159,7 @@ class LedgerRecounts:
             partition,
             chains,
             measured,
-            gives_up=gives_up,
+            skips_measuring=skips_measuring,
             work=_WORK_A_TURN,
             loaded=loaded,
             last_month=last_month,
@@ -171,7 +171,7 @@ class LedgerRecounts:
         chains: Sequence[Chain],
         measured: Mapping[int, list[UsageRow]] = {},
         *,
-        gives_up: bool = False,
+        skips_measuring: bool = False,
         last_month: int = NO_MONTH,
     ) -> dict[Chain, Period]:
         """Recount accounts while others have their turns. Return those that have to be measured."""
@@ -181,7 +181,12 @@ class LedgerRecounts:
             while rest:
                 self._check_generation(partition, generation)
                 found, rest, work, unread = self._write(
-                    partition, rest, measured, gives_up=gives_up, loaded=loaded, last_month=last_month
+                    partition,
+                    rest,
+                    measured,
+                    skips_measuring=skips_measuring,
+                    loaded=loaded,
+                    last_month=last_month,
                 )
                 unmeasured |= found
                 ended = EndedMonths(partition.judged.ledger, partition.fold.month_records)
@@ -227,8 +232,8 @@ class LedgerRecounts:
         is_shed = any(
             period.start_ns < ledger.shed.of(one, place).point.time_ns for one, period in times.items()
         )
-        if erased or is_shed or place not in ledger.versions.beginnings:
-            await self._in_turns(partition, [(account, place) for account in erased], gives_up=True)
+        if erased or is_shed or place not in ledger.versions.recount_starts:
+            await self._in_turns(partition, [(account, place) for account in erased], skips_measuring=True)
             return await self._in_turns(partition, list(unmeasured))
         measurement, chains = (
             Measurement(self.tools, partition, place, times),
@@ -249,7 +254,7 @@ class LedgerRecounts:
                 partition.partition,
                 error,
             )
-            return others | await self._in_turns(partition, chains, gives_up=True)
+            return others | await self._in_turns(partition, chains, skips_measuring=True)
         self._check_generation(partition, generation)
         return others | await self._in_turns(partition, chains, measured)
 

@@ -356,7 +356,7 @@ class Charging:
         self.versions = ledger.versions
         self._slots = ledger.usage_slots(schemas)
         self._features = list(ledger.feature_log)
-        self._recounted = set(ledger.beginnings)
+        self._recounted = set(ledger.recount_starts)
         self._plan = plan
         self._earlier = [one for one in corrections if one.created_ns < ledger.terms_ns]
         self.capped_properties = capped_properties(ledger, plan.changes)

@@ -38,7 +38,7 @@ from tallymark_store.corrections.plans import Standing, standing_of
 from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, posted_amount, whole_days
 from tallymark_store.corrections.work import Tools
 from tallymark_store.fold.files.wanted_groups import groups_between
-from tallymark_store.ledger.features.versions import OWN, UNMEASURED, UsageSlot
+from tallymark_store.ledger.features.versions import OWN_EVENTS, UNMEASURED, UsageSlot
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.storage.tables import Rows, Tables
 from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
@@ -62,7 +62,7 @@ class Measurement:
 
     def __init__(self, tools: Tools, partition: Partition, place: int, times: Mapping[int, Period]) -> None:
         ledger, schemas = partition.judged.ledger, partition.judged.schemas
-        ledger.learn(schemas)
+        ledger.sync_metrics(schemas)
         self._tools, self._partition, self._place = tools, partition, place
         self._times = dict(times)
         self._end = partition.log_end
@@ -98,7 +98,7 @@ class Measurement:
         for slot, usage in self._slots.items():
             days = DayCosts(self._partition.fold, self._versions, self._place, slot, usage)
             windows = self._add_days(slot, self._times, standing, days.dimensions, days, usage.source, "cost")
-            async for page in self._values(slot, windows, self._versions.prices(usage.metric_uid)):
+            async for page in self._values(slot, windows, self._versions.rated_values(usage.metric_uid)):
                 await self._add(await offload(self._costs, usage, page, standing), "cost")
         for slot, usage in self._voids.items():
             async for copies in self._events(slot):
@@ -125,7 +125,7 @@ class Measurement:
         times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
         for slot, field in zip(self._tracking_slots, ("over", "withheld"), strict=True):
             if times and slot >= 0:
-                windows = self._add_days(slot, times, standing, [], posted_amount, OWN, field)
+                windows = self._add_days(slot, times, standing, [], posted_amount, OWN_EVENTS, field)
                 async for page in self._values(slot, windows, {}):
                     await self._add(await self._tools.offload(_posted, page, times), field)
 
@@ -180,7 +180,7 @@ class Measurement:
         """Return whether the cells have the events that count for the measurement, and only later records besides."""
         partition = self._partition
         return (
-            self._place in partition.judged.ledger.versions.beginnings
+            self._place in partition.judged.ledger.versions.recount_starts
             and partition.index.log_start <= self._end
             and not standing.values
             and np.array_equal(standing.skipped, partition.fold.corrections.excluded)
@@ -253,7 +253,7 @@ class Measurement:
             if over or withheld:
                 # Even without a head, a recount may have timed a row's overage by the events of another row.
                 time_ns = last_ns if heads else period.end_ns - 1
-                rows.append(UsageRow(time_ns, time_ns, time_ns, OWN, 0, over, withheld))
+                rows.append(UsageRow(time_ns, time_ns, time_ns, OWN_EVENTS, 0, over, withheld))
 
     def _costs(self, usage: UsageSlot, page: Values, standing: Standing) -> _Amounts:
         return self._within(costs_of(self._versions, self._place, usage, as_counted(page, standing)))
@@ -274,7 +274,7 @@ class Measurement:
         for number, (account, source, costs) in enumerate(found, 1):
             if not number % _ACCOUNTS_A_TURN:
                 await asyncio.sleep(0)
-            if self._place not in self._partition.judged.ledger.versions.beginnings:
+            if self._place not in self._partition.judged.ledger.versions.recount_starts:
                 return  # the feature is deleted
             for first_ns, last_ns, total in by_interval(costs, partial(_interval_end, self._terms(account))):
                 row = UsageRow(first_ns, last_ns + 1, last_ns, source, 0)
@@ -288,7 +288,7 @@ class DraftMeasurement(Measurement):
     """
 
     def __init__(self, tools: Tools, partition: Partition, terms: AccountGrants, times: Period) -> None:
-        super().__init__(tools, partition, terms.place, {terms.account: times})
+        super().__init__(tools, partition, terms.feature_index, {terms.account: times})
         self._draft_terms = terms
         self._stored, self._measured_ns = self._stored[:0], {terms.account: 1}
 
@@ -324,4 +324,4 @@ def _posted(events: Values, times: Mapping[int, Period]) -> _Amounts:
     """Return the amounts of postings within their accounts' ranges."""
     zeros = np.zeros_like(events.values)
     posted = Costs(events.accounts, events.times_ns, events.values, zeros, zeros).only(events.values != 0)
-    return [(account, OWN, own) for account, own in by_account(posted, times)]
+    return [(account, OWN_EVENTS, own) for account, own in by_account(posted, times)]

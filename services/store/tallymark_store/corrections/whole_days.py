@@ -102,7 +102,7 @@ class DayCosts:
 
     def __init__(self, fold: Fold, versions: Versions, place: int, slot: int, usage: UsageSlot) -> None:
         self._versions, self._place, self._usage = versions, place, usage
-        self._prices = versions.prices(usage.metric_uid)
+        self._prices = versions.rated_values(usage.metric_uid)
         self.dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in self._prices]
         declared, (first, _) = fold.schemas.declared(slot), fold.schemas.offsets_of(slot)
         # By dimension, whether the cell of undeclared values may have events with a rate of their own.
@@ -113,7 +113,9 @@ class DayCosts:
         self._instants: Sequence[int] = versions.bounds(usage.metric_uid)[0]
         # Events that were stored before these records cost what their offsets say.
         self._begun_ns = max(
-            one.append_ns for own, one in versions.beginnings.items() if own == place or one.has_opening
+            one.append_ns
+            for own, one in versions.recount_starts.items()
+            if own == place or one.has_opening_balance
         )
 
     def __call__(self, day: Period, row: DayRow) -> int | None:
@@ -133,7 +135,7 @@ class DayCosts:
             usage.metric_uid, usage.source, stats.last_offset, day.start_ns, day.start_ns, 1, properties
         )
         charge = self._versions.charge_of(unit)
-        if charge is None or charge.place != self._place:
+        if charge is None or charge.feature_index != self._place:
             return 0
         if not usage.has_values:
             return charge.cost * stats.count

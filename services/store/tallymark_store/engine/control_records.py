@@ -127,7 +127,7 @@ class ControlRecords:
             record = msgspec.structs.replace(record, zone_from_ns=last_ns + 1)
         record = self._with_counting_parts(partition, record)
         self._write(partition, RecordKind.SCHEMA, partition.epoch, encode_record(record), record)
-        if partition.judged.ledger.urgent:  # a load was applied or reverted
+        if partition.judged.ledger.urgent_recounts:  # a load was applied or reverted
             self._on_urgent_recounts(partition)
 
     def _with_counting_parts(self, partition: Partition, record: MetricRecord) -> MetricRecord:
@@ -312,7 +312,7 @@ class ControlRecords:
                     partition, msgspec.structs.replace(known, version=known.version + 1, deleted=True)
                 )
         for uid, record in current.items():
-            feature_index = ledger.place_of(uid)
+            feature_index = ledger.feature_index_of(uid)
             is_due = feature_index < 0 or ledger.features[feature_index].version < record.version
             if is_due and partition.judged.rules.version >= rules.version_for(record):
                 self.append_feature(partition, record)

@@ -28,10 +28,10 @@ from tallymark_store.engine.estimates import Estimates
 from tallymark_store.engine.leader_clock import LeaderClock
 from tallymark_store.engine.led_partitions import LedPartitions
 from tallymark_store.engine.pace_watch import PaceWatch
-from tallymark_store.ledger.decisions.alert_checks import due_review
+from tallymark_store.ledger.decisions.alert_checks import due_alert_check
 from tallymark_store.ledger.records import DropPendingEvents, PaceAlerts, Recount
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected_work, replay
+from tallymark_store.ledger.recount.recounter import UnreadMonthsError, expected_work, recount_account
 from tallymark_store.ledger.recount.shedding import NO_MONTH
 from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
 from tallymark_store.ledger.storage.usage_rows import UsageRow
@@ -114,7 +114,10 @@ class LedgerKeeper:
         well. Recounts that would hold the loop for long are left to the background, or to `wait_exact`.
         """
         ledger = partition.judged.ledger
-        urgent, ledger.urgent = list(islice(ledger.urgent, None if are_all_urgent else _URGENT_MAX)), {}
+        urgent, ledger.urgent_recounts = (
+            list(islice(ledger.urgent_recounts, None if are_all_urgent else _URGENT_MAX)),
+            {},
+        )
         if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
             urgent += self._early(partition, offset, urgent)
         try:
@@ -240,7 +243,7 @@ class LedgerKeeper:
         chains: Sequence[Chain],
         measured: Mapping[int, Sequence[UsageRow]] = {},
         *,
-        gives_up: bool = False,
+        skips_measuring: bool = False,
         work: float = math.inf,
         loaded: Container[Chain] = (),
         last_month: int = NO_MONTH,
@@ -252,11 +255,11 @@ class LedgerKeeper:
         `last_month`, the chains shed their months though no recount is due. Raises TallymarkError.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
-        ledger.learn(partition.judged.schemas)
+        ledger.sync_metrics(partition.judged.schemas)
         if last_month == NO_MONTH:
             due = [chain for chain in chains if ledger.is_stale(*chain)]
         else:
-            due = [chain for chain in chains if chain[1] in ledger.versions.beginnings]
+            due = [chain for chain in chains if chain[1] in ledger.versions.recount_starts]
         ended, unread = EndedMonths(ledger, partition.fold.month_records), dict[Chain, range]()
         rest: list[Chain] = []
         done = 0
@@ -270,14 +273,14 @@ class LedgerKeeper:
                     continue
                 rows = measured.get(account, ())
                 try:
-                    one = replay(
+                    one = recount_account(
                         ledger,
                         account,
                         feature_index,
                         now_ns,
                         sealed_ns,
                         rows,
-                        gives_up=gives_up,
+                        skips_measuring=skips_measuring,
                         ended=ended if (account, feature_index) in loaded else None,
                         last_month=last_month,
                     )
@@ -312,7 +315,7 @@ class LedgerKeeper:
         """Write one record. Return False where the catalog has yet to learn of a metric."""
         pending_events = partition.judged.ledger.pending_events
         waiting = pending_events.waiting[:_PENDING_EVENTS_MAX]
-        end, rows = pending_events.posted + len(waiting), event_rows(waiting)
+        end, rows = pending_events.written + len(waiting), event_rows(waiting)
         keys = metric_keys(rows)
         found = {key: self._code_of(partition, key) for key in sorted(set(keys.tolist()))}
         if None in found.values():
@@ -378,7 +381,7 @@ class LedgerKeeper:
     def _write_due_in(self, partition: Partition) -> bool:
         """Write what is due in a partition; return whether accounts were reviewed."""
         ledger = partition.judged.ledger
-        review = due_review(ledger, partition.judged.stamp(self._clock.now_ns()))
+        review = due_alert_check(ledger, partition.judged.stamp(self._clock.now_ns()))
         if review is None and not ledger.has_work:
             return False
         try:

@@ -93,7 +93,7 @@ class PaceWatch:
             (partition, feature_index)
             for partition in self._led()
             if partition.judged.rules.version >= V13_PACE_ALERTS
-            for feature_index in partition.judged.ledger.versions.beginnings
+            for feature_index in partition.judged.ledger.versions.recount_starts
             if partition.judged.ledger.features[feature_index].feature.alert_on_pace
         ]
 

@@ -14,17 +14,17 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol.definitions.features import decode_feature, encode_feature
-from tallymark_store.ledger.caps.counts import loaded, stored
+from tallymark_store.ledger.caps.counts import from_checkpoint, to_checkpoint
 from tallymark_store.ledger.caps.sources import AccountCaps
-from tallymark_store.ledger.features.versions import Beginning
+from tallymark_store.ledger.features.versions import RecountStart
 from tallymark_store.ledger.notes import Notes
 from tallymark_store.ledger.state import Ledger
-from tallymark_store.ledger.storage.legacy_opening_balances import Openings
+from tallymark_store.ledger.storage.legacy_opening_balances import OpeningBalances
 from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 from tallymark_store.ledger.storage.tables import (
-    EARLIER_SIDE_ROW,
+    LEGACY_SIDE_ROW,
     MONTH,
     PENDING_EVENT,
     SAVED_SIDE_ROW,
@@ -34,69 +34,74 @@ from tallymark_store.ledger.storage.tables import (
 )
 
 
-def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows | bytes]:
+def ledger_parts(ledger: Ledger, folded_offset: int, last_ns: int) -> dict[str, Rows | bytes]:
     """Return the parts of a checkpoint that hold a ledger; none where the ledger is empty."""
-    log = [(offset, encode_feature(record)) for offset, record in ledger.feature_log if offset < applied]
+    log = [
+        (offset, encode_feature(record)) for offset, record in ledger.feature_log if offset < folded_offset
+    ]
     if not log:
-        return _account_parts(ledger, applied)
+        return _account_parts(ledger, folded_offset)
     return {
         "ledger.features": msgspec.msgpack.encode(log),
-        "ledger.grants": ledger.tables.earlier_grants(applied),
-        "ledger.reservations": ledger.reservations.encode(applied, last_ns),
-        **_tracking_parts(ledger, applied),
-        **_account_parts(ledger, applied),
-        **_count_parts(ledger, applied, last_ns),
+        "ledger.grants": ledger.tables.folded_grants(folded_offset),
+        "ledger.reservations": ledger.reservations.encode(folded_offset, last_ns),
+        **_tracking_parts(ledger, folded_offset),
+        **_account_parts(ledger, folded_offset),
+        **_count_parts(ledger, folded_offset, last_ns),
     }
 
 
-def _count_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows]:
+def _count_parts(ledger: Ledger, folded_offset: int, last_ns: int) -> dict[str, Rows]:
     if ledger.caps is None:
         return {}
-    counts, texts = ledger.caps.counts.earlier(applied, last_ns)
-    return {"ledger.counts": stored(counts), "ledger.count_texts": texts} if len(counts) else {}
+    counts, texts = ledger.caps.counts.folded(folded_offset, last_ns)
+    return {"ledger.counts": to_checkpoint(counts), "ledger.count_texts": texts} if len(counts) else {}
 
 
-def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+def _account_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes]:
     """Return the parts that can exist before any feature does: billing days, subscriptions and caps."""
     encoded = {
-        "ledger.subscriptions": ledger.subscriptions.encode(applied),
-        "ledger.caps": ledger.account_caps.encode(applied),
+        "ledger.subscriptions": ledger.subscriptions.encode(folded_offset),
+        "ledger.caps": ledger.account_caps.encode(folded_offset),
     }
-    return {**ledger.billings.parts(applied), **{name: part for name, part in encoded.items() if part}}
+    return {**ledger.billings.parts(folded_offset), **{name: part for name, part in encoded.items() if part}}
 
 
-def _tracking_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+def _tracking_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes]:
     """Return the parts for usage tracking: side rows, months and pending events."""
-    if not any(record.tracking_uids for offset, record in ledger.feature_log if offset < applied):
+    if not any(record.tracking_uids for offset, record in ledger.feature_log if offset < folded_offset):
         return {}
-    posted, waiting = ledger.pending_events.earlier(applied)
-    recounted, side_rows = _recount_parts(ledger, applied), ledger.tables.earlier_side_rows(applied)
+    written, waiting = ledger.pending_events.folded(folded_offset)
+    recounted, side_rows = (
+        _recount_parts(ledger, folded_offset),
+        ledger.tables.folded_side_rows(folded_offset),
+    )
     return {
-        "ledger.annexes": side_rows if recounted else with_fields(side_rows, EARLIER_SIDE_ROW),
-        "ledger.months": ledger.tables.earlier_months(applied),
+        "ledger.annexes": side_rows if recounted else with_fields(side_rows, LEGACY_SIDE_ROW),
+        "ledger.months": ledger.tables.folded_months(folded_offset),
         "ledger.postings": waiting,
-        "ledger.posted": posted.to_bytes(8, "little"),
+        "ledger.posted": written.to_bytes(8, "little"),
         **recounted,
     }
 
 
-def _recount_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+def _recount_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes]:
     """Return the parts that recounts need.
 
     There are none if no feature is recounted, so that the digest equals that of an older release.
     """
-    beginnings = {uid: one for uid, one in ledger.beginnings.items() if one.offset < applied}
-    if not beginnings:
+    recount_starts = {uid: one for uid, one in ledger.recount_starts.items() if one.offset < folded_offset}
+    if not recount_starts:
         return {}
-    times = {offset: time_ns for offset, time_ns in ledger.feature_times.items() if offset < applied}
-    openings = ledger.openings.only([ledger.place_of(uid) for uid in beginnings])
+    times = {offset: time_ns for offset, time_ns in ledger.feature_times.items() if offset < folded_offset}
+    openings = ledger.opening_balances.only([ledger.feature_index_of(uid) for uid in recount_starts])
     return {
-        "ledger.versions": msgspec.msgpack.encode((times, beginnings)),
-        "ledger.usages": ledger.tables.earlier_usages(applied),
-        "ledger.notes": ledger.notes.encode(applied),
+        "ledger.versions": msgspec.msgpack.encode((times, recount_starts)),
+        "ledger.usages": ledger.tables.folded_usages(folded_offset),
+        "ledger.notes": ledger.notes.encode(folded_offset),
         "ledger.opening_grants": openings.grants,
         "ledger.opening_months": openings.months,
-        **({"ledger.shed": shed} if (shed := ledger.shed.encode(applied)) else {}),
+        **({"ledger.shed": shed} if (shed := ledger.shed.encode(folded_offset)) else {}),
     }
 
 
@@ -115,12 +120,12 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
         return ledger
     log = msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]])
     if "ledger.versions" in parts:
-        ledger.feature_times, ledger.beginnings = msgspec.msgpack.decode(
-            bytes(parts["ledger.versions"]), type=tuple[dict[int, int], dict[int, Beginning]]
+        ledger.feature_times, ledger.recount_starts = msgspec.msgpack.decode(
+            bytes(parts["ledger.versions"]), type=tuple[dict[int, int], dict[int, RecountStart]]
         )
         ledger.notes = Notes(bytes(parts["ledger.notes"]))
         ledger.shed = ShedSummaries(bytes(parts.get("ledger.shed", b"")))
-        ledger.openings = Openings(
+        ledger.opening_balances = OpeningBalances(
             *(np.array(parts[f"ledger.opening_{name}"]) for name in ("grants", "months"))
         )
     ledger.restore_features([(offset, decode_feature(data)) for offset, data in log])
@@ -137,22 +142,22 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     ledger.reservations.load(bytes(parts["ledger.reservations"]))
     if "ledger.counts" in parts:
         counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
-        ledger.restore_counts(loaded(counts, texts), texts)
+        ledger.restore_counts(from_checkpoint(counts, texts), texts)
     return ledger
 
 
-def ledger_digest(ledger: Ledger, applied: int, last_ns: int) -> int:
+def ledger_digest(ledger: Ledger, folded_offset: int, last_ns: int) -> int:
     """Return a 64-bit digest of the parts of a ledger; 0 where the ledger is empty."""
-    pieces = [encode_feature(record) for offset, record in ledger.feature_log if offset < applied]
+    pieces = [encode_feature(record) for offset, record in ledger.feature_log if offset < folded_offset]
     of_grants = 0
     if pieces:
-        grants = ledger.tables.earlier_grants(applied)
+        grants = ledger.tables.folded_grants(folded_offset)
         of_grants = core.digest_grants(grants, len(grants))
-        if counted := _count_parts(ledger, applied, last_ns):
+        if counted := _count_parts(ledger, folded_offset, last_ns):
             counts, texts = counted["ledger.counts"], counted["ledger.count_texts"]
-            of_grants += core.digest_counts(loaded(counts, texts), texts, len(counts))
-        pieces.append(ledger.reservations.encode(applied, last_ns))
-    others = _tracking_parts(ledger, applied) | _account_parts(ledger, applied)
+            of_grants += core.digest_counts(from_checkpoint(counts, texts), texts, len(counts))
+        pieces.append(ledger.reservations.encode(folded_offset, last_ns))
+    others = _tracking_parts(ledger, folded_offset) | _account_parts(ledger, folded_offset)
     pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]
     if not pieces:
         return 0

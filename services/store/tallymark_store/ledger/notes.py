@@ -19,7 +19,7 @@ from tallymark_store.ledger.rules.rollover import Carried
 class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offset: int  # of the log record that added the note
     account: int
-    place: int
+    feature_index: int
 
 
 class FormerTerms(_Note, frozen=True, tag="terms"):
@@ -89,7 +89,7 @@ class Suspended(_Note, frozen=True, tag="suspended"):
 
     grant: int  # `PlanGrant.key`
     # `percent`, `percent_high`, `left` and `left_low` of the core's `tm_alert_state`.
-    book: tuple[int, int, int, int]
+    alert_state: tuple[int, int, int, int]
 
 
 class PaceAlerted(_Note, frozen=True, tag="pace"):
@@ -145,15 +145,15 @@ class Notes:
         self._all.append(note)
         if isinstance(note, KeptWindow):
             self.kept_accounts.append(note.account)
-        self._by_chain.setdefault((note.account, note.place), []).append(note)
+        self._by_chain.setdefault((note.account, note.feature_index), []).append(note)
 
-    def of(self, account: int, place: int, kind: type[N]) -> list[N]:
+    def of(self, account: int, feature_index: int, kind: type[N]) -> list[N]:
         """Return an account's notes of one kind about a feature, the oldest first."""
-        return [note for note in self._by_chain.get((account, place), ()) if isinstance(note, kind)]
+        return [note for note in self._by_chain.get((account, feature_index), ()) if isinstance(note, kind)]
 
-    def drop_before(self, offset: int, account: int, place: int, time_ns: int) -> None:
+    def drop_before(self, offset: int, account: int, feature_index: int, time_ns: int) -> None:
         """Drop a chain's notes about months before `time_ns`, and all but the latest `Rollover` of each grant."""
-        notes = self._by_chain.get((account, place), [])
+        notes = self._by_chain.get((account, feature_index), [])
         latest = {note.grant: note for note in notes if isinstance(note, Rollover)}
         dropped: list[Note] = [
             note
@@ -161,29 +161,34 @@ class Notes:
             if (isinstance(note, Rollover) and note is not latest[note.grant])
             or (isinstance(note, SealedMonth | Settled) and time_of(note) < time_ns)
         ]
-        self._drop(offset, account, place, dropped)
+        self._drop(offset, account, feature_index, dropped)
 
     def replace_alerted(self, note: PaceAlerted) -> None:
         """Add a chain's `PaceAlerted` note, and drop the previous note of that kind."""
-        self._drop(note.offset, note.account, note.place, [*self.of(note.account, note.place, PaceAlerted)])
+        self._drop(
+            note.offset,
+            note.account,
+            note.feature_index,
+            [*self.of(note.account, note.feature_index, PaceAlerted)],
+        )
         self.add(note)
 
-    def _drop(self, offset: int, account: int, place: int, dropped: list[Note]) -> None:
+    def _drop(self, offset: int, account: int, feature_index: int, dropped: list[Note]) -> None:
         if dropped:
-            notes = self._by_chain[account, place]
-            self._drops.append((offset, (account, place), notes, dropped))
+            notes = self._by_chain[account, feature_index]
+            self._drops.append((offset, (account, feature_index), notes, dropped))
             self._dropped |= dict.fromkeys(map(id, dropped), offset)
-            self._by_chain[account, place] = [note for note in notes if id(note) not in self._dropped]
+            self._by_chain[account, feature_index] = [note for note in notes if id(note) not in self._dropped]
 
-    def carried(self, account: int, place: int, grant: int) -> Carried:
+    def carried(self, account: int, feature_index: int, grant: int) -> Carried:
         """Return the rollover that was carried into the current window of a plan grant."""
-        notes = reversed(self._by_chain.get((account, place), ()))
+        notes = reversed(self._by_chain.get((account, feature_index), ()))
         return next((one.carried for one in notes if isinstance(one, Rollover) and one.grant == grant), ())
 
-    def former_terms(self, account: int, place: int) -> list[FormerTerms]:
+    def former_terms(self, account: int, feature_index: int) -> list[FormerTerms]:
         """Return the former terms of an account's grants, as revised, the oldest first."""
-        found = self.of(account, place, FormerTerms)
-        for note in self.of(account, place, Revised):
+        found = self.of(account, feature_index, FormerTerms)
+        for note in self.of(account, feature_index, Revised):
             found = [
                 msgspec.structs.replace(one, amount=revised_amount(one.amount, note.difference))
                 if one.grant == note.grant and one.until_ns <= note.until_ns and one.offset <= note.offset
@@ -201,24 +206,24 @@ class Notes:
         if not self._drops and 4 * len(self._dropped) > len(self._all):
             self._all, self._dropped = self.all, {}
 
-    def roll_back(self, applied: int) -> None:
+    def roll_back(self, folded_offset: int) -> None:
         """Undo the additions and drops of the records from an offset on."""
-        while self._drops and self._drops[-1][0] >= applied:
+        while self._drops and self._drops[-1][0] >= folded_offset:
             _, chain, self._by_chain[chain], dropped = self._drops.pop()
             for note in dropped:
                 del self._dropped[id(note)]
-        while self._all and self._all[-1].offset >= applied:
+        while self._all and self._all[-1].offset >= folded_offset:
             note = self._all.pop()
-            of_chain = self._by_chain[note.account, note.place]
-            while of_chain and of_chain[-1].offset >= applied:
+            of_chain = self._by_chain[note.account, note.feature_index]
+            while of_chain and of_chain[-1].offset >= folded_offset:
                 of_chain.pop()
 
-    def encode(self, applied: int) -> bytes:
+    def encode(self, folded_offset: int) -> bytes:
         """Serialise the notes as of the folded offset."""
         end = len(self._all)
-        while end and self._all[end - 1].offset >= applied:
+        while end and self._all[end - 1].offset >= folded_offset:
             end -= 1
         notes, dropped = self._all[:end], self._dropped
         if dropped:
-            notes = [note for note in notes if dropped.get(id(note), applied) >= applied]
+            notes = [note for note in notes if dropped.get(id(note), folded_offset) >= folded_offset]
         return msgspec.msgpack.encode(notes)

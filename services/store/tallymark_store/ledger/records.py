@@ -14,7 +14,7 @@ from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.ledger.notes import SealedMonth, Settled
 from tallymark_store.ledger.rules.facts import Fact
-from tallymark_store.ledger.rules.phases import Phase, Timeline, Word, phases_before
+from tallymark_store.ledger.rules.phases import Int64, Phase, Timeline, phases_before
 from tallymark_store.ledger.rules.rollover import Carried
 
 
@@ -32,7 +32,7 @@ class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fiel
     clock_ns: int = 0  # the time of day at which a month starts; 0 before rules version 13
 
 
-class Review(msgspec.Struct, frozen=True, tag="review", forbid_unknown_fields=True):
+class AlertCheck(msgspec.Struct, frozen=True, tag="review", forbid_unknown_fields=True):
     """Checks the alert thresholds of some accounts, which may have reached a threshold without any event."""
 
     feature: int  # the feature's uid
@@ -45,58 +45,58 @@ class DropPendingEvents(msgspec.Struct, frozen=True, tag="drop", forbid_unknown_
     end: int
 
 
-_Wide = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number of 128 bits
+_Int128Bytes = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number of 128 bits
 
 
-class PlanUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RecountedPlanState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The recounted `PlanState` of a plan grant, with the same fields."""
 
     carried: Carried
-    overage_max: Word
-    changed_ns: Word
-    turns_ns: Word
+    overage_max: Int64
+    changed_ns: Int64
+    turns_ns: Int64
 
 
-class WindowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RecountedWindow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The recounted amount, usage and overage of one window of a grant."""
 
-    start_ns: Word
-    end_ns: Word
-    amount: Word
-    used: _Wide
-    beyond: _Wide
+    start_ns: Int64
+    end_ns: Int64
+    amount: Int64
+    used: _Int128Bytes
+    beyond: _Int128Bytes
 
 
-class GrantUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RecountedGrant(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The recounted current and previous windows of a grant."""
 
     grant: int  # the offset of the event that created the grant; -1: the default allowance
-    present: WindowUse
-    past: WindowUse | None
-    plan: PlanUse | None = None
+    present: RecountedWindow
+    past: RecountedWindow | None
+    plan: RecountedPlanState | None = None
 
 
-class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RecountedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A recounted usage row. The fields after `position` are those of `UsageRow`."""
 
     position: Annotated[int, msgspec.Meta(ge=0)]  # in the chain's list of usage rows
-    start_ns: Word
-    end_ns: Word
-    last_ns: Word
+    start_ns: Int64
+    end_ns: Int64
+    last_ns: Int64
     source: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
-    cost: _Wide
-    over: _Wide
+    cost: _Int128Bytes
+    over: _Int128Bytes
     is_withheld: bool = False
 
 
-class MonthUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RecountedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The recounted usage of one billing month of an account."""
 
-    start_ns: Word
-    end_ns: Word
-    included: _Wide
-    over: _Wide
-    hard: Word
+    start_ns: Int64
+    end_ns: Int64
+    included: _Int128Bytes
+    over: _Int128Bytes
+    hard: Int64
     keeps_former: bool  # the month is sealed: save its former usage in a `SealedMonth` note
 
 
@@ -115,17 +115,17 @@ class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
     """The result of recounting one account's feature. `rows` and `months` list only those that change."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
-    grants: list[GrantUse]
+    grants: list[RecountedGrant]
     row_count: int  # the chain's usage rows after the recount; new rows are added at the front
-    rows: list[RowUse]
-    months: list[MonthUse]
-    overage: list[tuple[Word, Word]]  # changes of the overage, each an event time and a value
-    measured_ns: Word  # see `LedgerState.measured_ns`
+    rows: list[RecountedRow]
+    months: list[RecountedMonth]
+    overage: list[tuple[Int64, Int64]]  # changes of the overage, each an event time and a value
+    measured_ns: Int64  # see `LedgerState.measured_ns`
     is_final: bool  # False: raw events have yet to be read, and another recount is due
-    withheld: list[tuple[Word, Word]] = []  # changes of the withheld overage, in the same form as `overage`
+    withheld: list[tuple[Int64, Int64]] = []  # changes of the withheld overage, in the same form as `overage`
     # From rules version 13 on. If it is set, a lower `row_count` drops rows from the end of the chain.
     shedding: Shedding | None = None
-    until_ns: Word = TIME_END_NS  # the recount changes no month from this instant on
+    until_ns: Int64 = TIME_END_NS  # the recount changes no month from this instant on
 
 
 class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=True):
@@ -141,7 +141,7 @@ class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     group: str
-    from_ns: Word
+    from_ns: Int64
     phases: list[Phase]
     facts: list[Fact] = []
 
@@ -154,7 +154,7 @@ class FrozenPlans(msgspec.Struct, frozen=True, array_like=True):
     """The plan lines of a closed bill, saved before a backdated change would alter them."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
-    end_ns: Word
+    end_ns: Int64
     lines: list[PlanLine]
 
 
@@ -176,7 +176,7 @@ class OwnCap(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A cap that was set for a single account, and not by its feature or plan."""
 
     cap: Cap
-    expires_ns: Word  # 0: never
+    expires_ns: Int64  # 0: never
     by_customer: bool
 
 
@@ -195,13 +195,13 @@ class PaceAlert(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     account: Annotated[int, msgspec.Meta(ge=0)]
-    runs_out_ns: Word
-    used: Word
-    included: Word
-    left: Word
-    start_ns: Word
-    end_ns: Word  # 0: no grant recurs
-    granted: Word
+    runs_out_ns: Int64
+    used: Int64
+    included: Int64
+    left: Int64
+    start_ns: Int64
+    end_ns: Int64  # 0: no grant recurs
+    granted: Int64
 
 
 class PaceAlerts(msgspec.Struct, frozen=True, tag="pace", forbid_unknown_fields=True):
@@ -211,7 +211,9 @@ class PaceAlerts(msgspec.Struct, frozen=True, tag="pace", forbid_unknown_fields=
     alerts: list[PaceAlert]
 
 
-LedgerChange = PaceAlerts | SetBilling | Review | DropPendingEvents | Recount | SubscriptionChanges | SetCaps
+LedgerChange = (
+    PaceAlerts | SetBilling | AlertCheck | DropPendingEvents | Recount | SubscriptionChanges | SetCaps
+)
 
 encode_ledger_change = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LedgerChange).decode

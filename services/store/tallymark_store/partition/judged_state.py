@@ -149,8 +149,8 @@ class JudgedState:
 
     def _apply_schema(self, record: MetricRecord, offset: int) -> None:
         ledger = self.ledger
-        has_rates = bool(ledger.versions.rates) and ledger.learn(self.schemas)
-        before = ledger.sources
+        has_rates = bool(ledger.versions.rates) and ledger.sync_metrics(self.schemas)
+        before = ledger.loads
         self.schemas.put(record, offset)
         if has_rates:
             ledger.apply_schema(self.schemas, before, offset, self.last_append_ns)

@@ -60,7 +60,7 @@ def subscription_in(
     later = phases_from(timeline, outer.start_ns)[1:]
     state = _state_of(outer, later, now_ns)
     calendar = Calendar(ledger.billings.months_of(account), UTC)
-    overrides = {ledger.place_of(uid): one for uid, one in phase.overrides.items()}
+    overrides = {ledger.feature_index_of(uid): one for uid, one in phase.overrides.items()}
     return SubscriptionInfo(
         account,
         partition.judged.names.name_of(account) or "",

@@ -35,15 +35,15 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.ledger import Ledger, key_of
 from tallymark_store.ledger.caps.counter import Caps
-from tallymark_store.ledger.features.draw_tables import Drawing, event_cost
-from tallymark_store.ledger.grants.balances import PAST, PRESENT, Standing
+from tallymark_store.ledger.features.draw_tables import MetricDraw, event_cost
+from tallymark_store.ledger.grants.balances import PAST, PRESENT, FeatureBalance
 from tallymark_store.ledger.grants.windows import NOTHING
 from tallymark_store.ledger.updates.grant_changes import has_moved
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusal
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
-# By `Standing.reach`, the reaches of the events that compete with an event.
+# By `FeatureBalance.draws_on`, the reaches of the events that compete with an event.
 _COMPETING_REACHES: Final = {
     PRESENT: (PRESENT, PRESENT | PAST),
     PAST: (PAST, PRESENT | PAST),
@@ -98,7 +98,7 @@ def judge_grants(
     for other in np.flatnonzero(found.pattern_of < 0).tolist():
         event = int(found.events[other])
         verdicts[event] = _judge_grant_change(
-            ledger, read_event(data, columns, event), int(found.places[other])
+            ledger, read_event(data, columns, event), int(found.feature_indexes[other])
         )
 
 
@@ -140,7 +140,7 @@ def stale_chains(
     """Return those of `chains_of` whose recounts are due: no take is decided from their balances."""
     if not ledger.features or not ledger.tables.counters.item(LedgerCounters.HAS_STALE):
         return []
-    ledger.learn(schemas)
+    ledger.sync_metrics(schemas)
     if not core.touches_stale_chain(
         data, columns, np.array(_features_of(ledger, slots), np.int64), ledger.tables.native
     ):
@@ -152,7 +152,7 @@ def chains_of(
     ledger: Ledger, schemas: SchemaTable, data: Bytes, columns: Ints, slots: Ints
 ) -> list[tuple[int, int]]:
     """Return the accounts of a payload of takes, each with the place of a feature that it takes from."""
-    ledger.learn(schemas)
+    ledger.sync_metrics(schemas)
     feature_indexes = _features_of(ledger, slots)
     accounts, metrics, _, _ = taking_columns(data, columns)
     chains = {(account, feature_indexes[metric]) for account, metric in zip(accounts, metrics, strict=True)}
@@ -162,7 +162,7 @@ def chains_of(
 def _features_of(ledger: Ledger, slots: Ints) -> list[int]:
     """Return for each metric the feature that its events take from or reserve; -1 for none."""
     return [
-        ledger.holder_of(slot) if (drawing := ledger.drawing(slot)) is None else drawing.place
+        ledger.feature_of_grants(slot) if (drawing := ledger.drawing(slot)) is None else drawing.feature_index
         for slot in slots.tolist()
     ]
 
@@ -178,14 +178,14 @@ def judge_single_take(
         return None  # the event reserves something
     event = read_event(data, columns, 0)
     cost = _cost(drawing, data, columns, 0, event.value)
-    balance = ledger.standing(event.account, drawing.place, append_ns, append_ns)
+    balance = ledger.balance(event.account, drawing.feature_index, append_ns, append_ns)
     if cost < 0 or not _fits(balance, 0, cost):
         return None
-    if cost and (caps := ledger.caps) is not None and drawing.place in caps.places:
+    if cost and (caps := ledger.caps) is not None and drawing.feature_index in caps.feature_indexes:
         over = _overage_of(balance, 0, cost)
         if balance.reserved or caps.judge(
             event.account,
-            drawing.place,
+            drawing.feature_index,
             cost,
             over,
             append_ns,
@@ -216,7 +216,7 @@ class _CapJudge:
         event: int,
         account: int,
         feature_index: int,
-        balance: Standing,
+        balance: FeatureBalance,
         taken: int,
         cost: int,
         time_ns: int,
@@ -324,16 +324,16 @@ def _judge_takes(
     # By account, feature and reach, what the rivals in this payload have used, and what they have reserved.
     taken: dict[tuple[int, int, int], tuple[int, int]] = {}
     known: set[tuple[int, int]] = set()
-    if not ledger.learn(schemas):
+    if not ledger.sync_metrics(schemas):
         verdicts[verdicts == _ACCEPTED] = int(Reason.NO_FEATURE)
         return [_NOTHING_REMAINS] * len(verdicts)
     drawings = [ledger.drawing(slot) for slot in slots.tolist()]
     feature_indexes = _features_of(ledger, slots)
     accounts, metrics, values, times = taking_columns(data, columns)
-    balances = ledger.standings(
+    balances = ledger.current_balances(
         np.array(accounts, np.uint64), np.array(feature_indexes, np.int64)[metrics], append_ns
     )
-    capped = frozenset() if ledger.caps is None else ledger.caps.places.intersection(feature_indexes)
+    capped = frozenset() if ledger.caps is None else ledger.caps.feature_indexes.intersection(feature_indexes)
     by_caps = _CapJudge(ledger, ledger.caps, data, columns, append_ns) if capped and ledger.caps else None
     renewals: dict[tuple[int, int], int] = {}  # by account and feature
     events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, balances, strict=True)
@@ -359,9 +359,9 @@ def _judge_takes(
         balance = (
             present
             if present is not None and time_ns >= append_ns
-            else ledger.standing(account, feature_index, append_ns, time_ns)
+            else ledger.balance(account, feature_index, append_ns, time_ns)
         )
-        used, reserved = taken.get((account, feature_index, balance.reach), (0, 0))
+        used, reserved = taken.get((account, feature_index, balance.draws_on), (0, 0))
         is_new = verdict == _ACCEPTED and key not in known
         fits = _fits(balance, used + reserved, cost)
         cap = None
@@ -390,7 +390,7 @@ def _judge_takes(
             elif fits and cap is None:
                 uses, reserves = (0, cost) if is_reservation else (cost, 0)
                 used, reserved = used + uses, reserved + reserves
-                for reach in _COMPETING_REACHES[balance.reach]:
+                for reach in _COMPETING_REACHES[balance.draws_on]:
                     earlier = taken.get((account, feature_index, reach), (0, 0))
                     taken[account, feature_index, reach] = (earlier[0] + uses, earlier[1] + reserves)
                 if key != (0, 0):
@@ -407,7 +407,7 @@ def _judge_takes(
     return remaining_after
 
 
-def _fits(balance: Standing, taken: int, cost: int) -> bool:
+def _fits(balance: FeatureBalance, taken: int, cost: int) -> bool:
     """Say whether an account may take a cost, after earlier events of the payload have taken some amount."""
     left, _, over, overage_max, held, _, _ = balance
     if cost <= left - held - taken:
@@ -419,12 +419,12 @@ def _fits(balance: Standing, taken: int, cost: int) -> bool:
     return cost <= max(left + max(overage_max - over, 0) - held - taken, 0)
 
 
-def _overage_of(balance: Standing, taken: int, cost: int) -> int:
+def _overage_of(balance: FeatureBalance, taken: int, cost: int) -> int:
     """Return the overage that a cost adds, together with that of reservations and of earlier events of the payload."""
     return 0 if balance.left == UNLIMITED else max(balance.held + taken + cost - max(balance.left, 0), 0)
 
 
-def _remaining_after(balance: Standing, used: int, reserved: int) -> Remaining:
+def _remaining_after(balance: FeatureBalance, used: int, reserved: int) -> Remaining:
     """Return what an account has left once events of a payload have used and reserved some amounts."""
     left, resets_ns, over, _, held, _, _ = balance
     if left == UNLIMITED:
@@ -434,7 +434,7 @@ def _remaining_after(balance: Standing, used: int, reserved: int) -> Remaining:
     return 0, resets_ns, min(over + max(used - max(left, 0), 0), limits.VALUE_MAX), None
 
 
-def _cost(drawing: Drawing, data: Bytes, columns: Ints, event: int, value: int) -> int:
+def _cost(drawing: MetricDraw, data: Bytes, columns: Ints, event: int, value: int) -> int:
     """Return the cost of a payload's event; below 0 for a negative value, also where the event's rate is 0."""
     if value < 0 and not drawing.counts:
         return -1

@@ -105,7 +105,11 @@ class CustomerSelection:
         if order == "share" or where.min_share is not None or self.needs_pace:
             needs_all |= is_active
         is_special = np.zeros(len(rows), np.bool_)  # the core knows neither caps nor reservations
-        if where.is_allowed is not None and ledger.caps is not None and self._place in ledger.caps.places:
+        if (
+            where.is_allowed is not None
+            and ledger.caps is not None
+            and self._place in ledger.caps.feature_indexes
+        ):
             is_special[:] = True
         elif needs_room and ledger.reservations:
             held = (ledger.reservations.total(one, self._place, now_ns) for one in accounts_of(rows).tolist())

@@ -20,7 +20,7 @@ from tallymark_store.fold import Fold, SchemaTable
 from tallymark_store.fold.files.wanted_groups import WantedGroups, groups_between
 from tallymark_store.fold.reads.account_totals import Ints, merged_days
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.features.versions import OWN, Rate, UsageSlot
+from tallymark_store.ledger.features.versions import OWN_EVENTS, Rate, UsageSlot
 
 _UNDECLARED: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
 _WORD: Final = 2**64 - 1
@@ -63,7 +63,7 @@ class DailyCosts:
 
     def __init__(self, fold: Fold, ledger: Ledger, schemas: SchemaTable, place: int) -> None:
         """`schemas` are the judge's, as the ledger knows them."""
-        ledger.learn(schemas)
+        ledger.sync_metrics(schemas)
         self._fold, self._ledger, self._place = fold, ledger, place
         usages = ledger.usage_slots(schemas, place)
         signed = [(slot, usage, 1) for slot, usage in usages.items()]
@@ -75,7 +75,13 @@ class DailyCosts:
         ]
         versions = ledger.versions
         self._slots = [
-            _Slot(slot, usage, sign, versions.rates[usage.metric_uid], [*versions.prices(usage.metric_uid)])
+            _Slot(
+                slot,
+                usage,
+                sign,
+                versions.rates[usage.metric_uid],
+                [*versions.rated_values(usage.metric_uid)],
+            )
             for slot, usage, sign in signed
             if slot < fold.schemas.count
         ]
@@ -101,8 +107,8 @@ class DailyCosts:
         by_value: defaultdict[str, Days] = defaultdict(dict)
         for slot in self._slots:
             spans = None
-            if slot.usage.source != OWN:
-                spans = self._ledger.sources.spans_for(
+            if slot.usage.source != OWN_EVENTS:
+                spans = self._ledger.loads.spans_for(
                     slot.usage.source, self._ledger.billings.months_of(account)
                 )
                 if not spans:
@@ -113,7 +119,11 @@ class DailyCosts:
             merged = merged_days(fold, account, slot.number, starts, None, dimensions, per_day=True)
             is_exact &= self._has_all_costs(slot, merged, starts[0])
             rows, last = self._rows(slot, merged, dimensions), slot.rates[-1]
-            if not (keys or spans or by_value) and last.since_ns <= starts[0] and last.place == self._place:
+            if (
+                not (keys or spans or by_value)
+                and last.since_ns <= starts[0]
+                and last.feature_index == self._place
+            ):
                 rate = slot.sign * (last.draw.rate if last.draw else 0)  # most metrics have one rate
                 by_value[""] = {day_ns: rate * amount for _, day_ns, amount in rows}
                 continue
@@ -154,7 +164,7 @@ class DailyCosts:
         rate = slot.rates[-1]
         if day_ns < rate.since_ns:
             rate = self._ledger.versions.rate_at(slot.usage.metric_uid, day_ns)
-        return rate.draw if rate.place == self._place else None
+        return rate.draw if rate.feature_index == self._place else None
 
     def _has_all_costs(self, slot: _Slot, merged: Ints, first_ns: int) -> bool:
         floors = self._fold.state.floors

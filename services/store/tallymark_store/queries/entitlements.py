@@ -22,8 +22,8 @@ def entitlement_result(
     ledger = partition.judged.ledger
     feature = ledger.features[place].feature
     reserved = ledger.reservations.total(account, place, now_ns)
-    outlasting = ledger.outlasting.of(account, place, now_ns).covered if reserved else 0
-    balances = ledger.balances(account, place, now_ns)
+    outlasting = ledger.spanning_reservations.of(account, place, now_ns).covered if reserved else 0
+    balances = ledger.grant_balances(account, place, now_ns)
     in_force = balances_in_force(balances, now_ns)
     return EntitlementResult(
         [

@@ -54,10 +54,10 @@ class Estimator:
         self._partition, self.place = partition, place
         self._state = self._state_of(partition)
         ledger, schemas = partition.judged.ledger, partition.judged.schemas
-        ledger.learn(schemas)
+        ledger.sync_metrics(schemas)
         rows = []
         for slot, drawing in ledger.metrics.drawing.items():
-            if drawing.place == place and ledger.features[place].tracking_uids is not None:
+            if drawing.feature_index == place and ledger.features[place].tracking_uids is not None:
                 rows.append((slot, slot, 1))
                 parts = (one for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS])
                 rows += [(one.slot, slot, -1 if one.part.subtracts else 1) for one in parts]
@@ -123,7 +123,7 @@ class Estimator:
                 continue
             if done == _DATES_A_TURN:
                 return rows[:at]
-            self._forecast_of(account, ledger.balances(account, self.place, now_ns), now_ns, 0)
+            self._forecast_of(account, ledger.grant_balances(account, self.place, now_ns), now_ns, 0)
             rows[at, layouts.AccountRow.RUNS_OUT_NS] = self._forecast.words[layouts.Forecast.RUNS_OUT_NS]
             done += 1
         return rows

@@ -14,7 +14,7 @@ from tallymark_store.checkpoints.container import Section
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.correction_steps import SealedValue
 from tallymark_store.fold.billing.corrections import Correction, Corrections
-from tallymark_store.ledger.caps.counts import kept, loaded, stored
+from tallymark_store.ledger.caps.counts import compacted, from_checkpoint, to_checkpoint
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.notes import Notes
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
@@ -115,8 +115,10 @@ class AccountState:
             )
         if "ledger.counts" in own:
             counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
-            counts, texts = kept(loaded(counts, texts), texts, np.flatnonzero(is_own["ledger.counts"]))
-            own["ledger.counts"], own["ledger.count_texts"] = stored(counts), texts
+            counts, texts = compacted(
+                from_checkpoint(counts, texts), texts, np.flatnonzero(is_own["ledger.counts"])
+            )
+            own["ledger.counts"], own["ledger.count_texts"] = to_checkpoint(counts), texts
         if "ledger.grants" in own:
             _renumber(own["ledger.grants"], "next", is_own["ledger.grants"])
             own["ledger.reservations"] = self._reservations_of(place)

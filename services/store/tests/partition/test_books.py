@@ -41,13 +41,13 @@ from tallymark_store.fold.metrics.billing_days import BILLING
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger import ledger_digest, ledger_parts, restored_ledger
-from tallymark_store.ledger.decisions.alert_checks import due_review
+from tallymark_store.ledger.decisions.alert_checks import due_alert_check
 from tallymark_store.ledger.decisions.billing_changes import billing_change
 from tallymark_store.ledger.reads.monthly_usage import months_of_account, months_with_usage
 from tallymark_store.ledger.records import encode_ledger_change
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.storage.pending_events import event_rows, metric_keys
-from tallymark_store.ledger.storage.tables import number_of
+from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.partition import judge
 from tallymark_store.partition.pending_event_records import pending_event_record
 from tallymark_store.wal import RecordKind
@@ -149,7 +149,7 @@ class Run:
             self.driver.take(
                 0,
                 pending_event_record(
-                    self.partition, rows, codes, pending_events.posted + len(waiting), self.now
+                    self.partition, rows, codes, pending_events.written + len(waiting), self.now
                 ),
             )
 
@@ -157,7 +157,7 @@ class Run:
         """Let time pass; the leader reviews each account at the instant at which it is due."""
         end_ns = self.now + length_ns
         while True:
-            while review := due_review(self.ledger, self.now):
+            while review := due_alert_check(self.ledger, self.now):
                 self.write(review)
             due = self.ledger.tables.side_row_field("due_ns")
             self.now = int(min([end_ns, *due[due > self.now]]))
@@ -364,7 +364,7 @@ def test_a_feature_gets_books_with_its_grants_as_they_are():
     assert run.store(grant_event(1, "api", 5, limit="soft", id="soft")) == Reason.INVALID_GRANT
     parts = ledger_parts(run.ledger, run.partition.log_end, run.now)
     assert list(parts) == ["ledger.features", "ledger.grants", "ledger.reservations"]
-    assert restored_ledger(parts, 0).standing(1, 0, run.now, run.now).left == 40
+    assert restored_ledger(parts, 0).balance(1, 0, run.now, run.now).left == 40
     run.feature = feature_of(Allowance(100))
     run.put_feature(2, (4, 5))
     run.wait(1)
@@ -391,7 +391,7 @@ def test_monthly_grants_move_with_the_billing_day():
     first = Anchor(0, 17, 0, AUCKLAND).period_at(run.now).end_ns
 
     def resets(account):
-        return run.ledger.standing(account, 0, run.now, run.now).resets_ns
+        return run.ledger.balance(account, 0, run.now, run.now).resets_ns
 
     assert [resets(account) for account in (0, 1, 2)] == [first, first, month_of(run.now, UTC).end_ns]
     run.store(Event(0, "tokens", 1), Event(1, "tokens", 30))
@@ -431,7 +431,7 @@ def test_late_takes_leave_the_present_window_to_the_others_of_their_call():
     run.store(
         Event(1, "tokens", 45, run.now - DAY), Event(1, "tokens", 45), Event(1, "tokens", 10), takes=True
     )
-    assert [run.ledger.standing(1, 0, run.now, time_ns).left for time_ns in (run.now - DAY, run.now)] == [
+    assert [run.ledger.balance(1, 0, run.now, time_ns).left for time_ns in (run.now - DAY, run.now)] == [
         10,
         10,
     ]
@@ -445,14 +445,14 @@ def test_late_takes_of_one_call_share_an_expired_grant(ages):
     run.store(grant_event(1, "api", 10, starts_at=run.now + 2 * DAY, id="runs"))
     run.wait(4 * DAY)
     run.store(*(Event(1, "tokens", 45, run.now - age * DAY) for age in ages), takes=True)
-    assert run.ledger.standing(1, 0, run.now, run.now - DAY).left == 20
+    assert run.ledger.balance(1, 0, run.now, run.now - DAY).left == 20
 
 
 def test_a_daily_allowance_goes_by_the_accounts_zone():
     run = Run(1, Allowance(10, "day"))
     run.set_billing(1, 1, AUCKLAND)
     run.store(Event(1, "tokens", 5))
-    assert run.ledger.standing(1, 0, run.now, run.now)[:2] == (0, day_of(run.now, AUCKLAND).end_ns)
+    assert run.ledger.balance(1, 0, run.now, run.now)[:2] == (0, day_of(run.now, AUCKLAND).end_ns)
 
 
 def test_a_million_billing_days_take_less_than_100_bytes_each():
@@ -483,7 +483,7 @@ def test_a_reverted_correction_charges_what_the_correction_gave_back(days):
         step = Step(TOKENS.uid, CorrectionTerms("tokens", EventChoice(0, 1), name="all"), **fields)
         run.driver.control(0, RecordKind.CORRECTION, encode_correction(step), step, run.now)
         (month,) = run.ledger.tables.months[:1]
-        return number_of(month["included"]), number_of(month["over"])
+        return read_int128(month["included"]), read_int128(month["over"])
 
     assert month_after() == (40, 20)
     assert month_after(given_back=uses) == (0, 0)

@@ -5,20 +5,20 @@ import numpy as np
 from tallymark import Rollover
 from tallymark_core.layouts import Tranche as Fields
 from tallymark_protocol.definitions.features import UNLIMITED
-from tallymark_store.ledger.rules.draw_order import Offer, Rank, Tranche, shares_of
+from tallymark_store.ledger.rules.draw_order import Candidate, Rank, Tranche, split_cost
 from tallymark_store.ledger.rules.rollover import after_month
 from tallymark_store.ledger.storage.tranches import Tranches
 
 
 def test_usage_draws_on_the_remaining_tranches_by_expiry_and_then_by_rank():
-    plan = Offer(Rank(10, 1, -2), [Tranche(10, 5), Tranche(30, 5)], used=3)
+    plan = Candidate(Rank(10, 1, -2), [Tranche(10, 5), Tranche(30, 5)], used=3)
     prepaid, unlimited = (
-        Offer(Rank(30, 7, 0), [Tranche(30, 4)], 0),
-        Offer(Rank(40, 0, -1), [Tranche(40, UNLIMITED)], 9),
+        Candidate(Rank(30, 7, 0), [Tranche(30, 4)], 0),
+        Candidate(Rank(40, 0, -1), [Tranche(40, UNLIMITED)], 9),
     )
-    add_on = Offer(Rank(10, 2, -3), [Tranche(10, 1)], 0)
+    add_on = Candidate(Rank(10, 2, -3), [Tranche(10, 1)], 0)
     offers = [unlimited, prepaid, add_on, plan]
-    assert [shares_of(cost, offers) for cost in (2, 4, 9, 99)] == [
+    assert [split_cost(cost, offers) for cost in (2, 4, 9, 99)] == [
         [0, 0, 0, 2],
         [0, 0, 1, 3],
         [0, 1, 1, 7],
@@ -26,7 +26,7 @@ def test_usage_draws_on_the_remaining_tranches_by_expiry_and_then_by_rank():
     ]
 
 
-def test_an_own_amount_that_lapses_is_used_before_carried_amounts_but_not_in_earlier_months():
+def test_an_own_amount_that_lapses_is_used_before_carried_amounts_but_not_in_folded_months():
     def left(rollover, *, is_by_expiry):
         return after_month(
             ((4, 50),), rollover, own=20, used=30, is_whole_month=True, is_by_expiry=is_by_expiry

@@ -310,7 +310,7 @@ class Run:
         now = max(last, self.now if end is None else last)
         ledger = self.driver.partitions[0].judged.ledger
         for account in range(accounts):
-            found = ledger.balances(account, 0, now)
+            found = ledger.grant_balances(account, 0, now)
             assert sorted(
                 (b.offset, b.amount, b.used, b.beyond, (b.window.start_ns, b.window.end_ns)) for b in found
             ) == (model.balances(account, now))
@@ -396,8 +396,8 @@ def test_a_window_that_is_over_says_when_the_next_one_ends() -> None:
     run.store([change_event(1, "api", "plan", amount=3, id="smaller")])
     ledger = run.driver.partitions[0].judged.ledger
     later = run.now + DAY + HOUR
-    assert ledger.standing(1, 0, run.now, run.now)[:2] == (0, run.now + DAY)
-    assert ledger.standing(1, 0, later, later)[:2] == (3, run.now + 2 * DAY)
+    assert ledger.balance(1, 0, run.now, run.now)[:2] == (0, run.now + DAY)
+    assert ledger.balance(1, 0, later, later)[:2] == (3, run.now + 2 * DAY)
 
 
 def test_an_event_has_nothing_of_what_began_after_it() -> None:
@@ -407,13 +407,13 @@ def test_an_event_has_nothing_of_what_began_after_it() -> None:
     began, run.now = run.now, run.now + DAY
     run.store([grant_event(1, "api", 5, id="new")])
     ledger = run.driver.partitions[0].judged.ledger
-    assert [ledger.standing(1, 0, run.now, time).left for time in (run.now, run.now - 1, began - 1)] == [
+    assert [ledger.balance(1, 0, run.now, time).left for time in (run.now, run.now - 1, began - 1)] == [
         35,
         30,
         20,
     ]
     run.store([grant_event(1, "api", None, id=name) for name in ("all", "everything")])
-    assert ledger.standing(1, 0, run.now, run.now).left == UNLIMITED
+    assert ledger.balance(1, 0, run.now, run.now).left == UNLIMITED
 
 
 @pytest.mark.parametrize(("version", "left"), [(V6_VOID_REFUNDS, 6), (VERSION, 0)])
@@ -429,7 +429,7 @@ def test_voided_overage_gives_back_nothing_that_others_have_used(version: int, l
     run.store(
         [Event(1, "tallymark.part.tokens", 2, append_ns, {PLACE: f"0:{offset}", STORED: str(append_ns)})]
     )
-    assert run.driver.partitions[0].judged.ledger.standing(1, 0, run.now, run.now).left == left
+    assert run.driver.partitions[0].judged.ledger.balance(1, 0, run.now, run.now).left == left
 
 
 def test_a_voided_event_gives_back_to_a_plan_that_ended_before_it() -> None:
@@ -445,9 +445,9 @@ def test_a_voided_event_gives_back_to_a_plan_that_ended_before_it() -> None:
     run.now += HOUR
     run.store([change_event(1, "api", "plan", expires_at=ended, id="end")])
     ledger = run.driver.partitions[0].judged.ledger
-    assert ledger.standing(1, 0, run.now, run.now).left == 5
+    assert ledger.balance(1, 0, run.now, run.now).left == 5
     run.store(
         [Event(1, "tallymark.part.tokens", 4, append_ns, {PLACE: f"0:{offset}", STORED: str(append_ns)})]
     )
-    assert ledger.standing(1, 0, run.now, run.now).left == 5
+    assert ledger.balance(1, 0, run.now, run.now).left == 5
     run.check()

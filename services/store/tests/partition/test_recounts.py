@@ -21,7 +21,7 @@ from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.ledger.decisions.billing_changes import billing_change
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.records import Recount, SetBilling
-from tallymark_store.ledger.recount.recounter import replay
+from tallymark_store.ledger.recount.recounter import recount_account
 from tallymark_store.ledger.storage.usage_rows import UsageRow, usage_rows
 
 from .. import plans_model as model
@@ -50,10 +50,12 @@ class RecountedRun(Run):
 
     def recount(self):
         for account, place in self.ledger.stale() if self.recounts else ():
-            found = replay(self.ledger, account, place, self.now, self.sealed_ns)
+            found = recount_account(self.ledger, account, place, self.now, self.sealed_ns)
             self.write(Recount(3, [found.recount]))
             if found.unmeasured is not None:
-                found = replay(self.ledger, account, place, self.now, self.sealed_ns, self.measured(account))
+                found = recount_account(
+                    self.ledger, account, place, self.now, self.sealed_ns, self.measured(account)
+                )
                 assert found.unmeasured is None
                 self.write(Recount(3, [found.recount]))
 
@@ -80,7 +82,7 @@ class RecountedRun(Run):
         )
 
     def left(self, account):
-        return self.ledger.standing(account, 0, self.now, self.now).left
+        return self.ledger.balance(account, 0, self.now, self.now).left
 
     def months(self, account):
         first = next(self.ledger.tables.chain(account, 0), None)
@@ -143,7 +145,7 @@ def test_a_grant_that_starts_amid_a_rows_events_needs_them_measured():
         run.wait(HOUR)
     run.recounts = False
     run.store(grant_event(1, "api", 100, starts_at=BASE + HOUR, id="paid"))
-    assert replay(run.ledger, 1, 0, run.now, 0).unmeasured is not None
+    assert recount_account(run.ledger, 1, 0, run.now, 0).unmeasured is not None
     run.recounts = True
     run.recount()
     assert (run.month(1, "current"), run.left(1)) == ((20, 10), 80)
@@ -225,7 +227,7 @@ def test_a_window_that_has_kept_its_end_keeps_it_in_a_recount():
     for account in (1, 2):
         run.set_billing(account, 17, AUCKLAND)
     run.store(copies[0])
-    resets = [run.ledger.standing(account, 0, run.now, run.now).resets_ns for account in (1, 2)]
+    resets = [run.ledger.balance(account, 0, run.now, run.now).resets_ns for account in (1, 2)]
     assert resets == [month_of(run.now, UTC).end_ns, Anchor(0, 17, 0, AUCKLAND).period_at(run.now).end_ns]
 
 
@@ -282,7 +284,7 @@ def test_the_upgrade_keeps_every_month_and_balance(seed):
 
     def state():
         months = [{start: figures[:2] for start, figures in run.months(one).items()} for one in ACCOUNTS]
-        return months, [run.ledger.standing(one, 0, run.now, run.now) for one in ACCOUNTS]
+        return months, [run.ledger.balance(one, 0, run.now, run.now) for one in ACCOUNTS]
 
     before = state()
     run.driver.raise_rules(0, run.now)
@@ -294,7 +296,7 @@ def test_the_upgrade_keeps_every_month_and_balance(seed):
     assert used == [sum(map(sum, months.values())) + 3 * RATE * 30 for months in before[0]]
     run.store(*copies)
     assert state() == before
-    while run.used[0][3] < run.ledger.versions.beginnings[0].offset and len(run.used) > 9:
+    while run.used[0][3] < run.ledger.versions.recount_starts[0].offset and len(run.used) > 9:
         account, value, time_ns, offset, stored_ns, _ = run.used.pop(0)
         run.store(
             Event(
@@ -314,6 +316,6 @@ def test_a_one_time_grant_has_a_side_row_only_while_it_needs_one():
     assert run.ledger.tables.grant_bytes - size == 124
     run.store(change_event(1, "api", "pack 1", limit="soft", max_overage=7, id="soft"))
     for _ in range(2):
-        assert sorted(one.overage_max for one in run.ledger.balances(1, 0, run.now)) == [0, 0, 0, 7]
+        assert sorted(one.overage_max for one in run.ledger.grant_balances(1, 0, run.now)) == [0, 0, 0, 7]
         run.restart()
     run.driver.check_digests()

@@ -39,8 +39,8 @@ from tallymark_store.ledger.decisions.billing_changes import next_microsecond
 from tallymark_store.ledger.decisions.subscription_changes import Schedule, plans_with
 from tallymark_store.ledger.reads.monthly_usage import months_with_usage
 from tallymark_store.ledger.records import Recount, SetBilling, SubscriptionChanges
-from tallymark_store.ledger.recount.recounter import UnreadMonthsError, replay
-from tallymark_store.ledger.recount.replay import uses_of
+from tallymark_store.ledger.recount.recounter import UnreadMonthsError, recount_account
+from tallymark_store.ledger.recount.replay import interval_usages_of
 from tallymark_store.ledger.recount.shedding import NO_MONTH, chains_to_shed
 
 from ..store_driver import BASE, DAY
@@ -80,9 +80,9 @@ class History(RecountedRun):
     def replayed(self, account, measured=(), last_month=NO_MONTH):
         arguments = self.ledger, account, 0, self.now, self.sealed_ns, measured
         try:
-            found = replay(*arguments, last_month=last_month)
+            found = recount_account(*arguments, last_month=last_month)
         except UnreadMonthsError:
-            found = replay(*arguments, last_month=last_month, ended=self.ended)
+            found = recount_account(*arguments, last_month=last_month, ended=self.ended)
             self.reads_records += 1
         self.written = (
             [month for month, _ in found.recount.shedding.records] if found.recount.shedding else []
@@ -93,8 +93,8 @@ class History(RecountedRun):
     @property
     def opened_ns(self):
         """Neither a measurement nor a billing day reaches into an opening balance."""
-        beginning = self.ledger.versions.beginnings[0]
-        return beginning.append_ns * beginning.has_opening
+        beginning = self.ledger.versions.recount_starts[0]
+        return beginning.append_ns * beginning.has_opening_balance
 
     def measured(self, account):
         since_ns = max(self.ledger.shed.of(account, 0).point.time_ns, self.opened_ns)
@@ -231,13 +231,13 @@ class History(RecountedRun):
             copy, used = self.copies.pop(rng.randrange(len(self.copies)))
             self.used.remove(used)
             self.store(copy)
-        elif kind < 0.80 and self.ledger.beginnings:
+        elif kind < 0.80 and self.ledger.recount_starts:
             self.subscribe(account)
         elif kind < 0.86:
             self.grant(account)
         elif kind < 0.90 and self.grants:
             self.change(account)
-        elif kind < 0.92 and self.ledger.beginnings:
+        elif kind < 0.92 and self.ledger.recount_starts:
             self.bill_anew(account)
         elif kind < 0.96:
             self.settle_next_month(account)
@@ -270,7 +270,7 @@ class History(RecountedRun):
         balances = [
             sorted(
                 (*one[:7], one.carried)
-                for one in self.ledger.balances(account, 0, self.now)
+                for one in self.ledger.grant_balances(account, 0, self.now)
                 if one.starts_ns <= self.now and (self.now < one.expires_ns or not one.every & EVERY_PLAN)
             )
             for account in range(2)
@@ -283,7 +283,7 @@ class History(RecountedRun):
         found = Counter()
         for row in self.numbers()[0]:
             month = self.ledger.month_of(row.account_id, 0, row.start_ns)
-            for use in uses_of(self.ended, row.account_id, 0, month):
+            for use in interval_usages_of(self.ended, row.account_id, 0, month):
                 for source, amount in use.covered:
                     found[row.account_id, row.start_ns, source.every, source.starts_ns] += amount
         return +found

@@ -24,7 +24,7 @@ from tallymark_protocol.periods.instants import from_ns, to_ns
 from tallymark_protocol.periods.zones import UTC, transitions
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.decisions.subscription_changes import Schedule
-from tallymark_store.ledger.rules.phases import EARLIER_FIELDS, phase_at
+from tallymark_store.ledger.rules.phases import LEGACY_FIELDS, phase_at
 from tallymark_store.ledger.rules.plan_grants import grants_of_group
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 
@@ -205,7 +205,7 @@ def test_rules_12_get_no_facts_and_refuse_what_needs_them():
         "03-09 small/1x1",
     ]
     _, timelines = msgspec.msgpack.decode(account.ledger.subscriptions.encode(9))
-    assert {len(phase) for phase in timelines[1][""]} == {EARLIER_FIELDS}
+    assert {len(phase) for phase in timelines[1][""]} == {LEGACY_FIELDS}
     for call in (
         Subscribe(1, "large", anchor_ns=at("03-01")),
         Subscribe(1, "large", term="year"),

@@ -142,7 +142,7 @@ def _feature_subject(
     store: Store, partition: Partition, feature: FeatureRecord, overage: MetricRecord
 ) -> Subject:
     ledger = partition.judged.ledger
-    place = ledger.place_of(feature.uid)
+    place = ledger.feature_index_of(feature.uid)
     zone = feature.zone if place < 0 else ledger.features[place].zone
     source = LineSource(overage.uid, feature.feature.code, int(overage.schema.agg_type), is_feature=True)
     sealed_ns = store.ledger_keeper.sealed_ns(partition, feature)

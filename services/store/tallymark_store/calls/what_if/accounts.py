@@ -44,8 +44,8 @@ class AccountComparison:
         self._months = [ledger.month_of(account, place, now_ns)]
         while len(self._months) <= months and self._months[0].start_ns > 0:
             self._months.insert(0, ledger.month_of(account, place, self._months[0].start_ns - 1))
-        beginning, kept_ns = ledger.versions.beginnings[place], first_kept_ns(partition, place)
-        rows_ns = beginning.append_ns if beginning.has_opening else 0
+        beginning, kept_ns = ledger.versions.recount_starts[place], first_kept_ns(partition, place)
+        rows_ns = beginning.append_ns if beginning.has_opening_balance else 0
         while self._months and (self._months[0].start_ns < rows_ns or self._months[0].end_ns <= kept_ns):
             del self._months[0]
             self.gaps.add(("months", ""))
@@ -58,10 +58,12 @@ class AccountComparison:
         return self._draft.ledger_of(self._account, self._place, self.times.start_ns, self._now_ns)
 
     def _outcome(
-        self, ledger: Ledger, measured: Sequence[UsageRow] | None, *, gives_up: bool
+        self, ledger: Ledger, measured: Sequence[UsageRow] | None, *, skips_measuring: bool
     ) -> Outcome | None:
         ended = EndedMonths(ledger, self._partition.fold.month_records)
-        return outcome_of(ended, self._account, self._place, self.times, measured, gives_up=gives_up)
+        return outcome_of(
+            ended, self._account, self._place, self.times, measured, skips_measuring=skips_measuring
+        )
 
     def rows(self, costs: DailyCosts, measured: Sequence[UsageRow] | None = None) -> list[WhatIfRow] | None:
         """Return the account's row, unless the draft doesn't concern the account.
@@ -76,7 +78,7 @@ class AccountComparison:
                 ended, self._draft, self._account, self._place, self._months, self._now_ns
             )
             self._actual, what_if = both or (None, None)
-        what_if = what_if or self._outcome(self.drafted(), measured, gives_up=measured is not None)
+        what_if = what_if or self._outcome(self.drafted(), measured, skips_measuring=measured is not None)
         subscription = self._draft.subscription(self._account, self._now_ns)
         if subscription is None and what_if is not None and not (what_if.intervals and what_if.has_default):
             self.gaps.clear()
@@ -105,10 +107,10 @@ class AccountComparison:
             or not self._is_within_feature
             or has_grants(self._ledger, self._account, self._place)
         ):
-            found = self._outcome(self._ledger, None, gives_up=True)
+            found = self._outcome(self._ledger, None, skips_measuring=True)
             assert found is not None, "nothing is measured"
             return found
-        left = self._ledger.standing(self._account, self._place, self._now_ns, self._now_ns).left
+        left = self._ledger.balance(self._account, self._place, self._now_ns, self._now_ns).left
         intervals = [Drawn(*one[:3], 0, 0) for one in what_if.intervals]
         return what_if._replace(intervals=intervals, left=None if left == UNLIMITED else max(left, 0))
 

@@ -66,7 +66,7 @@ class _Step:
         self._gaps = Counter[tuple[GapKind, str, str]]()
 
     async def run(self, reads: PartitionReads) -> WhatIfPage:
-        if not self._ledger.versions.beginnings:
+        if not self._ledger.versions.recount_starts:
             return WhatIfPage([], [])
         loop = asyncio.get_running_loop()
         self._follow_definitions()
@@ -99,7 +99,7 @@ class _Step:
         plans = len(self._ledger.subscriptions.plans)
         known = self._ledger.versions, plans, judged.schemas.changes, self._partition.fold.schemas.count
         if known != self._known:
-            self._ledger.learn(judged.schemas)
+            self._ledger.sync_metrics(judged.schemas)
             self._known, self._draft, self._costs = known, Draft(self._ledger, self._step, self._record), {}
 
     def _costs_of(self, place: int) -> DailyCosts:
@@ -157,7 +157,7 @@ class _Step:
         if ledger.is_stale(account, place):
             await self._store.ledger_keeper.wait_exact(partition, [(account, place)])
             self._follow_definitions()
-        if place not in ledger.versions.beginnings:
+        if place not in ledger.versions.recount_starts:
             return
         comparison = AccountComparison(
             partition, self._draft, account, place, months=self._step.months, now_ns=self._now()
@@ -169,7 +169,7 @@ class _Step:
             self._follow_definitions()
             if measured is None:
                 comparison.gaps = {("events", "")}
-            elif place in ledger.versions.beginnings:
+            elif place in ledger.versions.recount_starts:
                 rows = comparison.rows(self._costs_of(place), measured)
         self._rows += rows or []
         self._gaps.update((kind, ledger.features[place].feature.code, cap) for kind, cap in comparison.gaps)

@@ -19,13 +19,13 @@ from tallymark_protocol.periods.boundaries import Period, day_of
 from tallymark_store.calls.what_if.days import AccountDays, day_number
 from tallymark_store.calls.what_if.outcomes import Drawn
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.caps.sources import HeldCap, caps_of
+from tallymark_store.ledger.caps.sources import EffectiveCap, caps_of
 from tallymark_store.queries.daily_costs import DailyCosts
 
 _MONDAY: Final = 4  # 1970-01-05, counted from 1970-01-01
 
 
-def new_caps(ledger: Ledger, draft: Ledger, account: int, place: int, now_ns: int) -> list[HeldCap]:
+def new_caps(ledger: Ledger, draft: Ledger, account: int, place: int, now_ns: int) -> list[EffectiveCap]:
     """Return the limited caps that an account has in a draft's ledger, and lacks in the real one."""
     own = ledger.account_caps.of(account, ledger.features[place].uid)
     real, drafted = (
@@ -61,7 +61,7 @@ class CapReplay:
         self._times, self._intervals = times, intervals
         self._months, self._zone = ledger.billings.months_of(account), ledger.features[place].zone
 
-    def excess(self, held: HeldCap) -> CapExcess | None:
+    def excess(self, held: EffectiveCap) -> CapExcess | None:
         """Return what a cap would have refused, which may be nothing.
 
         None: the cap is finer than the data that is kept.

@@ -41,7 +41,10 @@ class Draft:
         self._plans = {**ledger.subscriptions.plans, (self._code, _VERSION): self._version}
         self.defaults: dict[int, FeatureRecord] = {}
         self._changed: dict[int, list[int]] = {}  # `changed_places` by version
-        plan, features = record.plan, {place: ledger.features[place] for place in ledger.versions.beginnings}
+        plan, features = (
+            record.plan,
+            {place: ledger.features[place] for place in ledger.versions.recount_starts},
+        )
         # A plan that stops replacing a cap brings the feature's, or the default plan's, back.
         allowances = [*plan.features.values(), *(one.default for one in features.values() if one.default)]
         self.has_caps = any(one.caps for one in allowances) or any(
@@ -77,8 +80,12 @@ class Draft:
         if phase.version not in self._changed:
             ledger, wanted = self._ledger, self._version.allowances
             had = ledger.subscriptions.plans[phase.plan, phase.version].allowances
-            places = (ledger.place_of(uid) for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid))
-            self._changed[phase.version] = [place for place in places if place in ledger.versions.beginnings]
+            places = (
+                ledger.feature_index_of(uid) for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid)
+            )
+            self._changed[phase.version] = [
+                place for place in places if place in ledger.versions.recount_starts
+            ]
         return self._changed[phase.version]
 
     def has_longer_window(self, place: int, phase: Phase | None, months: int) -> bool:

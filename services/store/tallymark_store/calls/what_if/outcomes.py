@@ -11,10 +11,10 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.features.versions import UNMEASURED
-from tallymark_store.ledger.recount.account_grants import DEFAULT, Source
+from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET, ReplayGrant
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.replay import MonthSums, Replayer
-from tallymark_store.ledger.recount.shedding import reaches
+from tallymark_store.ledger.recount.shedding import replay_ranges
 from tallymark_store.ledger.storage.starting_points import ORIGIN
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
@@ -46,7 +46,7 @@ def outcome_of(
     times: Period,
     measured: Sequence[UsageRow] | None,
     *,
-    gives_up: bool,
+    skips_measuring: bool,
 ) -> Outcome | None:
     """Return the outcome of an account's usage from the start of one of its months until now.
 
@@ -56,19 +56,19 @@ def outcome_of(
         place: of the feature.
         times: ends after the present.
         measured: the usage of that time, in place of the stored rows.
-        gives_up: whether a row that spans the start of a window counts at its own start.
+        skips_measuring: whether a row that spans the start of a window counts at its own start.
 
     Returns:
         None if a stored row spans the start of a window, so that the usage has to be measured.
     """
     replayer = _OutcomeReplayer(ended.ledger, account, place, times)
     outcome = replayer.run(ended, measured)
-    return None if replayer.spans_change and not gives_up else outcome
+    return None if replayer.spans_change and not skips_measuring else outcome
 
 
 class _OutcomeReplayer(Replayer):
     def __init__(self, ledger: Ledger, account: int, place: int, times: Period) -> None:
-        super().__init__(ledger, account, place, gives_up=True)
+        super().__init__(ledger, account, place, skips_measuring=True)
         self._times = times
         self._intervals: list[Drawn] = []
         self._drawn: tuple[int, int, int] | None = (
@@ -78,9 +78,11 @@ class _OutcomeReplayer(Replayer):
         self.spans_change = self._has_default = self._had_overage = False
 
     def run(self, ended: EndedMonths, measured: Sequence[UsageRow] | None) -> Outcome:
-        terms, from_ns, end_ns = self.terms, self._times.start_ns, self._times.end_ns
+        terms, from_ns, end_ns = self.grants, self._times.start_ns, self._times.end_ns
         is_shed = terms.shed.point != ORIGIN
-        rows = self._begin(next(reaches(ended, terms, Period(from_ns, TIME_END_NS))) if is_shed else None)
+        rows = self._begin(
+            next(replay_ranges(ended, terms, Period(from_ns, TIME_END_NS))) if is_shed else None
+        )
         if measured is not None:
             rows = [*(row for row in rows if row.start_ns < from_ns), *sorted(measured)]
         self._replay(rows).draw_until(end_ns - 1)
@@ -94,10 +96,10 @@ class _OutcomeReplayer(Replayer):
             self._had_overage,
         )
 
-    def _left(self, in_force: list[Source], now_ns: int) -> int | None:
+    def _left(self, in_force: list[ReplayGrant], now_ns: int) -> int | None:
         left = 0
         for source in in_force:
-            counter = self.terms.counter(source, now_ns)
+            counter = self.grants.counter(source, now_ns)
             if (amount := source.amount_in(counter, now_ns)) == UNLIMITED:
                 return None
             left += max(amount - counter.used, 0)
@@ -115,35 +117,35 @@ class _OutcomeReplayer(Replayer):
             self._intervals.append(Drawn(rows[0].start_ns, last_ns, *self._drawn))
         self._drawn = None
 
-    def _use(
+    def _draw_cost(
         self,
-        sources: list[Source],
+        sources: list[ReplayGrant],
         time_ns: int,
         cost: int,
         month: MonthSums,
-        reserved: Sequence[tuple[Source, int]] = (),
+        reserved: Sequence[tuple[ReplayGrant, int]] = (),
     ) -> int:
-        over = super()._use(sources, time_ns, cost, month, reserved)
+        over = super()._draw_cost(sources, time_ns, cost, month, reserved)
         if time_ns >= self._times.start_ns and cost > 0:
             beyond_limit = self._beyond_limit(sources, time_ns, over) if over else 0
             self._drawn = cost, over, beyond_limit
             for source, share in self._uses[-1].covered:
-                self._from_grants += share if source.plan is None and source.offset != DEFAULT else 0
+                self._from_grants += share if source.plan is None and source.offset != DEFAULT_OFFSET else 0
             self._has_default |= _leaves_default(sources)
         return over
 
-    def _beyond_limit(self, sources: list[Source], time_ns: int, over: int) -> int:
+    def _beyond_limit(self, sources: list[ReplayGrant], time_ns: int, over: int) -> int:
         """Return how much of an interval's overage has passed the `max_overage` of the grants in force."""
         maxima = [source.at(time_ns).overage_max for source in sources]
         if UNLIMITED in maxima:
             return 0
-        beyond = sum(self.terms.counter(source, time_ns).beyond for source in sources)
+        beyond = sum(self.grants.counter(source, time_ns).beyond for source in sources)
         return min(over, max(beyond - sum(maxima), 0)) if sum(maxima) else over
 
 
-def _leaves_default(in_force: list[Source]) -> bool:
+def _leaves_default(in_force: list[ReplayGrant]) -> bool:
     return (
         not in_force
-        or in_force[-1].offset == DEFAULT
+        or in_force[-1].offset == DEFAULT_OFFSET
         or not any(replaces_default(one.every) for one in in_force)
     )

@@ -67,7 +67,7 @@ def outcomes_of_single_allowance(
         return None
     costs = _costs_of(ended, account, place, shed, months)
     used = [(month, cost) for month, cost in zip(months, costs, strict=True) if month.start_ns >= start_ns]
-    if sum(costs) > sum(cost for _, cost in used) or ledger.versions.beginnings[place].append_ns > max(
+    if sum(costs) > sum(cost for _, cost in used) or ledger.versions.recount_starts[place].append_ns > max(
         from_ns, start_ns
     ):
         return None

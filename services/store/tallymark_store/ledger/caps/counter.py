@@ -17,7 +17,7 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapRefusal, CapRefusalReason
 from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.ledger.caps.counts import TENTATIVE, TEXT_ASSIGNED, Counts, has_shape
-from tallymark_store.ledger.caps.sources import AccountCaps, HeldCap, Label, caps_of
+from tallymark_store.ledger.caps.sources import AccountCaps, AlertLabel, EffectiveCap, caps_of
 from tallymark_store.ledger.caps.tables import RULE_BYTES, CapRules, digest_shape
 from tallymark_store.ledger.records import OwnCap, SetCaps
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
@@ -30,7 +30,7 @@ _NEED_RULES, _NEED_CAPACITY, _REFUSED = 1, 2, 3
 _REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing", "late", "values")
 _pack_request: Final = struct.Struct("<Q7q").pack
 _NO_ACCOUNT: Final = -1
-OF_LOAD: Final = -1  # stands for the offset of an event that came in a load
+LOAD_OFFSET: Final = -1  # stands for the offset of an event that came in a load
 _REBUILD_RULES_MIN: Final = (
     10_000  # with fewer rules, the encoded rules are never rebuilt to drop unused ones
 )
@@ -38,15 +38,15 @@ _REBUILD_RULES_MIN: Final = (
 _REPLACED_BYTES_MIN: Final = 2 * 1024 * 1024
 
 
-class ChangedUse(NamedTuple):
+class CostChange(NamedTuple):
     """A change in the cost of a stored event, by a void, a correction or a reverted load."""
 
     account: int
-    place: int
+    feature_index: int
     cost: int  # the difference; negative if the event now costs less
     time_ns: int
     stored_ns: int
-    offset: int  # of the event, or OF_LOAD
+    offset: int  # of the event, or LOAD_OFFSET
     properties: bytes = b""  # the event's encoded properties
 
 
@@ -70,97 +70,104 @@ class Caps:
         self, tables: Tables, subscriptions: Subscriptions, billings: BillingDays, own: AccountCaps, salt: int
     ) -> None:
         self.counts = Counts(salt)
-        self.places: frozenset[int] = frozenset()
+        self.feature_indexes: frozenset[int] = frozenset()
         self._tables = tables
         self._subscriptions = subscriptions
         self._billings = billings
         self._own = own
         self._features: Sequence[FeatureRecord] = ()
-        self.is_exact = False
-        self._rules = CapRules(is_exact=False)
+        self.has_v13_rules = False
+        self._rules = CapRules(has_v13_rules=False)
         self._replaced_bytes = 0  # the size of the accounts' own caps replaced since `_rules` was rebuilt
         self._assigned_ns = 0  # the latest instant for which rules were assigned
         self._rules_max = _REBUILD_RULES_MIN
 
     # ------------------------------------------------------------ which caps apply
 
-    def use_features(self, features: Sequence[FeatureRecord], uids: set[int], *, is_exact: bool) -> None:
+    def use_features(self, features: Sequence[FeatureRecord], uids: set[int], *, has_v13_rules: bool) -> None:
         """Switch to new features, and invalidate every account's rules. `uids` are the features with caps."""
-        self._features, self.is_exact = features, is_exact
-        self.places = frozenset(
-            place
-            for place, one in enumerate(features)
+        self._features, self.has_v13_rules = features, has_v13_rules
+        self.feature_indexes = frozenset(
+            feature_index
+            for feature_index, one in enumerate(features)
             if one.uid in uids and one.tracking_uids and not one.deleted
         )
         self._rebuild_rules()
-        for place in sorted(self.places):
+        for feature_index in sorted(self.feature_indexes):
             for account, caps in self._own.by_account.items():
-                if features[place].uid in caps:
-                    self.forget(account, [place])
+                if features[feature_index].uid in caps:
+                    self.forget(account, [feature_index])
 
     def _rebuild_rules(self) -> None:
-        self._rules = CapRules(is_exact=self.is_exact)
+        self._rules = CapRules(has_v13_rules=self.has_v13_rules)
         self._assigned_ns = self._replaced_bytes = 0
         self.counts.state[CapState.GENERATION] += 1
         common = [
-            self._first_rule(_NO_ACCOUNT, place, 0)[0] if place in self.places else -1
-            for place in range(len(self._features))
+            self._first_rule(_NO_ACCOUNT, feature_index, 0)[0]
+            if feature_index in self.feature_indexes
+            else -1
+            for feature_index in range(len(self._features))
         ]
-        self.counts.use(common=np.array(common, np.int64), **self._rules.arrays)
+        self.counts.set_fields(common=np.array(common, np.int64), **self._rules.arrays)
 
-    def forget(self, account: int, places: Iterable[int]) -> None:
+    def forget(self, account: int, feature_indexes: Iterable[int]) -> None:
         """Invalidate an account's rules for some features, so that the core asks for them again."""
-        for place in places:
-            self._assign(account, place, 0, 0)
+        for feature_index in feature_indexes:
+            self._assign(account, feature_index, 0, 0)
 
-    def release(self, change: SetCaps, former: list[OwnCap], place: int, offset: int, now_ns: int) -> None:
+    def release(
+        self, change: SetCaps, former: list[OwnCap], feature_index: int, offset: int, now_ns: int
+    ) -> None:
         """Free what an account's replaced caps used: their rules, and counts that only a customer's cap had."""
         replaced = [one for one in former if one not in change.caps]
         self._replaced_bytes += len(msgspec.msgpack.encode(replaced)) + RULE_BYTES * len(former)
         if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):
             self._rebuild_rules()
         shapes = {digest_shape(one.cap, change.feature) for one in replaced if one.by_customer}
-        if not self.is_exact or not shapes:
+        if not self.has_v13_rules or not shapes:
             return
-        others: list[OwnCap | HeldCap] = [*change.caps, *self.held_by(change.account, place, now_ns)]
+        others: list[OwnCap | EffectiveCap] = [
+            *change.caps,
+            *self.effective_caps(change.account, feature_index, now_ns),
+        ]
         if shapes := shapes - {digest_shape(one.cap, change.feature) for one in others}:
             rows = np.flatnonzero(self.counts.rows["account"] == np.uint64(change.account))
             own = self.counts.rows[rows]
             self.counts.end(rows[np.any([has_shape(own, shape) for shape in shapes], axis=0)], offset)
 
-    def held_by(self, account: int, place: int, now_ns: int) -> list[HeldCap]:
+    def effective_caps(self, account: int, feature_index: int, now_ns: int) -> list[EffectiveCap]:
         """Return the caps of a feature that apply to an account."""
-        return self._caps_of(account, place, now_ns)[0]
+        return self._caps_of(account, feature_index, now_ns)[0]
 
-    def _caps_of(self, account: int, place: int, now_ns: int) -> tuple[list[HeldCap], int]:
-        record = self._features[place]
+    def _caps_of(self, account: int, feature_index: int, now_ns: int) -> tuple[list[EffectiveCap], int]:
+        record = self._features[feature_index]
         return caps_of(
             record, self._subscriptions, self._billings, self._own.of(account, record.uid), account, now_ns
         )
 
-    def _first_rule(self, account: int, place: int, now_ns: int) -> tuple[int, int]:
+    def _first_rule(self, account: int, feature_index: int, now_ns: int) -> tuple[int, int]:
         """Return the index of the first of an account's rules, and until when those rules are valid."""
-        held, until_ns = self._caps_of(account, place, now_ns)
-        return self.first_rule_of(place, held), until_ns
+        held, until_ns = self._caps_of(account, feature_index, now_ns)
+        return self.first_rule_of(feature_index, held), until_ns
 
-    def _assign(self, account: int, place: int, rule: int, until_ns: int) -> None:
-        while not core.assign_caps(self.counts.native, account, place, rule, until_ns):
-            self.counts.make_room()
+    def _assign(self, account: int, feature_index: int, rule: int, until_ns: int) -> None:
+        while not core.assign_caps(self.counts.native, account, feature_index, rule, until_ns):
+            self.counts.ensure_capacity()
 
     def _serve_need(self, need: int, offset: int, now_ns: int) -> None:
         """Supply what the core has stopped for: an account's rules, or more capacity."""
         state = self.counts.state
         self._queue_alerts(offset, now_ns)
         if need == _NEED_CAPACITY:
-            self.counts.make_room()
+            self.counts.ensure_capacity()
             return
         if len(self._rules.held) > self._rules_max:  # rebuild, to drop the sets of rules that no account uses
             self._rules_max = _REBUILD_RULES_MIN + 4 * limits.CAPS_MAX * (
                 len(self._own.by_account) + len(self._subscriptions.accounts)
             )
             self._rebuild_rules()
-        account, place = state[CapState.ACCOUNT] & limits.ACCOUNT_ID_MAX, state[CapState.FEATURE]
-        self._assign(account, place, *self._first_rule(account, place, now_ns))
+        account, feature_index = state[CapState.ACCOUNT] & limits.ACCOUNT_ID_MAX, state[CapState.FEATURE]
+        self._assign(account, feature_index, *self._first_rule(account, feature_index, now_ns))
         self._assigned_ns = now_ns
 
     # ------------------------------------------------------------ takes
@@ -168,7 +175,7 @@ class Caps:
     def judge(
         self,
         account: int,
-        place: int,
+        feature_index: int,
         cost: int,
         over: int,
         time_ns: int,
@@ -187,7 +194,7 @@ class Caps:
             self._rebuild_rules()
         request = _pack_request(
             account,
-            place,
+            feature_index,
             min(cost, limits.VALUE_MAX),
             min(over, limits.VALUE_MAX),
             time_ns,
@@ -217,14 +224,14 @@ class Caps:
         """Undo the tentative counting of `judge`."""
         self.counts.roll_back(TENTATIVE)
 
-    def read(self, account: int, place: int, held: HeldCap, now_ns: int) -> tuple[int, int, int]:
+    def read(self, account: int, feature_index: int, held: EffectiveCap, now_ns: int) -> tuple[int, int, int]:
         """Return an account's count of a cap, the end of its window, and the start of the counts by value.
 
         The end is 0 if no window is open. A count by value that began before the returned start is out of
         date.
         """
-        rule, found = self.first_rule_of(place, [held]), np.zeros(3, np.int64)
-        core.read_cap(self.counts.native, self._tables.native, rule, account, place, now_ns, found)
+        rule, found = self.first_rule_of(feature_index, [held]), np.zeros(3, np.int64)
+        core.read_cap(self.counts.native, self._tables.native, rule, account, feature_index, now_ns, found)
         used, end_ns, since_ns = found.tolist()
         return used, end_ns, since_ns
 
@@ -270,24 +277,24 @@ class Caps:
         if state[CapState.CROSSINGS]:
             self._queue_alerts(offset, append_ns)
 
-    def first_rule_of(self, place: int, held: Sequence[HeldCap]) -> int:
+    def first_rule_of(self, feature_index: int, held: Sequence[EffectiveCap]) -> int:
         """Encode some caps of a feature as rules, and return the index of the first rule.
 
         The index is valid until the next event is counted or judged.
         """
         known = len(self._rules.held)
-        first = self._rules.first_rule(self._features[place], held)
+        first = self._rules.first_rule(self._features[feature_index], held)
         if len(self._rules.held) > known:
-            self.counts.use(**self._rules.arrays)
+            self.counts.set_fields(**self._rules.arrays)
         return first
 
-    def correct(self, first_rule: int, change: ChangedUse, offset: int, append_ns: int) -> None:
+    def correct(self, first_rule: int, change: CostChange, offset: int, append_ns: int) -> None:
         """Apply a change in an event's cost to each count whose running window includes the event.
 
         The counts are those of the set of rules that starts at `first_rule`.
         """
-        account, place, cost, time_ns, stored_ns, _, properties = change
-        request = _pack_request(account, place, cost, 0, time_ns, append_ns, False, False)
+        account, feature_index, cost, time_ns, stored_ns, _, properties = change
+        request = _pack_request(account, feature_index, cost, 0, time_ns, append_ns, False, False)
         while not core.correct_counts(
             self.counts.native,
             self._tables.native,
@@ -298,7 +305,7 @@ class Caps:
             stored_ns,
             offset,
         ):
-            self.counts.make_room()
+            self.counts.ensure_capacity()
 
     def erase(self, accounts: Sequence[int], offset: int) -> None:
         """End the counts of erased accounts, because their dimension values may be personal data."""
@@ -311,7 +318,7 @@ class Caps:
         )
         self.counts.sweep_soon()
         for account in accounts:
-            self.forget(account, self.places)
+            self.forget(account, self.feature_indexes)
 
     def _queue_alerts(self, offset: int, append_ns: int) -> None:
         """Queue an alert for each threshold that a count has reached."""
@@ -320,7 +327,7 @@ class Caps:
             counts.crossings[: counts.state[CapState.CROSSINGS]].tolist(),
             0,
         )
-        for rule, row, place, percent, used, amount, start_ns, end_ns in crossings:
+        for rule, row, feature_index, percent, used, amount, start_ns, end_ns in crossings:
             held, account, value = (
                 self._rules.held[rule],
                 int(counts.rows["account"][row]),
@@ -328,18 +335,18 @@ class Caps:
             )
             assert held is not None, "a rule has the threshold"
             label = self._own.add_label(
-                Label(offset, account, held.cap.code, value),
+                AlertLabel(offset, account, held.cap.code, value),
                 is_customers=held.source == "customer",
-                is_exact=self.is_exact,
+                has_v13_rules=self.has_v13_rules,
             )
-            tables.ready()
+            tables.with_capacity()
             tables.counters[LedgerCounters.PENDING_EVENTS] += 1
             tables.pending_events[-1] = (
                 offset,
                 account,
                 append_ns,
                 percent,
-                place,
+                feature_index,
                 CAP,
                 used,
                 amount,

@@ -40,18 +40,18 @@ _EFFECTIVE_CAPS_MAX: Final = limits.CAPS_MAX * (2 * limits.SUBSCRIPTIONS_MAX + 4
 _EVENT_COUNTS_MAX: Final = 2 * _EFFECTIVE_CAPS_MAX + limits.CAPS_MAX * limits.FEATURE_THRESHOLDS_MAX
 
 
-def kept(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
+def compacted(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
     """Return a compact copy of the counts in `rows`, and of their dimension values."""
     own, own_texts = np.empty(len(rows), COUNT), np.empty(len(texts), np.uint8)
     return own, own_texts[: core.copy_counts(counts, texts, rows, len(rows), own, own_texts)].copy()
 
 
-def stored(counts: Rows) -> Rows:
+def to_checkpoint(counts: Rows) -> Rows:
     """Return counts in their form for a checkpoint, which a replica of an earlier release may have to read."""
     return counts if counts["lo"].any() or counts["hi"].any() else with_fields(counts, _LEGACY_COUNT)
 
 
-def loaded(counts: Rows, texts: Bytes) -> Rows:
+def from_checkpoint(counts: Rows, texts: Bytes) -> Rows:
     """Return the counts of a checkpoint. Raises ValueError."""
     if counts.dtype not in {COUNT, _LEGACY_COUNT}:
         raise ValueError("the counts have other fields")
@@ -102,7 +102,7 @@ class Counts:
         self._count_at_sweep = len(counts)
         row = 0
         while row < len(counts):
-            self.make_room()
+            self.ensure_capacity()
             row = core.index_counts(self.native, row)
         self._native = None
 
@@ -138,7 +138,7 @@ class Counts:
             found = found[self.texts[starts[found] + at] == byte]
         return found
 
-    def use(self, **others: Any) -> None:
+    def set_fields(self, **others: Any) -> None:
         """Set fields of the core's `tm_caps` that other objects own, such as the rules."""
         self._extra_fields |= others
         self._native = None
@@ -162,7 +162,7 @@ class Counts:
             )
         return self._native
 
-    def make_room(self) -> None:
+    def ensure_capacity(self) -> None:
         """Ensure the capacity to count one more event. `crossings` doesn't grow."""
         state, self._native = self.state, None
         self._index.make_room()
@@ -230,19 +230,19 @@ class Counts:
             changes["row"] = is_kept.cumsum()[changes["row"]] - 1
             self._undo_log = np.concatenate([changes, np.zeros(2 * _EVENT_COUNTS_MAX, _UNDO_ENTRY)])
             self.state[CapState.CHANGES] = len(changes)
-            self.fill(*kept(self.rows, self.texts, np.flatnonzero(is_kept)))
+            self.fill(*compacted(self.rows, self.texts, np.flatnonzero(is_kept)))
 
-    def earlier(self, applied: int, last_ns: int) -> tuple[Rows, Bytes]:
+    def folded(self, folded_offset: int, last_ns: int) -> tuple[Rows, Bytes]:
         """Return the running counts and their dimension values as of the folded offset.
 
         `last_ns` is the append time of the last folded record.
         """
         changes, counts = self._undo_log[: self.state[CapState.CHANGES]], self.rows.copy()
-        changes = changes[changes["offset"] >= applied]
+        changes = changes[changes["offset"] >= folded_offset]
         rows, firsts = np.unique(changes["row"], return_index=True)
         for name in _TALLY_FIELDS:
             counts[name][rows] = changes[name][firsts]
-        return kept(
+        return compacted(
             counts,
             self.texts,
             np.flatnonzero((counts["end_ns"] > last_ns) & (counts["text"] != TEXT_ASSIGNED)),

@@ -26,7 +26,7 @@ OwnCaps = Mapping[int, list[OwnCap]]  # one account's own caps by feature uid; n
 _NONE: Final[OwnCaps] = {}
 
 
-class HeldCap(NamedTuple):
+class EffectiveCap(NamedTuple):
     """A cap that applies to an account, and where it comes from."""
 
     cap: Cap
@@ -35,7 +35,7 @@ class HeldCap(NamedTuple):
     month: PlanMonth | None = None  # set for a monthly cap that counts in a subscription's months
 
 
-class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AlertLabel(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The account, cap and dimension value that a cap's alert is about.
 
     A pending event has fixed fields, so it refers to the label by a number.
@@ -48,7 +48,7 @@ class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 # One account's labels for its customer's caps, the most recently used last. Never changed in place.
-CustomerLabels = Mapping[int, Label]
+CustomerLabels = Mapping[int, AlertLabel]
 _NO_LABELS: Final[CustomerLabels] = {}
 _CUSTOMER_BIT: Final = 1 << 62  # this bit marks the number of a customer's label
 _LEGACY_PARTS: Final = 2  # the fields of `_Stored` that releases before rules version 13 know
@@ -88,8 +88,8 @@ _REPLACED_PHASES_MAX: Final = 32  # in one account's history
 
 class _Stored(msgspec.Struct, array_like=True):
     own: dict[int, dict[int, list[OwnCap]]]
-    labels: dict[int, Label]
-    customer_labels: dict[int, dict[int, Label]] = {}
+    labels: dict[int, AlertLabel]
+    customer_labels: dict[int, dict[int, AlertLabel]] = {}
     histories: dict[int, CapHistory] = {}
 
 
@@ -100,7 +100,7 @@ class _UndoEntry(NamedTuple):
     account: int
     own: OwnCaps
     customer_labels: CustomerLabels
-    labels: dict[int, Label]  # only the labels that the record changed
+    labels: dict[int, AlertLabel]  # only the labels that the record changed
     history: CapHistory
 
 
@@ -204,7 +204,7 @@ class AccountCaps:
         )
         self._histories[account] = (*(one for one in recent if one not in dropped), entry)
 
-    def _save_for_undo(self, account: int, offset: int, labels: dict[int, Label] | None = None) -> None:
+    def _save_for_undo(self, account: int, offset: int, labels: dict[int, AlertLabel] | None = None) -> None:
         """Save an account's state in the undo log, before the record at `offset` changes it."""
         if labels or not self._undo_log or self._undo_log[-1][:2] != (offset, account):
             own, customer = (
@@ -222,7 +222,7 @@ class AccountCaps:
         if own := {key: one for key, one in {**former, uid: caps}.items() if one}:
             self.by_account[account] = own
 
-    def add_label(self, label: Label, *, is_customers: bool, is_exact: bool) -> int:
+    def add_label(self, label: AlertLabel, *, is_customers: bool, has_v13_rules: bool) -> int:
         """Store a label unless it is known, and return its number.
 
         Before rules version 13, two labels whose hashes collide share a number.
@@ -230,7 +230,7 @@ class AccountCaps:
         subject = msgspec.structs.astuple(label)[1:]
         digest = hashlib.blake2b(msgspec.msgpack.encode(subject), digest_size=8).digest()
         number = int.from_bytes(digest, "little") >> 2 or 1
-        if not is_exact:
+        if not has_v13_rules:
             self._labels.setdefault(number, label)
             return number
         labels = dict(self._customer_labels.get(label.account, _NO_LABELS)) if is_customers else self._labels
@@ -245,11 +245,11 @@ class AccountCaps:
             self._customer_labels[label.account] = labels
         return flag | number
 
-    def label(self, account: int, number: int) -> Label | None:
+    def label(self, account: int, number: int) -> AlertLabel | None:
         """Return the label to which an account's alert refers by number."""
         if not number & _CUSTOMER_BIT:
             return self._labels.get(number)
-        return self._customer_labels.get(account, _NO_LABELS).get(number) or Label(
+        return self._customer_labels.get(account, _NO_LABELS).get(number) or AlertLabel(
             0, account, _EVICTED_CAP_CODE, None
         )
 
@@ -270,30 +270,32 @@ class AccountCaps:
             self._undo_log = [one for one in self._undo_log if one.offset >= end_offset]
 
     def _folded_state(
-        self, applied: int
-    ) -> tuple[dict[int, OwnCaps], dict[int, Label], dict[int, CustomerLabels], dict[int, CapHistory]]:
+        self, folded_offset: int
+    ) -> tuple[dict[int, OwnCaps], dict[int, AlertLabel], dict[int, CustomerLabels], dict[int, CapHistory]]:
         histories = dict(self._histories)
         own, labels, customer = dict(self.by_account), dict(self._labels), dict(self._customer_labels)
         for former in reversed(self._undo_log):
-            if former.offset >= applied:
+            if former.offset >= folded_offset:
                 own[former.account], customer[former.account] = former.own, former.customer_labels
                 labels |= former.labels
                 histories[former.account] = former.history
         return (
             {account: own[account] for account in sorted(own) if own[account]},
-            {number: one for number, one in labels.items() if one.offset < applied},
+            {number: one for number, one in labels.items() if one.offset < folded_offset},
             {account: customer[account] for account in sorted(customer) if customer[account]},
             {account: histories[account] for account in sorted(histories) if histories[account]},
         )
 
-    def roll_back(self, applied: int) -> None:
+    def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
-        self.by_account, self._labels, self._customer_labels, self._histories = self._folded_state(applied)
-        self._undo_log = [one for one in self._undo_log if one.offset < applied]
+        self.by_account, self._labels, self._customer_labels, self._histories = self._folded_state(
+            folded_offset
+        )
+        self._undo_log = [one for one in self._undo_log if one.offset < folded_offset]
 
-    def encode(self, applied: int, keeps: Callable[[int], bool] = lambda _: True) -> bytes:
+    def encode(self, folded_offset: int, keeps: Callable[[int], bool] = lambda _: True) -> bytes:
         """Serialise the state as of the folded offset; b"" if it is empty. `keeps` filters accounts."""
-        own, labels, customer, histories = self._folded_state(applied)
+        own, labels, customer, histories = self._folded_state(folded_offset)
         parts = [
             {account: caps for account, caps in own.items() if keeps(account)},
             {number: one for number, one in labels.items() if keeps(one.account)},
@@ -310,7 +312,7 @@ def _without_amounts(own: OwnCap) -> OwnCap:
     return msgspec.structs.replace(own, cap=cap)
 
 
-def _without_values(labels: Mapping[int, Label]) -> dict[int, Label]:
+def _without_values(labels: Mapping[int, AlertLabel]) -> dict[int, AlertLabel]:
     return {number: msgspec.structs.replace(one, value=None) for number, one in labels.items()}
 
 
@@ -322,7 +324,7 @@ def caps_of(
     account: int,
     now_ns: int,
     timelines: Timelines | None = None,
-) -> tuple[list[HeldCap], int]:
+) -> tuple[list[EffectiveCap], int]:
     """Return the caps of a feature that apply to an account, and the earliest time at which they may change.
 
     Among caps with the same code, a later source in this list wins: the feature, the base plan, an add-on,
@@ -332,19 +334,19 @@ def caps_of(
     The account -1 has no state of its own. `timelines` are used in place of the account's current timelines.
     """
     timelines = subscriptions.of(account) if timelines is None else timelines
-    found = {(False, cap.code): HeldCap(cap, "feature") for cap in record.feature.caps}
+    found = {(False, cap.code): EffectiveCap(cap, "feature") for cap in record.feature.caps}
     for cap, timeline in _plan_caps(record, subscriptions.plans, timelines, now_ns):
         month = None
         if timeline and _follows_plan(cap):
             month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
-        found[False, cap.code] = HeldCap(_named(cap, found.get((False, cap.code))), "plan", month=month)
+        found[False, cap.code] = EffectiveCap(_named(cap, found.get((False, cap.code))), "plan", month=month)
     months = {key: one.month for key, one in found.items() if one.month}
     running = [one for one in own if not 0 < one.expires_ns <= now_ns]
     for one in sorted(running, key=lambda one: one.expires_ns > 0):
         key = one.by_customer, one.cap.code
         month = months.get(key) if _follows_plan(one.cap) else None
         cap = _named(one.cap, found.get(key))
-        found[key] = HeldCap(cap, "customer" if one.by_customer else "account", one.expires_ns, month)
+        found[key] = EffectiveCap(cap, "customer" if one.by_customer else "account", one.expires_ns, month)
     coming = [phases_from(one, now_ns) for one in timelines.values()]
     changes = [
         *(phase.start_ns for phases in coming for phase in phases[:2]),
@@ -359,7 +361,7 @@ def caps_of(
     )
 
 
-def _named(cap: Cap, replaced: HeldCap | None) -> Cap:
+def _named(cap: Cap, replaced: EffectiveCap | None) -> Cap:
     """Return a cap with the name of the cap that it replaces, unless it has a name of its own."""
     if cap.name or replaced is None or not replaced.cap.name:
         return cap

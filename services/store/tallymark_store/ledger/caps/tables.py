@@ -17,7 +17,7 @@ from tallymark_protocol.definitions.caps import shape_checksum, shape_of, window
 from tallymark_protocol.definitions.features import UNLIMITED, FeatureRecord
 from tallymark_protocol.model import Cap
 from tallymark_store.fold.tables.growing_arrays import Arena
-from tallymark_store.ledger.caps.sources import HeldCap
+from tallymark_store.ledger.caps.sources import EffectiveCap
 from tallymark_store.ledger.rules.cap_months import PlanMonth
 
 _WINDOWS: Final = ("clock", "day", "week", "month", "first_use", "plan_month")  # in the order of the core
@@ -87,10 +87,10 @@ class CapRules:
         size: the approximate size of all sets in bytes.
     """
 
-    def __init__(self, *, is_exact: bool) -> None:
-        self.held: list[HeldCap | None] = []
+    def __init__(self, *, has_v13_rules: bool) -> None:
+        self.held: list[EffectiveCap | None] = []
         self.size = 0
-        self._is_exact = is_exact
+        self._has_v13_rules = has_v13_rules
         # By feature uid and serialised cap, the index in `_encoded`.
         self._numbers: dict[tuple[int, bytes], int] = {}
         self._encoded: list[_Encoded] = []
@@ -112,7 +112,7 @@ class CapRules:
         }
         return {name: table.arena.array for name, table in tables.items()}
 
-    def first_rule(self, record: FeatureRecord, held: Sequence[HeldCap]) -> int:
+    def first_rule(self, record: FeatureRecord, held: Sequence[EffectiveCap]) -> int:
         """Return the index of the first rule of a set of caps. Encoding a new set may reallocate `arrays`."""
         key = tuple(
             _Rule(self._encoded_index(record, one.cap), one.source == "customer", one.month) for one in held
@@ -123,7 +123,7 @@ class CapRules:
             rows = [self._row_of(one, is_shared=self._shape_of(one) in shared) for one in ordered]
             self._sets[key] = self._rules.add([*rows, [0] * layouts.Cap.WORDS])[0]
             self.held += [
-                HeldCap(self._encoded[one.number].cap, "customer" if one.is_customers else "account")
+                EffectiveCap(self._encoded[one.number].cap, "customer" if one.is_customers else "account")
                 for one in ordered
             ]
             self.held.append(None)
@@ -148,8 +148,8 @@ class CapRules:
 
         The stricter limits for customers don't apply to a count that a cap from another source uses too.
         """
-        alerts_max = limits.CUSTOMER_ALERTS_MAX if is_customers and self._is_exact else 0
-        if is_shared or not self._is_exact:
+        alerts_max = limits.CUSTOMER_ALERTS_MAX if is_customers and self._has_v13_rules else 0
+        if is_shared or not self._has_v13_rules:
             return limits.CAP_VALUES_MAX, 0, alerts_max
         return limits.CUSTOMER_VALUES_MAX, limits.CUSTOMER_VALUE_BYTES, alerts_max
 
@@ -161,7 +161,7 @@ class CapRules:
             self._encoded.append(
                 _Encoded(
                     cap,
-                    shape if self._is_exact else Shape(shape.checksum),
+                    shape if self._has_v13_rules else Shape(shape.checksum),
                     _WINDOWS.index(window_of_cap(cap).kind),
                     self._fields_of(record, cap),
                 )

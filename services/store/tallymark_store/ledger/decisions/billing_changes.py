@@ -99,12 +99,12 @@ def billing_change(
 
 def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
     """Return the code of a feature that an account used in a month that ends after `since_ns`, or ""."""
-    for place, record in enumerate(ledger.features):
-        first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
+    for feature_index, record in enumerate(ledger.features):
+        first = -1 if record.deleted else next(ledger.tables.chain(account, feature_index), -1)
         if first < 0:
             continue
         ends = [end_ns for _, end_ns, *_ in ledger.months_of(first)]
-        if max([ledger.shed.of(account, place).point.time_ns, *ends]) > max(since_ns, 0):
+        if max([ledger.shed.of(account, feature_index).point.time_ns, *ends]) > max(since_ns, 0):
             return record.feature.code
     return ""
 

@@ -11,18 +11,18 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import CapSet
 from tallymark_protocol.model import Cap
 from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.caps.sources import HeldCap, caps_of
+from tallymark_store.ledger.caps.sources import EffectiveCap, caps_of
 from tallymark_store.ledger.records import OwnCap, SetCaps
 
 
-def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps | None:
+def cap_change(ledger: Ledger, call: CapSet, feature_index: int, now_ns: int) -> SetCaps | None:
     """Return the record for a call that sets or removes a cap; None if the call changes nothing.
 
     A temporary cap hides the permanent cap with the same code until it expires. A permanent cap replaces
     both. A removal removes both, or with `expires_ns` only the temporary cap. A cap without a name keeps the
     name of the cap that it replaces. Raises InvalidRequestError.
     """
-    record = ledger.features[place]
+    record = ledger.features[feature_index]
     if record.tracking_uids is None:
         raise InvalidRequestError(
             f"the feature {call.feature!r} has no usage to cap: no metric draws on it, or it must be updated "
@@ -61,7 +61,7 @@ def cap_change(ledger: Ledger, call: CapSet, place: int, now_ns: int) -> SetCaps
     return None if new == old else SetCaps(call.account_id, record.uid, new)
 
 
-def _check_removal(call: CapSet, others: list[HeldCap]) -> None:
+def _check_removal(call: CapSet, others: list[EffectiveCap]) -> None:
     """Refuse a removal that matched no cap of the caller, if it names a cap that stays in effect."""
     named = next((one for one in others if one.cap.code == call.code), None)
     # The second case asks to remove a temporary cap that has already expired.

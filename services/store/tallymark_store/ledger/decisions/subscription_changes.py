@@ -48,7 +48,7 @@ from tallymark_store.ledger.rules.facts import (
     Start,
     Withdrawal,
 )
-from tallymark_store.ledger.rules.legacy_timelines import as_earlier, facts_of
+from tallymark_store.ledger.rules.legacy_timelines import as_legacy, facts_of
 from tallymark_store.ledger.rules.phases import (
     NO_PLAN,
     Phase,
@@ -418,7 +418,7 @@ class Schedule:
                 "some"
             )
         derivation.run_until(TIME_END_NS)
-        timeline = derivation.phases if self.has_terms else as_earlier(derivation.phases, [*known, *new])
+        timeline = derivation.phases if self.has_terms else as_legacy(derivation.phases, [*known, *new])
         same = _common_length(old, timeline)
         if same == len(old) == len(timeline):
             is_scheduled = any(one not in before for one in after) or any(one not in after for one in before)
@@ -457,13 +457,15 @@ class Schedule:
 
     def _default_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
         """Return the default allowance at `time_ns`; None if there is none, or another group's plan replaces it."""
-        place = self._ledger.place_of(uid)
+        feature_index = self._ledger.feature_index_of(uid)
         is_replaced = any(
             replaces_default(phase_at(one, time_ns - 1) or NO_PLAN, self._plans, uid) for one in others
         )
-        if is_replaced or place not in self._ledger.versions.beginnings:
+        if is_replaced or feature_index not in self._ledger.versions.recount_starts:
             return None
-        amount, every, overage_max = DefaultAllowance.of(self._ledger.versions.allowance_at(place, time_ns))
+        amount, every, overage_max = DefaultAllowance.of(
+            self._ledger.versions.allowance_at(feature_index, time_ns)
+        )
         return None if amount == NOTHING else Included(every, amount, overage_max, None, None)
 
 

@@ -14,10 +14,10 @@ from tallymark_store.ledger.storage.arrays import Bytes, Ints
 _ALWAYS_NS: Final = -(2**63)
 
 
-class Drawing(NamedTuple):
+class MetricDraw(NamedTuple):
     """Which feature a metric's events draw on, and at what rate."""
 
-    place: int
+    feature_index: int
     draw: Draw
     counts: bool  # True: each event costs the rate. False: it costs the rate times its value.
 
@@ -27,7 +27,7 @@ class SlotDraws(NamedTuple):
 
     # In time order: since when, the feature's index, and the draw.
     rates: Sequence[tuple[int, int, Draw | None]]
-    counts: bool  # see `Drawing.counts`
+    counts: bool  # see `MetricDraw.counts`
     source: int = 0  # the source of the slot's usage rows: 0 for a metric, the slot plus one for a load
     is_staged: bool = False  # whether the slot is a load that doesn't count at present
 
@@ -68,8 +68,8 @@ def draw_tables(slots: Mapping[int, SlotDraws], metric_count: int) -> DrawTables
         return encoded[id(draw)]
 
     for slot, (rates, counts, source, is_staged) in slots.items():
-        for number, (since_ns, place, draw) in enumerate(rates):
-            rule = nothing if draw is None else (place, draw.rate_of({}), counts, *encode_rates(draw))
+        for number, (since_ns, feature_index, draw) in enumerate(rates):
+            rule = nothing if draw is None else (feature_index, draw.rate_of({}), counts, *encode_rates(draw))
             if number:
                 draws.append(draws[slot])
             draws[slot] = (*rule, since_ns if number else _ALWAYS_NS, len(draws) - 1, source, is_staged)

@@ -19,7 +19,7 @@ from tallymark_store.ledger.grants.windows import NOTHING, DefaultAllowance, Gra
 from tallymark_store.ledger.storage.arrays import Ints
 
 
-def marks_of(record: FeatureRecord) -> int:
+def thresholds_hash(record: FeatureRecord) -> int:
     """Return a 32-bit hash of a feature's alert thresholds and default allowance; 0 without thresholds."""
     feature = record.feature
     if record.deleted or not feature.has_marks:
@@ -47,19 +47,19 @@ class FeatureRows:
             if record.tracking_uids is None:
                 continue
             fields = [Feature.TRACKS_USAGE, Feature.RULE, Feature.OVERAGE_MAX, Feature.THRESHOLDS_HASH]
-            row[fields] = 1, default.rule, default.overage_max, marks_of(record)
+            row[fields] = 1, default.rule, default.overage_max, thresholds_hash(record)
             percents, belows = (
                 sorted(record.feature.alert_at_percent),
                 sorted(record.feature.alert_below, reverse=True),
             )
             row[Feature.PERCENTS : Feature.PERCENTS + len(percents)] = percents
             row[Feature.BELOWS : Feature.BELOWS + len(belows)] = belows
-        for place, beginning in versions.beginnings.items():
-            changed_ns = max(beginning.append_ns, versions.allowances(place)[-1][0])
+        for feature_index, recount_start in versions.recount_starts.items():
+            changed_ns = max(recount_start.append_ns, versions.allowances(feature_index)[-1][0])
             if terms_ns != NEVER:  # usage rows end at the instant from which overage is withheld
                 changed_ns = max(changed_ns, terms_ns)
             fields = [Feature.IS_RECOUNTED, Feature.CHANGED_NS, Feature.WITHHOLDS_NS]
-            self.array[place, fields] = 1, changed_ns, terms_ns
+            self.array[feature_index, fields] = 1, changed_ns, terms_ns
 
     def move_to(self, now_ns: int) -> None:
         """Set each row's default window and calendar month to those that contain `now_ns`."""

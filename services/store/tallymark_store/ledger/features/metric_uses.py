@@ -14,24 +14,24 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.metrics.parts import for_account
 from tallymark_store.fold.reads.cell_stats import aggregation
-from tallymark_store.ledger.features.draw_tables import Drawing, SlotDraws
+from tallymark_store.ledger.features.draw_tables import MetricDraw, SlotDraws
 from tallymark_store.ledger.features.versions import Versions
 from tallymark_store.ledger.storage.arrays import Ints
 
 _CACHED_PAYLOADS_MAX: Final = 1_024  # sets of metrics whose `PayloadEffects` are cached
 
 
-class Uses(NamedTuple):
+class PayloadEffects(NamedTuple):
     """What the events of a payload's metrics do to the ledger."""
 
     draws: bool  # some events draw on features
-    gives_back: bool  # some events void events that drew on a feature
+    has_voids: bool  # some events void events that drew on a feature
     has_grants: bool  # some events create or change grants or reservations
-    posts: bool  # some events are overage or alerts that the leader wrote
+    has_pending_events: bool  # some events are overage or alerts that the leader wrote
     is_complete: bool  # every metric draws on a feature, or holds a feature's grants
 
 
-class Sources(NamedTuple):
+class Loads(NamedTuple):
     """The loads of the metrics that draw on recounted features, each by its source: its slot plus one."""
 
     applied: frozenset[int] = frozenset()
@@ -47,7 +47,7 @@ class Sources(NamedTuple):
         return for_account(part, partial(months.open_since, record.schema, record.zone)).spans
 
 
-class MetricUses:
+class FeatureMetrics:
     """Maps a partition's metrics, by slot, to the features that they affect.
 
     Attributes:
@@ -61,14 +61,14 @@ class MetricUses:
 
     def __init__(self) -> None:
         self.schema_changes = -1
-        self.drawing: dict[int, Drawing] = {}
+        self.drawing: dict[int, MetricDraw] = {}
         self.draws: dict[int, SlotDraws] = {}
-        self.sources = Sources()
-        self.holders: dict[int, int] = {}
+        self.loads = Loads()
+        self.grant_metrics: dict[int, int] = {}
         self.voids: dict[int, int] = {}
-        self._effects_cache: dict[bytes, Uses] = {}
+        self._effects_cache: dict[bytes, PayloadEffects] = {}
 
-    def learn(
+    def rebuild(
         self,
         features: list[FeatureRecord],
         all_versions: list[FeatureRecord],
@@ -77,15 +77,17 @@ class MetricUses:
     ) -> None:
         """Rebuild the maps from the features and the metrics."""
         self.schema_changes = schemas.changes
-        self.drawing, self.holders, self._effects_cache = {}, {}, {}
-        for place, record in enumerate(features):
+        self.drawing, self.grant_metrics, self._effects_cache = {}, {}, {}
+        for feature_index, record in enumerate(features):
             if record.deleted:
                 continue
             if (slot := schemas.slot_of_uid(record.uid)) >= 0:
-                self.holders[slot] = place
+                self.grant_metrics[slot] = feature_index
             for uid, draw in zip(record.metrics, record.feature.draws, strict=True):
                 if (slot := schemas.slot_of_uid(uid)) >= 0:
-                    self.drawing[slot] = Drawing(place, draw, not aggregation(schemas, slot).has_values)
+                    self.drawing[slot] = MetricDraw(
+                        feature_index, draw, not aggregation(schemas, slot).has_values
+                    )
         ever_drawing = {schemas.slot_of_uid(uid) for record in all_versions for uid in record.metrics}
         self.voids = {
             one.slot: slot
@@ -97,9 +99,9 @@ class MetricUses:
 
     def _rebuild_draws(self, versions: Versions, schemas: SchemaTable) -> None:
         self.draws = {
-            slot: SlotDraws([(0, place, draw)], counts)
-            for slot, (place, draw, counts) in self.drawing.items()
-            if place not in versions.beginnings
+            slot: SlotDraws([(0, feature_index, draw)], counts)
+            for slot, (feature_index, draw, counts) in self.drawing.items()
+            if feature_index not in versions.recount_starts
         }
         applied, deleted, in_part = set(), set(), {}
         for uid, rates in versions.rates.items():
@@ -116,20 +118,22 @@ class MetricUses:
                     applied.add(load + 1)
                 elif schemas.record(load).deleted and load + 1 not in in_part:
                     deleted.add(load + 1)
-        self.sources = Sources(frozenset(applied), frozenset(deleted), in_part)
+        self.loads = Loads(frozenset(applied), frozenset(deleted), in_part)
 
-    def of_payload(self, schemas: SchemaTable, slots: Ints) -> Uses:
+    def of_payload(self, schemas: SchemaTable, slots: Ints) -> PayloadEffects:
         """Return what the events of a payload's metrics do to the ledger."""
         key = slots.tobytes()
         found = self._effects_cache.get(key)
         if found is None:
             known = [slot for slot in slots.tolist() if slot >= 0]
-            found = Uses(
+            found = PayloadEffects(
                 draws=not self.draws.keys().isdisjoint(known),
-                gives_back=not self.voids.keys().isdisjoint(known),
-                has_grants=not self.holders.keys().isdisjoint(known),
-                posts=any(map(schemas.role_of, known)),
-                is_complete=all(slot in self.drawing or slot in self.holders for slot in slots.tolist()),
+                has_voids=not self.voids.keys().isdisjoint(known),
+                has_grants=not self.grant_metrics.keys().isdisjoint(known),
+                has_pending_events=any(map(schemas.role_of, known)),
+                is_complete=all(
+                    slot in self.drawing or slot in self.grant_metrics for slot in slots.tolist()
+                ),
             )
             if len(self._effects_cache) >= _CACHED_PAYLOADS_MAX:
                 self._effects_cache.clear()

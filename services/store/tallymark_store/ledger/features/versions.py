@@ -22,7 +22,7 @@ from tallymark_store.ledger.updates.legacy_refunds import cost_at
 ALWAYS_NS: Final = -1  # the `since_ns` of a first version, which applies to all earlier events too
 # The **source** of a usage row says where its events come from. This value stands for a metric's own events.
 # The source of a load is its slot plus one.
-OWN: Final = 0
+OWN_EVENTS: Final = 0
 # The source of events from before usage tracking, which drew on grants but count in no month.
 BEFORE_TRACKING: Final = 2**32 - 1
 
@@ -31,26 +31,26 @@ BEFORE_TRACKING: Final = 2**32 - 1
 UNMEASURED: Final = 2**32 - 2
 
 
-class Beginning(NamedTuple):
+class RecountStart(NamedTuple):
     """The log record from which on a feature is recounted."""
 
     offset: int
     append_ns: int
-    has_opening: bool
+    has_opening_balance: bool
 
 
 class Rate(NamedTuple):
     """How a metric's events draw on a feature, from an event time on."""
 
     since_ns: int
-    place: int  # -1: the events draw on no feature
+    feature_index: int  # -1: the events draw on no feature
     draw: Draw | None = None
 
 
 class Charge(NamedTuple):
     """What a stored event costs, and in which usage row it counts."""
 
-    place: int
+    feature_index: int
     source: int
     time_ns: int  # the earlier of the event time and the append time
     cost: int
@@ -127,56 +127,58 @@ class Versions:
         self,
         log: Sequence[tuple[int, FeatureRecord]] = (),
         times: Mapping[int, int] = {},
-        beginnings: Mapping[int, Beginning] = {},
+        recount_starts: Mapping[int, RecountStart] = {},
     ) -> None:
         self._log = list(log)
         self.default_plans = _default_plans(log, times)
         newest = {record.uid: record for _, record in log}
-        self._places = {uid: place for place, uid in enumerate(newest)}
-        self.beginnings = {
-            self._places[uid]: one for uid, one in beginnings.items() if not newest[uid].deleted
+        self._feature_indexes = {uid: feature_index for feature_index, uid in enumerate(newest)}
+        self.recount_starts = {
+            self._feature_indexes[uid]: one for uid, one in recount_starts.items() if not newest[uid].deleted
         }
         self.rates: dict[int, list[Rate]] = {}
         # By feature index, the result of `allowances`.
         self._records: dict[int, list[tuple[int, FeatureRecord]]] = {}
         for offset, record in log:
-            place = self._places[record.uid]
-            if place in self.beginnings and offset <= self.beginnings[place].offset:
-                self._records[place] = [(ALWAYS_NS, record)]
+            feature_index = self._feature_indexes[record.uid]
+            if feature_index in self.recount_starts and offset <= self.recount_starts[feature_index].offset:
+                self._records[feature_index] = [(ALWAYS_NS, record)]
         later = [
-            (offset, place, times[offset], record)
+            (offset, feature_index, times[offset], record)
             for offset, record in log
-            if (place := self._places[record.uid]) in self.beginnings
-            and offset > self.beginnings[place].offset
+            if (feature_index := self._feature_indexes[record.uid]) in self.recount_starts
+            and offset > self.recount_starts[feature_index].offset
         ]
         firsts = [
-            (one.offset, place, ALWAYS_NS, self._records[place][0][1])
-            for place, one in self.beginnings.items()
+            (one.offset, feature_index, ALWAYS_NS, self._records[feature_index][0][1])
+            for feature_index, one in self.recount_starts.items()
         ]
-        for _, place, since_ns, record in sorted([*firsts, *later], key=lambda change: change[:2]):
-            self._add_rates(place, since_ns, record)
-            if record.default != self._records[place][-1][1].default:
-                self._records[place].append((since_ns, record))
+        for _, feature_index, since_ns, record in sorted([*firsts, *later], key=lambda change: change[:2]):
+            self._add_rates(feature_index, since_ns, record)
+            if record.default != self._records[feature_index][-1][1].default:
+                self._records[feature_index].append((since_ns, record))
 
-    def _add_rates(self, place: int, since_ns: int, record: FeatureRecord) -> None:
+    def _add_rates(self, feature_index: int, since_ns: int, record: FeatureRecord) -> None:
         draws = dict(zip(record.metrics, record.feature.draws, strict=True))
         for uid, rates in self.rates.items():
-            if rates[-1].place == place and uid not in draws:
+            if rates[-1].feature_index == feature_index and uid not in draws:
                 rates.append(Rate(since_ns, -1))
         for uid, draw in draws.items():
             rates = self.rates.setdefault(uid, [Rate(ALWAYS_NS, -1)])
-            if since_ns == ALWAYS_NS and len(rates) == 1 and rates[0].place < 0:
-                rates[0] = Rate(ALWAYS_NS, place, draw)
+            if since_ns == ALWAYS_NS and len(rates) == 1 and rates[0].feature_index < 0:
+                rates[0] = Rate(ALWAYS_NS, feature_index, draw)
             # Events from before this feature was recounted stay with the feature that they drew on.
-            elif rates[-1][1:] != (place, draw):
-                rates.append(Rate(max(since_ns, self.beginnings[place].append_ns), place, draw))
+            elif rates[-1][1:] != (feature_index, draw):
+                rates.append(
+                    Rate(max(since_ns, self.recount_starts[feature_index].append_ns), feature_index, draw)
+                )
 
     def rate_at(self, metric_uid: int, time_ns: int) -> Rate:
         """Return the rate that applies to a metric's events at an event time."""
         rates = self.rates.get(metric_uid, ())
         return next((rate for rate in reversed(rates) if rate.since_ns <= time_ns), Rate(ALWAYS_NS, -1))
 
-    def prices(self, metric_uid: int) -> dict[str, list[str]]:
+    def rated_values(self, metric_uid: int) -> dict[str, list[str]]:
         """Return, by dimension, the values for which a metric has ever had a special rate."""
         found: dict[str, list[str]] = {}
         for _, record in self._log:
@@ -191,21 +193,27 @@ class Versions:
             offset for offset, _ in self._log
         ]
 
-    def allowances(self, place: int) -> list[tuple[int, FeatureRecord]]:
+    def allowances(self, feature_index: int) -> list[tuple[int, FeatureRecord]]:
         """Return the versions of a feature that changed its default allowance, each with its start."""
-        return self._records[place]
+        return self._records[feature_index]
 
-    def with_default(self, place: int, since_ns: int, record: FeatureRecord) -> Versions:
+    def with_default(self, feature_index: int, since_ns: int, record: FeatureRecord) -> Versions:
         """Return a copy in which a feature has existed, with `record`'s default allowance, since `since_ns`."""
-        found, earlier = copy.copy(self), [one for one in self._records[place] if one[0] < since_ns]
-        found._records = {**self._records, place: [*earlier, (since_ns, record)]}
-        if since_ns < (beginning := self.beginnings[place]).append_ns and not beginning.has_opening:
-            found.beginnings = {**self.beginnings, place: beginning._replace(append_ns=since_ns)}
+        found, earlier = copy.copy(self), [one for one in self._records[feature_index] if one[0] < since_ns]
+        found._records = {**self._records, feature_index: [*earlier, (since_ns, record)]}
+        if (
+            since_ns < (recount_start := self.recount_starts[feature_index]).append_ns
+            and not recount_start.has_opening_balance
+        ):
+            found.recount_starts = {
+                **self.recount_starts,
+                feature_index: recount_start._replace(append_ns=since_ns),
+            }
         return found
 
-    def allowance_at(self, place: int, time_ns: int) -> FeatureRecord:
+    def allowance_at(self, feature_index: int, time_ns: int) -> FeatureRecord:
         """Return the version of a feature whose default allowance applied at `time_ns`."""
-        records = self._records[place]
+        records = self._records[feature_index]
         return records[bisect_right(records, time_ns, key=lambda entry: entry[0]) - 1][1]
 
     def charge_of(self, usage: Usage) -> Charge | None:
@@ -214,28 +222,30 @@ class Versions:
         earlier = self._legacy_charge(usage, time_ns)
         if earlier is not None:
             # before rules version 12, loads drew on no feature
-            return earlier if usage.source == OWN else None
-        _, place, draw = self.rate_at(usage.metric_uid, time_ns)
+            return earlier if usage.source == OWN_EVENTS else None
+        _, feature_index, draw = self.rate_at(usage.metric_uid, time_ns)
         cost = 0 if draw is None else event_cost(draw, usage.value, usage.properties, counts=False)
         if cost <= 0:
             return None
-        precedes = usage.offset < self.beginnings[place].offset
-        if precedes and self.beginnings[place].has_opening:
+        precedes = usage.offset < self.recount_starts[feature_index].offset
+        if precedes and self.recount_starts[feature_index].has_opening_balance:
             return None
-        return Charge(place, usage.source, time_ns, min(cost, limits.VALUE_MAX), precedes)
+        return Charge(feature_index, usage.source, time_ns, min(cost, limits.VALUE_MAX), precedes)
 
     def _legacy_charge(self, usage: Usage, time_ns: int) -> Charge | None:
         """Return the charge of an event that is part of an opening balance; None for any other event.
 
         Such an event was charged at the rate that applied when it was stored.
         """
-        if not any(one.has_opening and usage.offset < one.offset for one in self.beginnings.values()):
+        if not any(
+            one.has_opening_balance and usage.offset < one.offset for one in self.recount_starts.values()
+        ):
             return None
         cost = cost_at(usage.offset, usage.metric_uid, usage.value, usage.properties, self._log, counts=False)
-        beginning = None if cost is None else self.beginnings.get(self._places[cost.uid])
-        if cost is None or beginning is None or usage.offset >= beginning.offset:
+        recount_start = None if cost is None else self.recount_starts.get(self._feature_indexes[cost.uid])
+        if cost is None or recount_start is None or usage.offset >= recount_start.offset:
             return None
-        place, amount = self._places[cost.uid], min(cost.amount, limits.VALUE_MAX)
+        feature_index, amount = self._feature_indexes[cost.uid], min(cost.amount, limits.VALUE_MAX)
         if cost.tracks_usage:
-            return Charge(place, OWN, time_ns, amount, False)
-        return Charge(place, BEFORE_TRACKING, usage.stored_ns, amount, False)
+            return Charge(feature_index, OWN_EVENTS, time_ns, amount, False)
+        return Charge(feature_index, BEFORE_TRACKING, usage.stored_ns, amount, False)

@@ -12,7 +12,7 @@ from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED, re
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Window
-from tallymark_store.ledger.storage.tables import UNUSED, WHOLE_GRANT, Row
+from tallymark_store.ledger.storage.tables import UNUSED_OFFSET, WHOLE_GRANT, Row
 
 
 class Balance(NamedTuple):
@@ -37,7 +37,7 @@ PRESENT: Final = 1  # the running windows of the grants that are in force
 PAST: Final = 2  # ended windows and expired grants, on which only late events draw
 
 
-class Standing(NamedTuple):
+class FeatureBalance(NamedTuple):
     """What an account has left of a feature for one event, summed over the grants in force."""
 
     left: int  # may be UNLIMITED; NOTHING if no grant and no default allowance is in force
@@ -45,11 +45,11 @@ class Standing(NamedTuple):
     over: int  # the overage so far
     overage_max: int  # the overage that takes may cause; may be UNLIMITED
     held: int = 0  # how much of these grants is held by reservations
-    reach: int = PRESENT  # the amounts on which the event can draw: PRESENT, PAST, or both
+    draws_on: int = PRESENT  # the amounts on which the event can draw: PRESENT, PAST, or both
     reserved: int = 0  # all reservations that count towards caps, including those on ended amounts
 
 
-def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
+def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
     """Return the balance of each of an account's grants at `now_ns`, which is not before the last record."""
     rows = list(grants)
     if all(grant["every"] != EVERY_DEFAULT for grant in rows):
@@ -58,7 +58,7 @@ def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> li
     found = []
     for grant in rows:
         is_default = grant["every"] == EVERY_DEFAULT
-        if (is_default and windows.default.amount == NOTHING) or grant["offset"] == UNUSED:
+        if (is_default and windows.default.amount == NOTHING) or grant["offset"] == UNUSED_OFFSET:
             continue
         (period, amount, used, beyond, plan), past = windows.latest(grant, now_ns)
         overage_max = int(grant["overage_max"]) if plan is None else plan.overage_max
@@ -95,7 +95,9 @@ def balances_in_force(found: list[Balance], now_ns: int) -> list[Balance]:
     return granted + [one for one in found if one.every == EVERY_DEFAULT]
 
 
-def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, tracks_usage: bool) -> Standing:
+def feature_balance_of(
+    found: list[Balance], now_ns: int, time_ns: int, *, tracks_usage: bool
+) -> FeatureBalance:
     """Sum up the balances of an account's grants for an event at `time_ns`.
 
     The core's `tm_read_balance` is the fast path. This function also handles ended windows and late events.
@@ -103,7 +105,7 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, tracks_usage
     running = balances_in_force(found, now_ns)
     ends = [one.window.end_ns for one in running if one.window.end_ns < one.expires_ns]
     in_force = balances_in_force(found, min(time_ns, now_ns)) if tracks_usage else running
-    lefts, overage_maxima, over, reach = [], [], 0, 0
+    lefts, overage_maxima, over, draws_on = [], [], 0, 0
     for one in in_force:
         window = (
             Window(one.window, one.amount, one.used, one.beyond)
@@ -117,23 +119,23 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, tracks_usage
             if window is one.past and one.carried and UNLIMITED not in {one.amount, window.amount}:
                 # The window's remainder has rolled over, and may have been used since.
                 lefts[-1] = min(lefts[-1], max(one.amount - one.used, 0))
-                reach |= PAST | PRESENT
+                draws_on |= PAST | PRESENT
             elif window is one.past or one not in running:
-                reach |= PAST
+                draws_on |= PAST
             elif lefts[-1] or one.overage_max:
-                reach |= PRESENT
+                draws_on |= PRESENT
         # The row no longer has the event's window, so assume that nothing is left unless the grant is
         # unlimited.
         elif tracks_usage:
             lefts.append(min(one.amount, 0))
             overage_maxima.append(min(one.overage_max, 0))
     left = _sum_amounts(lefts) if in_force else NOTHING
-    return Standing(
+    return FeatureBalance(
         left,
         min(ends, default=TIME_END_NS),
         min(over, limits.VALUE_MAX),
         _sum_amounts(overage_maxima),
-        reach=(reach or PAST) if time_ns < now_ns and tracks_usage else PRESENT,
+        draws_on=(draws_on or PAST) if time_ns < now_ns and tracks_usage else PRESENT,
     )
 
 

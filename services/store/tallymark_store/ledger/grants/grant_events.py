@@ -26,7 +26,7 @@ class GrantEvents(NamedTuple):
     """The accepted events of a payload that belong to grants metrics, in payload order."""
 
     events: Ints  # their positions in the payload
-    places: Ints  # the feature of each event
+    feature_indexes: Ints  # the feature of each event
     # WHOLE_GRANT templates, one for each distinct feature and property set. The event supplies the account,
     # the id, the offset and, unless it is UNLIMITED, the amount.
     patterns: Rows
@@ -43,7 +43,7 @@ def read_grants(
     columns: Ints,
     slots: Ints,
     verdicts: Bytes | None,
-    holders: Mapping[int, int],
+    grant_metrics: Mapping[int, int],
     features: list[FeatureRecord],
     append_ns: int,
     *,
@@ -54,15 +54,15 @@ def read_grants(
     `grant_metrics` maps the slot of each grants metric to its feature's index. With `adds`, a one-time grant
     adds to the default allowance, as it does from rules version 6 on. Without, it replaces the allowance.
     """
-    place_of = np.array([holders.get(slot, -1) for slot in slots.tolist()], np.int64)
-    places = place_of[metric_numbers(data, columns)]
-    chosen = places >= 0
+    feature_of_metric = np.array([grant_metrics.get(slot, -1) for slot in slots.tolist()], np.int64)
+    feature_indexes = feature_of_metric[metric_numbers(data, columns)]
+    chosen = feature_indexes >= 0
     if verdicts is not None:
         chosen &= verdicts == 0
     events = chosen.nonzero()[0]
-    places = places[events]
+    feature_indexes = feature_indexes[events]
     sets = property_numbers(data, columns)[events]
-    keys = places << 32 | sets
+    keys = feature_indexes << 32 | sets
     # Most payloads have one grant, and sorting it takes longer than all the rest.
     kinds, kind_of = np.unique(keys, return_inverse=True) if len(keys) > 1 else (keys, np.zeros_like(keys))
     patterns = np.zeros(len(kinds), WHOLE_GRANT)
@@ -73,7 +73,7 @@ def read_grants(
         if adds and patterns[number]["every"] == 0:
             patterns[number]["every"] = EVERY_ADDED
         patterns[number]["feature"] = kind >> 32
-    return GrantEvents(events, places, patterns, np.where(makes[kind_of], kind_of, -1))
+    return GrantEvents(events, feature_indexes, patterns, np.where(makes[kind_of], kind_of, -1))
 
 
 def _fill_pattern(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:

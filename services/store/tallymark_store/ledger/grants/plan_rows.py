@@ -14,7 +14,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import GrantWindows, PlanState, Window, Windows
 from tallymark_store.ledger.notes import Notes, Rollover
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
-from tallymark_store.ledger.storage.tables import UNUSED, Tables
+from tallymark_store.ledger.storage.tables import UNUSED_OFFSET, Tables
 
 
 def same_rows(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
@@ -35,10 +35,10 @@ def _row_identity(grant: PlanGrant) -> tuple[object, ...]:
 class PlanRows:
     """Changes the rows of one account and feature for the record at an offset."""
 
-    def __init__(self, tables: Tables, notes: Notes, account: int, place: int, offset: int) -> None:
+    def __init__(self, tables: Tables, notes: Notes, account: int, feature_index: int, offset: int) -> None:
         self._tables = tables
         self._notes = notes
-        self._account, self._place, self._offset = account, place, offset
+        self._account, self._feature_index, self._offset = account, feature_index, offset
 
     def write(self, row: int, windows: GrantWindows, found: Windows) -> None:
         """Write a grant's windows into its row, and for a plan grant also the amount and the `PlanState`."""
@@ -52,9 +52,9 @@ class PlanRows:
             state.overage_max,
             state.turns_ns,
         )
-        if state.carried != self._notes.carried(self._account, self._place, key):
-            self._notes.add(Rollover(self._offset, self._account, self._place, key, state.carried))
-        first = core.first_grant(self._tables.native, self._account, self._place)
+        if state.carried != self._notes.carried(self._account, self._feature_index, key):
+            self._notes.add(Rollover(self._offset, self._account, self._feature_index, key, state.carried))
+        first = core.first_grant(self._tables.native, self._account, self._feature_index)
         if state.changed_ns > self._tables.side_row(first)["changed_ns"]:
             self._tables.save_grant(self._offset, first)["changed_ns"] = state.changed_ns
 
@@ -63,13 +63,13 @@ class PlanRows:
     ) -> None:
         """Replace the plan grants of one group of plans. `before` and `after` agree up to `from_ns`."""
         tables = self._tables
-        chain, keys = list(tables.chain(self._account, self._place)), tables.grants["offset"]
+        chain, keys = list(tables.chain(self._account, self._feature_index)), tables.grants["offset"]
         rows = {keys.item(row): row for row in chain}
         kept = {*map(_row_identity, before)} & {*map(_row_identity, after)}
         for grant in before:
             if _row_identity(grant) not in kept:
                 row = tables.save_grant(self._offset, rows[grant.key])
-                row["offset"], row["starts_ns"], row["expires_ns"] = UNUSED, TIME_END_NS, TIME_END_NS
+                row["offset"], row["starts_ns"], row["expires_ns"] = UNUSED_OFFSET, TIME_END_NS, TIME_END_NS
         for grant in after:
             if _row_identity(grant) not in kept:
                 self._add(grant, windows)
@@ -83,10 +83,14 @@ class PlanRows:
     def _add(self, grant: PlanGrant, windows: GrantWindows) -> None:
         tables = self._tables
         unused = (
-            row for row in tables.chain(self._account, self._place) if tables.grants[row]["offset"] == UNUSED
+            row
+            for row in tables.chain(self._account, self._feature_index)
+            if tables.grants[row]["offset"] == UNUSED_OFFSET
         )
         if (number := next(unused, None)) is None:
-            number = core.add_default(tables.ready(), self._account, self._place, self._offset)
+            number = core.add_default(
+                tables.with_capacity(), self._account, self._feature_index, self._offset
+            )
         row = tables.save_grant(self._offset, number)
         row["offset"], row["every"], row["terms"] = grant.key, grant.every, grant.is_trial
         row["starts_ns"], row["expires_ns"] = grant.starts_ns, grant.expires_ns

@@ -28,7 +28,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS, UTC
 from tallymark_store.ledger.rules.plan_grants import LENGTHS, PlanGrant
 from tallymark_store.ledger.rules.rollover import Carried
 from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, with_remainder
-from tallymark_store.ledger.storage.tables import Row, number_of
+from tallymark_store.ledger.storage.tables import Row, read_int128
 
 NOTHING: Final = -2  # stands for the amount of a default allowance that doesn't exist
 
@@ -61,7 +61,7 @@ class AccountPlans(NamedTuple):
 
     grant: Callable[[int], PlanGrant]
     carried: Callable[[int], Carried]  # returns the rollover into the window that the grant's row has
-    kept: Callable[[PlanGrant], Inherited]
+    inherited: Callable[[PlanGrant], Inherited]
 
 
 class Window(NamedTuple):
@@ -254,7 +254,7 @@ class GrantWindows:
         stores_amount = grant["every"] != EVERY_DEFAULT or grant["terms"]
         amount = int(grant["amount"]) if stores_amount else self.default.amount
         return Windows(
-            Window(_period_of(grant), amount, number_of(grant["used"]), number_of(grant["beyond"])),
+            Window(_period_of(grant), amount, read_int128(grant["used"]), read_int128(grant["beyond"])),
             _previous_window_of(grant),
         )
 
@@ -311,14 +311,14 @@ class GrantWindows:
             period = self.plan_window(plan, end_ns)
             if not rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
                 period = self.plan_window(plan, self.plan_window(plan, now_ns).start_ns - 1)
-            kept = Inherited()
+            inherited = Inherited()
             if not has_begun and plan.may_inherit and (period.start_ns < plan.starts_ns or plan.resumes):
-                kept = self._plans.kept(plan) if period.start_ns <= plan.starts_ns else kept
-                carried = kept.carried
+                inherited = self._plans.inherited(plan) if period.start_ns <= plan.starts_ns else inherited
+                carried = inherited.carried
             period = Period(max(period.start_ns, end_ns), period.end_ns)
-            if rolls_over and not kept.used:
+            if rolls_over and not inherited.used:
                 period, carried = self.skip_unused(plan, period, carried, now_ns)
-            known = Window(period, 0, kept.used, kept.beyond)
+            known = Window(period, 0, inherited.used, inherited.beyond)
         amount = plan.amount_at(now_ns, known.period.start_ns, carried)
         return Windows(
             known._replace(amount=amount, plan=self.plan_state(plan, carried, now_ns)),
@@ -350,7 +350,7 @@ class GrantWindows:
         changes = [one.from_ns for one in self._own_months.billings] + [one.from_ns for one in plan.cycles]
         billings = iter(sorted(one for one in changes if one >= start_ns))
         until_ns = (
-            min(time_ns, plan.turns_after(start_ns) or time_ns, next(billings, time_ns)) - _SKIP_MARGIN_NS
+            min(time_ns, plan.next_step_ns(start_ns) or time_ns, next(billings, time_ns)) - _SKIP_MARGIN_NS
         )
         if until_ns < window.end_ns or window != self.plan_window(plan, start_ns):
             return window, carried
@@ -366,7 +366,7 @@ class GrantWindows:
         """
         start_ns, _, included = plan.step_at(time_ns)
         has_changed = start_ns > plan.starts_ns or not self._follows_calendar(plan)
-        return PlanState(carried, included.overage_max, start_ns * has_changed, plan.turns_after(time_ns))
+        return PlanState(carried, included.overage_max, start_ns * has_changed, plan.next_step_ns(time_ns))
 
     def latest(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows at any instant.
@@ -397,5 +397,5 @@ def _previous_window_of(grant: Row) -> Window | None:
     end_ns, length = int(grant["window_start"]), int(grant["past_ns"])
     if not length:
         return None
-    used, beyond = number_of(grant["past_used"]), number_of(grant["past_beyond"])
+    used, beyond = read_int128(grant["past_used"]), read_int128(grant["past_beyond"])
     return Window(Period(end_ns - length, end_ns), int(grant["past_amount"]), used, beyond)

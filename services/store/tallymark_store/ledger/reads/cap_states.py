@@ -8,46 +8,53 @@ from tallymark_protocol.messages import CapCount, CapInfo, CapList
 from tallymark_protocol.model import Cap
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.caps.counts import TEXT_SHARED, Counts, Rows, has_shape
-from tallymark_store.ledger.caps.sources import HeldCap
+from tallymark_store.ledger.caps.sources import EffectiveCap
 from tallymark_store.ledger.caps.tables import Shape, digest_shape
 from tallymark_store.ledger.state import Ledger
 from tallymark_store.ledger.storage.arrays import Ints
 
 
-def cap_states(ledger: Ledger, call: CapList, place: int, now_ns: int) -> list[CapInfo]:
-    """Return the caps of a feature that apply to an account, with their counts. The ledger is left unchanged."""
+def cap_states(ledger: Ledger, call: CapList, feature_index: int, now_ns: int) -> list[CapInfo]:
+    """Return the caps of a feature that apply to an account, with their counts.
+
+    The ledger is left unchanged.
+    """
     caps = ledger.caps
-    if caps is None or place not in caps.places:
+    if caps is None or feature_index not in caps.feature_indexes:
         return []
     ledger.move_to(now_ns)
-    held = caps.held_by(call.account_id, place, now_ns)
-    before = [_CapSnapshot(ledger, caps, call.account_id, place, one, now_ns) for one in held]
+    held = caps.effective_caps(call.account_id, feature_index, now_ns)
+    before = [_CapSnapshot(ledger, caps, call.account_id, feature_index, one, now_ns) for one in held]
     after = before
-    if ledger.count_reservations(call.account_id, place, now_ns):
-        after = [_CapSnapshot(ledger, caps, call.account_id, place, one, now_ns) for one in held]
+    if ledger.count_reservations(call.account_id, feature_index, now_ns):
+        after = [_CapSnapshot(ledger, caps, call.account_id, feature_index, one, now_ns) for one in held]
         caps.end_judging()
-    code = ledger.features[place].feature.code
+    code = ledger.features[feature_index].feature.code
     return [
         CapInfo(code, one.cap, one.source, one.expires_ns, *_counts(caps.counts, one.cap, call, *readings))
         for one, *readings in zip(held, before, after, strict=True)
     ]
 
 
-def full_caps(ledger: Ledger, account: int, place: int, now_ns: int) -> list[str]:
+def full_caps(ledger: Ledger, account: int, feature_index: int, now_ns: int) -> list[str]:
     """Return what the account's exhausted caps count: "usage", "overage" or both.
 
     Caps with `per` or `where` are ignored, because they apply to only some of the account's events.
     """
     caps = ledger.caps
-    if caps is None or place not in caps.places:
+    if caps is None or feature_index not in caps.feature_indexes:
         return []
     ledger.move_to(now_ns)
-    held = [one for one in caps.held_by(account, place, now_ns) if not one.cap.per and not one.cap.where]
-    has_reservations = ledger.count_reservations(account, place, now_ns)
+    held = [
+        one
+        for one in caps.effective_caps(account, feature_index, now_ns)
+        if not one.cap.per and not one.cap.where
+    ]
+    has_reservations = ledger.count_reservations(account, feature_index, now_ns)
     found = {
         one.cap.counts
         for one in held
-        if one.cap.amount is not None and caps.read(account, place, one, now_ns)[0] >= one.cap.amount
+        if one.cap.amount is not None and caps.read(account, feature_index, one, now_ns)[0] >= one.cap.amount
     }
     if has_reservations:
         caps.end_judging()
@@ -58,14 +65,14 @@ class _CapSnapshot:
     """A snapshot of one cap: the account's overall count, and the running count of each dimension value."""
 
     def __init__(
-        self, ledger: Ledger, caps: Caps, account: int, place: int, held: HeldCap, now_ns: int
+        self, ledger: Ledger, caps: Caps, account: int, feature_index: int, held: EffectiveCap, now_ns: int
     ) -> None:
-        self.used, self.end_ns, since_ns = caps.read(account, place, held, now_ns)
+        self.used, self.end_ns, since_ns = caps.read(account, feature_index, held, now_ns)
         counts = caps.counts.rows if held.cap.per else caps.counts.rows[:0]
         rows: Ints = np.flatnonzero(counts["account"] == np.uint64(account))
         own = counts[rows]
         is_running = (own["end_ns"] > now_ns) & (own["since_ns"] >= since_ns) & (own["text"] < TEXT_SHARED)
-        shape = digest_shape(held.cap, ledger.features[place].uid, held.month)
+        shape = digest_shape(held.cap, ledger.features[feature_index].uid, held.month)
         self.rows = rows[is_running & (has_shape(own, shape) | has_shape(own, Shape(shape.checksum)))]
         self.counts: Rows = counts[self.rows]
 

@@ -25,9 +25,9 @@ _PAGE_ACCOUNTS_MIN: Final = 4
 _MONTH_SHIFT_NS_MAX: Final = 35 * DAY_NS + MARGIN_NS
 
 
-def starts_of(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int) -> Period:
+def starts_of(ledger: Ledger, feature_index: int, spec: PeriodSpec, now_ns: int) -> Period:
     """Return a range that contains the start of every account's billing months that `spec` selects."""
-    common = NO_BILLINGS.named(spec, now_ns, ledger.features[place].zone)
+    common = NO_BILLINGS.named(spec, now_ns, ledger.features[feature_index].zone)
     if not common:
         return Period(0, TIME_END_NS)
     return Period(
@@ -37,12 +37,12 @@ def starts_of(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int) -> Peri
 
 
 def months_of_account(
-    ended: EndedMonths, account: int, place: int, spec: PeriodSpec, now_ns: int
+    ended: EndedMonths, account: int, feature_index: int, spec: PeriodSpec, now_ns: int
 ) -> MonthsPage:
     """Return an account's usage of a feature in the billing months that `spec` selects."""
     ledger, rows = ended.ledger, []
-    for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[place].zone):
-        found = ended.month_at(account, place, month.start_ns)
+    for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[feature_index].zone):
+        found = ended.month_at(account, feature_index, month.start_ns)
         rows.append(
             _row_of(account, Month(month.start_ns, month.end_ns, 0, 0, 0) if found is None else found[1])
         )
@@ -56,11 +56,11 @@ def page_accounts(starts: Period) -> int:
     )
 
 
-def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: int) -> list[int]:
+def users_of(ended: EndedMonths, feature_index: int, starts: Period, after: int, count: int) -> list[int]:
     """Return the first `count` accounts above `after` that may have usage in a month starting in `starts`."""
     months = ended.ledger.tables.months
     is_near = (starts.start_ns <= months["start_ns"]) & (months["start_ns"] < starts.end_ns)
-    accounts = months["account"][is_near & (months["feature"] == place)]
+    accounts = months["account"][is_near & (months["feature"] == feature_index)]
     if after >= 0:
         accounts = accounts[accounts > np.uint64(after)]
     shed = islice(ended.accounts(ended.shed_months(starts), after), count)
@@ -68,20 +68,20 @@ def users_of(ended: EndedMonths, place: int, starts: Period, after: int, count: 
 
 
 def months_with_usage(
-    ended: EndedMonths, place: int, spec: PeriodSpec, now_ns: int, cursor: int
+    ended: EndedMonths, feature_index: int, spec: PeriodSpec, now_ns: int, cursor: int
 ) -> MonthsPage:
     """Return a page of all accounts' usage of a feature, in the billing months that `spec` selects.
 
     Months without usage are left out. The cursor is the number of the page's first account.
     """
     ledger, rows = ended.ledger, []
-    zone, starts = ledger.features[place].zone, starts_of(ledger, place, spec, now_ns)
+    zone, starts = ledger.features[feature_index].zone, starts_of(ledger, feature_index, spec, now_ns)
     common = {month.start_ns for month in NO_BILLINGS.named(spec, now_ns, zone)}
     count, shed_months = page_accounts(starts), ended.shed_months(starts)
-    accounts = users_of(ended, place, starts, cursor - 1, count + 1)
+    accounts = users_of(ended, feature_index, starts, cursor - 1, count + 1)
     for account in accounts[:count]:
         own = ledger.billings.months_of(account)
-        for month in ended.sealed_months(account, place, shed_months):
+        for month in ended.sealed_months(account, feature_index, shed_months):
             period = Period(month.start_ns, month.end_ns)
             if not own.billings:
                 is_selected = period.start_ns in common

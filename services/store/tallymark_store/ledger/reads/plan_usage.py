@@ -20,10 +20,10 @@ from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, 
 from tallymark_protocol.messages import FeatureLine, PlanLine
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.features.versions import OWN
-from tallymark_store.ledger.recount.account_grants import DEFAULT, Source, is_payable
+from tallymark_store.ledger.features.versions import OWN_EVENTS
+from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET, ReplayGrant, is_payable
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.ledger.recount.replay import Use, uses_of
+from tallymark_store.ledger.recount.replay import IntervalUsage, interval_usages_of
 from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
 
 _Figures = list[int]  # included, over, and the overage under a hard limit
@@ -46,37 +46,37 @@ class PlanUsage:
         `months` has pairs of a feature's index and that feature's usage in one month.
         """
         found = [replace(line, features=[]) for line in plans]
-        for place, month in months:
-            if place in self._ledger.versions.beginnings:
-                for line, part in self._parts(found, place, month):
+        for feature_index, month in months:
+            if feature_index in self._ledger.versions.recount_starts:
+                for line, part in self._parts(found, feature_index, month):
                     assert line.features is not None, "each line has got a list"
                     line.features.append(part)
         return found
 
     def _parts(
-        self, plans: list[PlanLine], place: int, month: FeatureLine
+        self, plans: list[PlanLine], feature_index: int, month: FeatureLine
     ) -> list[tuple[PlanLine, FeatureLine]]:
         """Return the plan lines that have a part of a month's usage, each with its part.
 
         Of three methods, the cheapest that gives the exact result is used.
         """
-        candidates = [line for line in plans if self._may_include(line, place)]
+        candidates = [line for line in plans if self._may_include(line, feature_index)]
         if not candidates:
             return []
-        if self._has_only_plans(place, month):
-            if len(candidates) == 1 and self._covers_whole_month(candidates[0], place, month):
+        if self._has_only_plans(feature_index, month):
+            if len(candidates) == 1 and self._covers_whole_month(candidates[0], feature_index, month):
                 return [(candidates[0], month)]
-            if (figures := self._figures_from_rows(candidates, place, month)) is not None:
+            if (figures := self._figures_from_rows(candidates, feature_index, month)) is not None:
                 return _as_parts(candidates, month, figures)
         return _as_parts(
-            plans, month, self._figures_from_replay(plans, place, month, plans.index(candidates[-1]))
+            plans, month, self._figures_from_replay(plans, feature_index, month, plans.index(candidates[-1]))
         )
 
-    def _may_include(self, line: PlanLine, place: int) -> bool:
+    def _may_include(self, line: PlanLine, feature_index: int) -> bool:
         ledger = self._ledger
         if line.is_default:
-            return any(record.plan is not None for _, record in ledger.versions.allowances(place))
-        uid = ledger.features[place].uid
+            return any(record.plan is not None for _, record in ledger.versions.allowances(feature_index))
+        uid = ledger.features[feature_index].uid
         return uid in ledger.subscriptions.plans[line.plan, line.version].allowances or any(
             uid in phase.overrides
             for timeline in ledger.subscriptions.of(self._account).values()
@@ -85,14 +85,14 @@ class PlanUsage:
 
     # ------------------------------------------------------------ one plan at a time
 
-    def _has_only_plans(self, place: int, month: FeatureLine) -> bool:
+    def _has_only_plans(self, feature_index: int, month: FeatureLine) -> bool:
         """Return whether a month's usage can't involve an opening balance, a reservation, or a non-plan grant."""
         ledger = self._ledger
-        if self._is_in_opening_balance(place, month):
+        if self._is_in_opening_balance(feature_index, month):
             return False
         grants = ledger.tables.grants
         kinds, following = grants["every"], grants["next"]
-        row = core.first_grant(ledger.tables.native, self._account, place)
+        row = core.first_grant(ledger.tables.native, self._account, feature_index)
         while row >= 0:
             if (every := kinds.item(row)) != EVERY_DEFAULT and not every & EVERY_PLAN:
                 grant = grants[row]
@@ -104,60 +104,61 @@ class PlanUsage:
                 ):
                     return False
             row = following.item(row) - 1
-        settled = ledger.settled_instants(self._account, place)[::2]
+        settled = ledger.settled_instants(self._account, feature_index)[::2]
         return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
 
-    def _is_in_opening_balance(self, place: int, month: FeatureLine) -> bool:
-        beginning = self._ledger.versions.beginnings[place]
-        return beginning.has_opening and month.start_ns < beginning.append_ns
+    def _is_in_opening_balance(self, feature_index: int, month: FeatureLine) -> bool:
+        recount_start = self._ledger.versions.recount_starts[feature_index]
+        return recount_start.has_opening_balance and month.start_ns < recount_start.append_ns
 
-    def _covers_whole_month(self, line: PlanLine, place: int, month: FeatureLine) -> bool:
+    def _covers_whole_month(self, line: PlanLine, feature_index: int, month: FeatureLine) -> bool:
         """Return whether one line's allowance was the account's base allowance for the whole month."""
         if line.start_ns <= month.start_ns and month.end_ns <= line.end_ns:
-            return self._is_base(line, place)
+            return self._is_base(line, feature_index)
         if not line.is_default or self._ledger.subscriptions.of(self._account):
             return False
         first, last = (
-            self._ledger.versions.allowance_at(place, one) for one in (month.start_ns, month.end_ns - 1)
+            self._ledger.versions.allowance_at(feature_index, one)
+            for one in (month.start_ns, month.end_ns - 1)
         )
         return first is last and first.plan is not None
 
     def _figures_from_rows(
-        self, plans: list[PlanLine], place: int, month: FeatureLine
+        self, plans: list[PlanLine], feature_index: int, month: FeatureLine
     ) -> list[_Figures] | None:
         """Return the usage of consecutive base plans from the usage rows alone; None if a replay is needed."""
         ledger, found = self._ledger, [[0, 0, 0] for _ in plans]
         if any(one.end_ns > later.start_ns for one, later in pairwise(plans)) or not all(
-            self._is_base(line, place) for line in plans
+            self._is_base(line, feature_index) for line in plans
         ):
             return None
-        if ledger.is_stale(self._account, place):
+        if ledger.is_stale(self._account, feature_index):
             return None
         starts = [line.start_ns for line in plans]
-        for row in self._ended.rows_in(self._account, place, Period(month.start_ns, month.end_ns)):
+        for row in self._ended.rows_in(self._account, feature_index, Period(month.start_ns, month.end_ns)):
             at = bisect_right(starts, row.start_ns) - 1
             if at < 0 or row.start_ns >= plans[at].end_ns or plans[at].is_default:
-                at = self._default_line(plans, place, row.start_ns)
+                at = self._default_line(plans, feature_index, row.start_ns)
             elif row.last_ns >= plans[at].end_ns:
                 return None
-            if at < 0 or row.source != OWN:
+            if at < 0 or row.source != OWN_EVENTS:
                 return None
             for column, amount in enumerate((row.cost - row.over, row.over, row.withheld)):
                 found[at][column] += amount
         return found if tuple(map(sum, zip(*found, strict=True))) == _totals(month) else None
 
-    def _is_base(self, line: PlanLine, place: int) -> bool:
+    def _is_base(self, line: PlanLine, feature_index: int) -> bool:
         """Return whether a line's plan includes a feature, and is a base plan or the default plan."""
         ledger = self._ledger
         if line.is_default:
-            return ledger.versions.allowance_at(place, line.start_ns).plan is not None
+            return ledger.versions.allowance_at(feature_index, line.start_ns).plan is not None
         plan = ledger.subscriptions.plans[line.plan, line.version]
-        return plan.record.plan.kind != "add_on" and ledger.features[place].uid in plan.allowances
+        return plan.record.plan.kind != "add_on" and ledger.features[feature_index].uid in plan.allowances
 
     # ------------------------------------------------------------ any bill
 
     def _figures_from_replay(
-        self, plans: list[PlanLine], place: int, month: FeatureLine, last: int
+        self, plans: list[PlanLine], feature_index: int, month: FeatureLine, last: int
     ) -> list[_Figures]:
         """Replay a month, and return the usage of each line, followed by that of the remainder.
 
@@ -165,23 +166,27 @@ class PlanUsage:
         """
         self.has_replayed = True
         found = [[0, 0, 0] for _ in range(len(plans) + 1)]
-        for use in uses_of(self._ended, self._account, place, Period(month.start_ns, month.end_ns)):
-            for source, amount in use.covered:
-                found[self._line_of(plans, place, source, use.time_ns)][0] += amount
+        for use in interval_usages_of(
+            self._ended, self._account, feature_index, Period(month.start_ns, month.end_ns)
+        ):
+            for grant, amount in use.covered:
+                found[self._line_of(plans, feature_index, grant, use.time_ns)][0] += amount
             if use.over:
-                figures = found[self._line_of_overage(plans, place, use)]
+                figures = found[self._line_of_overage(plans, feature_index, use)]
                 figures[1] += use.over
                 figures[2] += use.hard
-        _fit_to_totals(found, _totals(month), -1 if self._is_in_opening_balance(place, month) else last)
+        _fit_to_totals(
+            found, _totals(month), -1 if self._is_in_opening_balance(feature_index, month) else last
+        )
         return found
 
-    def _line_of(self, plans: list[PlanLine], place: int, source: Source, time_ns: int) -> int:
+    def _line_of(self, plans: list[PlanLine], feature_index: int, grant: ReplayGrant, time_ns: int) -> int:
         """Return the index of the line to which a grant belongs at `time_ns`; -1 for the remainder."""
-        if source.plan is None:
-            return self._default_line(plans, place, time_ns) if source.offset == DEFAULT else -1
+        if grant.plan is None:
+            return self._default_line(plans, feature_index, time_ns) if grant.offset == DEFAULT_OFFSET else -1
         # A settled reservation can draw on a grant that has ended.
-        time_ns = min(time_ns, source.plan.expires_ns - 1)
-        timeline = self._ledger.subscriptions.of(self._account)[source.plan.group]
+        time_ns = min(time_ns, grant.plan.expires_ns - 1)
+        timeline = self._ledger.subscriptions.of(self._account)[grant.plan.group]
         code = (phase_at(timeline, time_ns) or NO_PLAN).plan
         # If the feature has another time zone, its month can begin or end outside of the bill's period.
         time_ns = min(max(time_ns, plans[0].start_ns), max(line.end_ns for line in plans) - 1)
@@ -190,21 +195,21 @@ class PlanUsage:
                 return number
         return -1
 
-    def _default_line(self, plans: list[PlanLine], place: int, time_ns: int) -> int:
+    def _default_line(self, plans: list[PlanLine], feature_index: int, time_ns: int) -> int:
         """Return the index of the line that gets the default allowance's usage at `time_ns`; -1 for none.
 
         That is the first default line in the unbroken stretch of time in which this allowance applies. The
         stretch continues under a plan that lacks the feature, and into a version of the default plan with the
         same allowance, because no usage row ends at such a change.
         """
-        versions = self._ledger.versions.allowances(place)
+        versions = self._ledger.versions.allowances(feature_index)
         following = bisect_right(versions, time_ns, key=itemgetter(0))
         since_ns, record = versions[following - 1]
         if record.plan is None:
             return -1
         until_ns = versions[following][0] if following < len(versions) else TIME_END_NS
         for line in plans:
-            if not line.is_default and self._is_base(line, place):
+            if not line.is_default and self._is_base(line, feature_index):
                 if line.end_ns <= time_ns:
                     since_ns = max(since_ns, line.end_ns)
                 elif line.start_ns > time_ns:
@@ -214,18 +219,18 @@ class PlanUsage:
                 return number
         return -1
 
-    def _line_of_overage(self, plans: list[PlanLine], place: int, use: Use) -> int:
+    def _line_of_overage(self, plans: list[PlanLine], feature_index: int, use: IntervalUsage) -> int:
         """Return the index of the line that gets an interval's overage.
 
         The order of preference is: a soft limit, a grant with a plan line, a base plan, the first group by
         name.
         """
         ranked = []
-        for source in use.in_force:
-            number = self._line_of(plans, place, source, use.time_ns)
-            is_hard = not is_payable([source], use.time_ns)
-            group = "" if source.plan is None else source.plan.group
-            ranked.append((is_hard, number < 0, not replaces_default(source.every), group, number))
+        for grant in use.in_force:
+            number = self._line_of(plans, feature_index, grant, use.time_ns)
+            is_hard = not is_payable([grant], use.time_ns)
+            group = "" if grant.plan is None else grant.plan.group
+            ranked.append((is_hard, number < 0, not replaces_default(grant.every), group, number))
         return min(ranked)[-1] if ranked else -1
 
 

@@ -21,13 +21,18 @@ from tallymark_store.ledger.notes import KeptWindow
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.rules.rollover import Carried
 from tallymark_store.ledger.rules.terms import REMAINDER_NS, Calendar
-from tallymark_store.ledger.storage.starting_points import SavedCounter, StartingPoint, packed, unpacked
-from tallymark_store.ledger.storage.tables import Row, Rows, number_of
+from tallymark_store.ledger.storage.starting_points import (
+    SavedCounter,
+    StartingPoint,
+    pack_int128,
+    unpack_int128,
+)
+from tallymark_store.ledger.storage.tables import Row, Rows, read_int128
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-DEFAULT: Final = -1  # identifies the default allowance where a grant has its event's offset
+DEFAULT_OFFSET: Final = -1  # identifies the default allowance where a grant has its event's offset
 _KEPT_MONTHS: Final = 5  # that `month_at` remembers: a recount of the open months needs no more
 _until_of: Final = itemgetter(0)
 _start_of: Final = attrgetter("start_ns")
@@ -41,7 +46,7 @@ class Terms(NamedTuple):
     expires_ns: int
 
 
-class Counter(msgspec.Struct):
+class WindowCounter(msgspec.Struct):
     """The usage of one window of a grant, as a replay counts it."""
 
     start_ns: int
@@ -52,39 +57,43 @@ class Counter(msgspec.Struct):
     # False if the window is older than those in the opening balance. `used` is then an upper bound.
     is_remembered: bool = True
     carried: Carried = ()  # the rollover into a plan grant's window
-    kept: int = 0  # the part of `used` that a plan grant took over from the grants that it replaces
+    inherited: int = 0  # the part of `used` that a plan grant took over from the grants that it replaces
 
 
-class Source(msgspec.Struct):
+class ReplayGrant(msgspec.Struct):
     """A grant, or the default allowance, with its history and the windows that a replay has opened so far."""
 
-    offset: int  # of the event that created the grant; or a plan grant's key; or DEFAULT
+    offset: int  # of the event that created the grant; or a plan grant's key; or DEFAULT_OFFSET
     every: int  # the code of how often the grant resets, as in the core's `tm_grant`
     starts_ns: int
     terms: list[tuple[int, Terms]]  # in time order, each with the instant until which it applied
-    counters: list[Counter] = []
+    counters: list[WindowCounter] = []
     rule: int = 0  # for the default allowance, the `DefaultAllowance.rule` that its counters follow
     plan: PlanGrant | None = None
-    reach_ns: int = 0  # the latest end among `counters`
+    latest_end_ns: int = 0  # the latest end among `counters`
 
     def at(self, time_ns: int) -> Terms:
         """Return the terms at an instant."""
         return self.terms[bisect_right(self.terms, time_ns, key=_until_of)][1]
 
-    def add(self, counter: Counter) -> None:
+    def add(self, counter: WindowCounter) -> None:
         """Add the counter of a new window."""
         self.counters.append(counter)
-        self.reach_ns = max(self.reach_ns, counter.end_ns)
+        self.latest_end_ns = max(self.latest_end_ns, counter.end_ns)
 
-    def amount_in(self, counter: Counter, time_ns: int) -> int:
+    def amount_in(self, counter: WindowCounter, time_ns: int) -> int:
         """Return the amount of a window at `time_ns`, which lies in the window."""
         if self.plan is not None:
             return self.plan.amount_at(time_ns, counter.start_ns, counter.carried)
         return self.at(time_ns).amount if counter.amount is None else counter.amount
 
 
-def _saved(counter: Counter) -> SavedCounter:
-    used, beyond, kept = packed(counter.used), packed(counter.beyond), packed(counter.kept)
+def _saved(counter: WindowCounter) -> SavedCounter:
+    used, beyond, inherited = (
+        pack_int128(counter.used),
+        pack_int128(counter.beyond),
+        pack_int128(counter.inherited),
+    )
     return (
         counter.start_ns,
         counter.end_ns,
@@ -93,20 +102,27 @@ def _saved(counter: Counter) -> SavedCounter:
         counter.amount,
         counter.is_remembered,
         counter.carried,
-        kept,
+        inherited,
     )
 
 
-def _restored(saved: SavedCounter) -> Counter:
-    start_ns, end_ns, used, beyond, amount, is_remembered, carried, kept = saved
-    return Counter(
-        start_ns, end_ns, unpacked(used), unpacked(beyond), amount, is_remembered, carried, unpacked(kept)
+def _restored(saved: SavedCounter) -> WindowCounter:
+    start_ns, end_ns, used, beyond, amount, is_remembered, carried, inherited = saved
+    return WindowCounter(
+        start_ns,
+        end_ns,
+        unpack_int128(used),
+        unpack_int128(beyond),
+        amount,
+        is_remembered,
+        carried,
+        unpack_int128(inherited),
     )
 
 
-def is_payable(sources: Iterable[Source], time_ns: int) -> bool:
+def is_payable(grants: Iterable[ReplayGrant], time_ns: int) -> bool:
     """Return whether overage at `time_ns` is payable: a grant in force has a soft limit, and is no trial."""
-    return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in sources)
+    return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in grants)
 
 
 class AccountGrants:
@@ -122,45 +138,50 @@ class AccountGrants:
         shed: the summary of the chain's shed months. The counters lack the shed usage until `restore`.
     """
 
-    def __init__(self, ledger: Ledger, account: int, place: int) -> None:
-        self._ledger, self.account, self.place = ledger, account, place
-        self.shed = ledger.shed.of(account, place)
+    def __init__(self, ledger: Ledger, account: int, feature_index: int) -> None:
+        self._ledger, self.account, self.feature_index = ledger, account, feature_index
+        self.shed = ledger.shed.of(account, feature_index)
         self._months = ledger.billings.months_of(account)
         self._found_months: list[Period] = []  # by `month_at`
-        self._windows = GrantWindows(ledger.features[place], self._months, terms_ns=ledger.terms_ns)
-        self._beginning = ledger.versions.beginnings[place]
-        self.sources = [*self._created_grants(), *self._plan_grants(), self._default_allowance()]
-        self._by_offset = {source.offset: source for source in self.sources}
-        resumed = (self._by_offset[one.plan.resumes] for one in self.sources if one.plan and one.plan.resumes)
+        self._windows = GrantWindows(ledger.features[feature_index], self._months, terms_ns=ledger.terms_ns)
+        self._recount_start = ledger.versions.recount_starts[feature_index]
+        self.all = [*self._created_grants(), *self._plan_grants(), self._default_allowance()]
+        self._by_offset = {grant.offset: grant for grant in self.all}
+        resumed = (self._by_offset[one.plan.resumes] for one in self.all if one.plan and one.plan.resumes)
         # The suspended grants whose first window has yet to be opened, as a stack: the earliest grant is
         # last.
         self._suspended_unopened = sorted(resumed, key=lambda one: -one.starts_ns)
-        starts = [source.starts_ns for source in self.sources[:-1]]
-        self.applies_ns = 0 if self._beginning.has_opening else min([self._beginning.append_ns, *starts])
+        starts = [grant.starts_ns for grant in self.all[:-1]]
+        self.applies_ns = (
+            0 if self._recount_start.has_opening_balance else min([self._recount_start.append_ns, *starts])
+        )
         instants = {self.applies_ns, *starts}
-        if self._beginning.has_opening:
-            instants.add(self._beginning.append_ns)
+        if self._recount_start.has_opening_balance:
+            instants.add(self._recount_start.append_ns)
         if 0 < ledger.terms_ns < TIME_END_NS:
             instants.add(ledger.terms_ns)
-        for source in self.sources:
-            for until_ns, terms in source.terms:
+        for grant in self.all:
+            for until_ns, terms in grant.terms:
                 instants |= {until_ns, terms.expires_ns}
-        if ledger.sources.partial and (first := next(ledger.tables.chain(account, place), -1)) >= 0:
+        if ledger.loads.partial and (first := next(ledger.tables.chain(account, feature_index), -1)) >= 0:
             loads = ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()
             for load in {*loads, *(one.source for one in self.shed.loads)}:
                 instants.update(self.load_spans(load))
-        self.instants = sorted(instants.union(ledger.settled_instants(account, place)))
-        grants, self.opening_months = ledger.openings.of(account, place)
+        self.instants = sorted(instants.union(ledger.settled_instants(account, feature_index)))
+        grants, self.opening_months = ledger.opening_balances.of(account, feature_index)
         self._opened = self._open(grants)
         # By the offset of a grant, the counters with which it starts, before any replay.
         self._initial_counters = {
-            one.offset: list(map(_saved, one.counters)) for one in self.sources if one.counters
+            one.offset: list(map(_saved, one.counters)) for one in self.all if one.counters
         }
-        self._first_rule = self.sources[-1].rule
+        self._first_rule = self.all[-1].rule
 
-    def _created_grants(self) -> Iterator[Source]:
-        tables, former = self._ledger.tables, self._ledger.notes.former_terms(self.account, self.place)
-        for row in tables.chain(self.account, self.place):
+    def _created_grants(self) -> Iterator[ReplayGrant]:
+        tables, former = (
+            self._ledger.tables,
+            self._ledger.notes.former_terms(self.account, self.feature_index),
+        )
+        for row in tables.chain(self.account, self.feature_index):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
             if every != EVERY_DEFAULT and not every & EVERY_PLAN:
                 terms = [
@@ -169,87 +190,91 @@ class AccountGrants:
                     if one.grant == offset
                 ]
                 present = Terms(amount, int(tables.side_row(row)["overage_max"]), expires_ns)
-                yield Source(offset, every, starts_ns, [*terms, (TIME_END_NS, present)])
+                yield ReplayGrant(offset, every, starts_ns, [*terms, (TIME_END_NS, present)])
 
-    def _plan_grants(self) -> Iterator[Source]:
-        for plan in self._ledger.plan_grants(self.account, self.place).values():
+    def _plan_grants(self) -> Iterator[ReplayGrant]:
+        for plan in self._ledger.plan_grants(self.account, self.feature_index).values():
             ends = [*(start_ns for start_ns, _, _ in plan.steps[1:]), TIME_END_NS]
             terms = [Terms(one.amount, one.overage_max, plan.expires_ns) for _, _, one in plan.steps]
-            yield Source(plan.key, plan.every, plan.starts_ns, list(zip(ends, terms, strict=True)), plan=plan)
+            yield ReplayGrant(
+                plan.key, plan.every, plan.starts_ns, list(zip(ends, terms, strict=True)), plan=plan
+            )
 
-    def _default_allowance(self) -> Source:
-        versions = self._ledger.versions.allowances(self.place)
+    def _default_allowance(self) -> ReplayGrant:
+        versions = self._ledger.versions.allowances(self.feature_index)
         ends = [*(since_ns for since_ns, _ in versions[1:]), TIME_END_NS]
         defaults = [GrantWindows(record).default for _, record in versions]
         terms = [Terms(default.amount, default.overage_max, TIME_END_NS) for default in defaults]
-        return Source(DEFAULT, EVERY_DEFAULT, 0, list(zip(ends, terms, strict=True)), rule=defaults[0].rule)
+        return ReplayGrant(
+            DEFAULT_OFFSET, EVERY_DEFAULT, 0, list(zip(ends, terms, strict=True)), rule=defaults[0].rule
+        )
 
     def _open(self, grants: Rows) -> set[int]:
-        """Give the sources the windows that the opening balance has, and those that have kept their ends.
+        """Give the grants the windows that the opening balance has, and those that have kept their ends.
 
         Return the opened grants.
         """
         by_offset, opened = self._by_offset, set()
-        first = GrantWindows(self._ledger.versions.allowance_at(self.place, 0), self._months)
-        for grant in grants[
+        first = GrantWindows(self._ledger.versions.allowance_at(self.feature_index, 0), self._months)
+        for row in grants[
             grants["every"] & EVERY_PLAN == 0
         ]:  # a plan's feature had no usage before its books
-            source = by_offset[DEFAULT if grant["every"] == EVERY_DEFAULT else int(grant["offset"])]
-            opened.add(source.offset)
-            present, past = first.stored(grant)
-            for window in (past, present) if first.has_same_rule(grant) else ():
+            grant = by_offset[DEFAULT_OFFSET if row["every"] == EVERY_DEFAULT else int(row["offset"])]
+            opened.add(grant.offset)
+            present, past = first.stored(row)
+            for window in (past, present) if first.has_same_rule(row) else ():
                 if window is not None and window.period.start_ns < window.period.end_ns:
                     end_ns = (
-                        self._cut(source, window.period)
+                        self._cut(grant, window.period)
                         if not window.used + window.beyond
                         else window.period.end_ns
                     )
                     amount = window.amount if window is past else None
-                    source.counters.append(
-                        Counter(window.period.start_ns, end_ns, window.used, window.beyond, amount)
+                    grant.counters.append(
+                        WindowCounter(window.period.start_ns, end_ns, window.used, window.beyond, amount)
                     )
-        for kept in self._ledger.notes.of(self.account, self.place, KeptWindow):
+        for note in self._ledger.notes.of(self.account, self.feature_index, KeptWindow):
             # The ledger of a what-if query may lack a plan grant.
-            counters = by_offset[kept.grant].counters if kept.grant in by_offset else []
-            counters[:] = [one for one in counters if one.start_ns != kept.start_ns or one.used + one.beyond]
-            if all(one.start_ns != kept.start_ns for one in counters):
-                counters.append(Counter(kept.start_ns, kept.end_ns))
+            counters = by_offset[note.grant].counters if note.grant in by_offset else []
+            counters[:] = [one for one in counters if one.start_ns != note.start_ns or one.used + one.beyond]
+            if all(one.start_ns != note.start_ns for one in counters):
+                counters.append(WindowCounter(note.start_ns, note.end_ns))
         # A restart of the billing month ends daily and monthly windows, so that the allowances start afresh.
-        for source in self.sources:
-            if not source.counters:
+        for grant in self.all:
+            if not grant.counters:
                 continue
-            if self._windows_at(source, 0).every_of({"every": source.every}) in {"day", "month"}:
-                for counter in source.counters:
+            if self._windows_at(grant, 0).every_of({"every": grant.every}) in {"day", "month"}:
+                for counter in grant.counters:
                     restarts = [
                         one.from_ns for one in self._months.billings[1:] if one.from_ns > counter.start_ns
                     ]
                     if restarts and self._months.is_restart(restarts[0]):
                         counter.end_ns = min(counter.end_ns, restarts[0])
-            source.reach_ns = max(counter.end_ns for counter in source.counters)
+            grant.latest_end_ns = max(counter.end_ns for counter in grant.counters)
         return opened
 
-    def _cut(self, source: Source, period: Period) -> int:
+    def _cut(self, grant: ReplayGrant, period: Period) -> int:
         """Return the end of a window that was unused at the opening balance: a later billing day may have cut it."""
-        return min(period.end_ns, self._period_at(source, max(period.start_ns, source.starts_ns)).end_ns)
+        return min(period.end_ns, self._period_at(grant, max(period.start_ns, grant.starts_ns)).end_ns)
 
-    def _windows_at(self, source: Source, time_ns: int) -> GrantWindows:
-        if source.offset != DEFAULT or len(source.terms) == 1:
+    def _windows_at(self, grant: ReplayGrant, time_ns: int) -> GrantWindows:
+        if grant.offset != DEFAULT_OFFSET or len(grant.terms) == 1:
             return self._windows
-        return GrantWindows(self._ledger.versions.allowance_at(self.place, time_ns), self._months)
+        return GrantWindows(self._ledger.versions.allowance_at(self.feature_index, time_ns), self._months)
 
-    def _period_at(self, source: Source, time_ns: int) -> Period:
-        grant: Row = {"every": source.every, "starts_ns": source.starts_ns}
-        return self._windows_at(source, time_ns).window_at(grant, time_ns)
+    def _period_at(self, grant: ReplayGrant, time_ns: int) -> Period:
+        row: Row = {"every": grant.every, "starts_ns": grant.starts_ns}
+        return self._windows_at(grant, time_ns).window_at(row, time_ns)
 
-    def in_force(self, time_ns: int) -> list[Source]:
+    def in_force(self, time_ns: int) -> list[ReplayGrant]:
         """Return the grants on which an event at `time_ns` can draw."""
-        *grants, default = self.sources
+        *grants, default = self.all
         found = [one for one in grants if one.starts_ns <= time_ns < one.at(time_ns).expires_ns]
         if not any(replaces_default(one.every) for one in found) and default.at(time_ns).amount != NOTHING:
             found.append(default)
         return found
 
-    def counter(self, source: Source, time_ns: int) -> Counter:
+    def counter(self, grant: ReplayGrant, time_ns: int) -> WindowCounter:
         """Return the counter of a grant's window that contains `time_ns`, creating it if necessary.
 
         For the default allowance, calls must not go back in time across a change of its `every`.
@@ -257,48 +282,48 @@ class AccountGrants:
         # Open a suspended grant's first window before the default allowance is used in the pause. Otherwise
         # that window would inherit the usage of the pause.
         while (
-            source.offset == DEFAULT
+            grant.offset == DEFAULT_OFFSET
             and self._suspended_unopened
             and self._suspended_unopened[-1].starts_ns <= time_ns
         ):
             suspended = self._suspended_unopened.pop()
             self.counter(suspended, suspended.starts_ns)
-        if source.offset == DEFAULT and source.rule != (
-            rule := self._windows_at(source, time_ns).default.rule
+        if grant.offset == DEFAULT_OFFSET and grant.rule != (
+            rule := self._windows_at(grant, time_ns).default.rule
         ):
-            source.counters, source.rule, source.reach_ns = [], rule, 0
-        is_later = 0 < source.reach_ns <= time_ns  # after all known windows: the usual case in a replay
-        for known in () if is_later else reversed(source.counters):
+            grant.counters, grant.rule, grant.latest_end_ns = [], rule, 0
+        is_later = 0 < grant.latest_end_ns <= time_ns  # after all known windows: the usual case in a replay
+        for known in () if is_later else reversed(grant.counters):
             if known.start_ns <= time_ns < known.end_ns:
                 return known
-        if source.plan is not None:
-            return self._plan_counter(source, source.plan, time_ns)
-        period = self._period_at(source, time_ns)
+        if grant.plan is not None:
+            return self._plan_counter(grant, grant.plan, time_ns)
+        period = self._period_at(grant, time_ns)
         floors = []
         if self._months.billings:
             floors = (
-                [source.reach_ns]
+                [grant.latest_end_ns]
                 if is_later
-                else [one.end_ns for one in source.counters if one.end_ns <= time_ns]
+                else [one.end_ns for one in grant.counters if one.end_ns <= time_ns]
             )
-        made = Counter(max([period.start_ns, source.starts_ns, *floors]), period.end_ns)
-        if source.offset in self._opened and made.end_ns <= self._beginning.append_ns:
+        made = WindowCounter(max([period.start_ns, grant.starts_ns, *floors]), period.end_ns)
+        if grant.offset in self._opened and made.end_ns <= self._recount_start.append_ns:
             made.used, made.is_remembered = self._forgotten_use(made), False
-        source.add(made)
+        grant.add(made)
         return made
 
-    def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
+    def _plan_counter(self, grant: ReplayGrant, plan: PlanGrant, time_ns: int) -> WindowCounter:
         """Create the counter of a plan grant's window that contains `time_ns`.
 
         With a rollover, the earlier windows are created first, except for unused months that can be skipped.
         """
-        counters, rolls_over = source.counters, plan.rolls_over
+        counters, rolls_over = grant.counters, plan.rolls_over
         while True:
             last = counters[-1] if counters and rolls_over else None
             period = self._windows.plan_window(
                 plan, (last.end_ns if last else plan.starts_ns) if rolls_over else time_ns
             )
-            made = Counter(max(period.start_ns, plan.starts_ns), period.end_ns)
+            made = WindowCounter(max(period.start_ns, plan.starts_ns), period.end_ns)
             if last is not None:
                 made.carried = self._windows.carried_from(
                     plan, Period(last.start_ns, last.end_ns), last.carried, last.used
@@ -306,17 +331,17 @@ class AccountGrants:
             if plan.resumes and period.start_ns <= plan.starts_ns:
                 self._resume(made, plan, period)
             elif period.start_ns < plan.starts_ns:
-                made.used = made.kept = (
+                made.used = made.inherited = (
                     self._inherited_usage(plan, period.start_ns) if plan.may_inherit else 0
                 )
             elif rolls_over:
                 period, carried = self._windows.skip_unused(plan, period, made.carried, time_ns)
-                made = Counter(period.start_ns, period.end_ns, carried=carried)
-            source.add(made)
+                made = WindowCounter(period.start_ns, period.end_ns, carried=carried)
+            grant.add(made)
             if time_ns < made.end_ns:
                 return made
 
-    def _resume(self, first: Counter, plan: PlanGrant, period: Period) -> None:
+    def _resume(self, first: WindowCounter, plan: PlanGrant, period: Period) -> None:
         """Carry the usage or the rollover of a suspended grant into the first window of its resuming grant.
 
         Windows that lie within the suspension neither add to the rollover nor age it.
@@ -324,17 +349,17 @@ class AccountGrants:
         unopened = [self._by_offset[plan.resumes]]
         while (last := unopened[-1]).plan and last.plan.resumes and not last.counters:
             unopened.append(self._by_offset[last.plan.resumes])
-        for source in reversed(unopened):  # the oldest first, which avoids deep recursion
-            assert source.plan is not None, "a plan grant resumes a plan grant"
-            suspended, window = source.plan, self.counter(source, source.plan.expires_ns - 1)
+        for grant in reversed(unopened):  # the oldest first, which avoids deep recursion
+            assert grant.plan is not None, "a plan grant resumes a plan grant"
+            suspended, window = grant.plan, self.counter(grant, grant.plan.expires_ns - 1)
         if period.start_ns < suspended.expires_ns:
-            first.used = first.kept = window.used
+            first.used = first.inherited = window.used
             first.beyond, first.carried = window.beyond, window.carried
         else:
             ended = Period(window.start_ns, window.end_ns)
             first.carried = self._windows.carried_from(suspended, ended, window.carried, window.used)
 
-    def plan_state(self, plan: PlanGrant, counter: Counter, time_ns: int) -> PlanState:
+    def plan_state(self, plan: PlanGrant, counter: WindowCounter, time_ns: int) -> PlanState:
         """Return the `PlanState` of a plan grant at `time_ns`, which lies in the counter's window."""
         return self._windows.plan_state(plan, counter.carried, time_ns)
 
@@ -346,7 +371,7 @@ class AccountGrants:
         """
         replaced = [
             one
-            for one in self.sources
+            for one in self.all
             if one.plan is not None
             and one.plan.group == plan.group
             and one.starts_ns < plan.starts_ns
@@ -355,35 +380,38 @@ class AccountGrants:
         if self._windows.every_of({"every": plan.every}) not in {"day", "month"}:
             replaced = [one for one in replaced if one.every == plan.every]
         elif replaces_default(plan.every) and not plan.is_trial and not plan.steps[0][1].anchor_ns:
-            replaced += [one for one in self.in_force(plan.starts_ns - 1) if one.offset == DEFAULT]
+            replaced += [one for one in self.in_force(plan.starts_ns - 1) if one.offset == DEFAULT_OFFSET]
         return sum(
-            one.used - one.kept for source in replaced for one in source.counters if one.start_ns >= since_ns
+            one.used - one.inherited
+            for grant in replaced
+            for one in grant.counters
+            if one.start_ns >= since_ns
         )
 
-    def has_rule_at(self, source: Source, time_ns: int) -> bool:
+    def has_rule_at(self, grant: ReplayGrant, time_ns: int) -> bool:
         """Return False if the default allowance reset differently at `time_ns` than its current counters do."""
-        return source.offset != DEFAULT or source.rule == self._windows_at(source, time_ns).default.rule
+        return grant.offset != DEFAULT_OFFSET or grant.rule == self._windows_at(grant, time_ns).default.rule
 
-    def _forgotten_use(self, window: Counter) -> int:
+    def _forgotten_use(self, window: WindowCounter) -> int:
         """Return the most that may have been used in a window that the opening balance doesn't remember."""
         months = self.opening_months
         months = months[(months["start_ns"] < window.end_ns) & (window.start_ns < months["end_ns"])]
-        return sum(number_of(included) for included in months["included"])
+        return sum(read_int128(included) for included in months["included"])
 
-    def load_spans(self, source: int) -> list[int]:
+    def load_spans(self, load: int) -> list[int]:
         """Return the ranges of event time in which the usage rows of a load count."""
-        return self._ledger.sources.spans_for(source, self._months)
+        return self._ledger.loads.spans_for(load, self._months)
 
-    def is_deleted(self, source: int) -> bool:
+    def is_deleted(self, load: int) -> bool:
         """Return whether a load was deleted, so that its usage rows can never count again."""
-        return source in self._ledger.sources.deleted
+        return load in self._ledger.loads.deleted
 
     def month_at(self, time_ns: int) -> Period:
         """Return the account's billing month that contains `time_ns`."""
         for month in self._found_months[-_KEPT_MONTHS:]:
             if month.start_ns <= time_ns < month.end_ns:
                 return month
-        self._found_months.append(self._ledger.month_of(self.account, self.place, time_ns))
+        self._found_months.append(self._ledger.month_of(self.account, self.feature_index, time_ns))
         return self._found_months[-1]
 
     def interval_at(self, time_ns: int, month: Period) -> Period:
@@ -394,8 +422,8 @@ class AccountGrants:
         """
         following = bisect_right(self.instants, time_ns)
         bounds = [month.start_ns, month.end_ns, *self.instants[max(following - 1, 0) : following + 1]]
-        for source in self.in_force(time_ns):
-            counter = self.counter(source, time_ns)
+        for grant in self.in_force(time_ns):
+            counter = self.counter(grant, time_ns)
             bounds += counter.start_ns, counter.end_ns
         start_ns = max(bound for bound in bounds if bound <= time_ns)
         return Period(max(start_ns, 0), min(bound for bound in bounds if bound > time_ns))
@@ -410,23 +438,23 @@ class AccountGrants:
         """
         inherited = [
             (since_ns, one.starts_ns)
-            for one in self.sources
+            for one in self.all
             if not one.counters and (since_ns := self._inherits_since(one)) < time_ns
         ]
         found = []
-        for source in sorted(self.sources, key=attrgetter("offset")):
-            if counters := sorted((one for one in source.counters if one.start_ns < time_ns), key=_start_of):
+        for grant in sorted(self.all, key=attrgetter("offset")):
+            if counters := sorted((one for one in grant.counters if one.start_ns < time_ns), key=_start_of):
                 older = [
                     one
                     for one in counters[:-2]
                     if any(since_ns <= one.start_ns < until_ns for since_ns, until_ns in inherited)
                 ]
-                found.append((source.offset, list(map(_saved, (*older, *counters[-2:])))))
+                found.append((grant.offset, list(map(_saved, (*older, *counters[-2:])))))
         return found
 
-    def _inherits_since(self, source: Source) -> int:
+    def _inherits_since(self, grant: ReplayGrant) -> int:
         """Return from when on a plan grant inherits the usage of daily or monthly windows, or TIME_END_NS."""
-        plan = source.plan
+        plan = grant.plan
         if plan is None or not plan.may_inherit or plan.steps[0][2].every not in {"day", "month"}:
             return TIME_END_NS
         since_ns = self._windows.plan_window(plan, plan.starts_ns).start_ns
@@ -434,15 +462,15 @@ class AccountGrants:
 
     def restore(self, point: StartingPoint) -> None:
         """Reset the counters of all grants to a starting point."""
-        saved, default = dict(point.counters), self.sources[-1]
+        saved, default = dict(point.counters), self.all[-1]
         default.rule = point.rule
-        for source in self.sources:
-            given = self._initial_counters.get(source.offset, ())
-            if source is default and point.rule != self._first_rule:
+        for grant in self.all:
+            given = self._initial_counters.get(grant.offset, ())
+            if grant is default and point.rule != self._first_rule:
                 given = ()
             later = [one for one in given if one[0] >= point.time_ns]
-            source.counters = list(map(_restored, (*later, *saved.get(source.offset, ()))))
-            source.reach_ns = max((one.end_ns for one in source.counters), default=0)
+            grant.counters = list(map(_restored, (*later, *saved.get(grant.offset, ()))))
+            grant.latest_end_ns = max((one.end_ns for one in grant.counters), default=0)
         self._suspended_unopened = [one for one in self._suspended_unopened if one.offset not in saved]
 
     def fits(self, point: StartingPoint) -> bool:
@@ -456,7 +484,7 @@ class AccountGrants:
         digest is stored, and hashes a `repr`: renaming `Period`, `Cycle`, `Included` or their fields changes
         it.
         """
-        resumed = {one.plan.resumes for one in self.sources if one.plan}
+        resumed = {one.plan.resumes for one in self.all if one.plan}
         parts: list[object] = [
             self.month_at(max(time_ns - 1, 0)),
             min(self.applies_ns, time_ns),
@@ -467,30 +495,33 @@ class AccountGrants:
                 if one.from_ns < time_ns
             ],
         ]
-        for source in sorted(self.sources, key=attrgetter("offset")):
-            if source.starts_ns >= time_ns:
-                if (since_ns := self._inherits_since(source)) < time_ns:
-                    parts.append((since_ns, source.starts_ns))
+        for grant in sorted(self.all, key=attrgetter("offset")):
+            if grant.starts_ns >= time_ns:
+                if (since_ns := self._inherits_since(grant)) < time_ns:
+                    parts.append((since_ns, grant.starts_ns))
                 continue
-            given = [one[:2] for one in self._initial_counters.get(source.offset, ()) if one[0] < time_ns]
-            parts += source.offset, source.every, source.starts_ns, given
-            if source.plan is None:
-                parts.append(self._grant_digest_input(source, time_ns))
+            given = [one[:2] for one in self._initial_counters.get(grant.offset, ()) if one[0] < time_ns]
+            parts += grant.offset, grant.every, grant.starts_ns, given
+            if grant.plan is None:
+                parts.append(self._grant_digest_input(grant, time_ns))
             else:
-                is_resumed = source.plan.expires_ns < time_ns and source.offset in resumed
-                parts += self._plan_digest_input(source.plan, time_ns), is_resumed
+                is_resumed = grant.plan.expires_ns < time_ns and grant.offset in resumed
+                parts += self._plan_digest_input(grant.plan, time_ns), is_resumed
         return hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
 
-    def _grant_digest_input(self, source: Source, time_ns: int) -> object:
-        terms = source.terms[: bisect_right(source.terms, time_ns - 1, key=_until_of) + 1]
-        window = self._period_at(source, time_ns - 1)
+    def _grant_digest_input(self, grant: ReplayGrant, time_ns: int) -> object:
+        terms = grant.terms[: bisect_right(grant.terms, time_ns - 1, key=_until_of) + 1]
+        window = self._period_at(grant, time_ns - 1)
         return window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
 
     def _plan_digest_input(self, plan: PlanGrant, time_ns: int) -> object:
         # A later change can alter the whole window in which it takes effect.
         window = self._windows.plan_window(plan, max(min(time_ns, plan.expires_ns) - 1, plan.starts_ns))
         steps = [(start_ns, included) for start_ns, _, included in plan.steps if start_ns < time_ns]
-        term, calendar = plan.fixed_term, Calendar(self._months, self._ledger.features[self.place].zone)
+        term, calendar = (
+            plan.fixed_term,
+            Calendar(self._months, self._ledger.features[self.feature_index].zone),
+        )
         return (
             window,
             (plan.group, plan.earlier, plan.trial_starts_ns, plan.resumes, plan.may_inherit),

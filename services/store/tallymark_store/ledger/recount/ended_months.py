@@ -20,8 +20,13 @@ from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 from tallymark_store.ledger.notes import SealedMonth, Settled
-from tallymark_store.ledger.storage.starting_points import StartingPoint, Wide, packed, unpacked
-from tallymark_store.ledger.storage.tables import number_of
+from tallymark_store.ledger.storage.starting_points import (
+    PackedInt128,
+    StartingPoint,
+    pack_int128,
+    unpack_int128,
+)
+from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 
 if TYPE_CHECKING:
@@ -31,8 +36,8 @@ MONTH_NS_MAX: Final = 35 * DAY_NS  # an upper bound on the length of a billing m
 _KIND: Final = RecordKind.LEDGER_MONTH
 
 # A `UsageRow`, with `end_ns` and `last_ns` relative to `start_ns`.
-SavedRow = tuple[int, int, int, int, Wide, Wide, bool]
-SavedMonth = tuple[int, int, Wide, Wide, int]  # a `Month`
+SavedRow = tuple[int, int, int, int, PackedInt128, PackedInt128, bool]
+SavedMonth = tuple[int, int, PackedInt128, PackedInt128, int]  # a `Month`
 
 
 class Month(NamedTuple):
@@ -53,7 +58,7 @@ class Month(NamedTuple):
 class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """A month record of the ledger: a chain's data from the starting point `start` up to the next one."""
 
-    place: int
+    feature_index: int
     # None: a tombstone for the earlier records of this month, whose rows are back in the tables.
     start: StartingPoint | None = None
     saved_rows: list[SavedRow] = []
@@ -63,7 +68,7 @@ class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     @classmethod
     def of(
         cls,
-        place: int,
+        feature_index: int,
         start: StartingPoint,
         rows: Iterable[UsageRow],
         months: Iterable[Month],
@@ -71,27 +76,31 @@ class EndedMonth(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     ) -> EndedMonth:
         """Build a month record from decoded rows, months and notes."""
         saved_rows = [
-            (begin, end - begin, last - begin, source, packed(cost), packed(over), bool(withheld))
+            (begin, end - begin, last - begin, source, pack_int128(cost), pack_int128(over), bool(withheld))
             for begin, end, last, source, cost, over, withheld in rows
         ]
-        saved_months = [(*one[:2], packed(one.included), packed(one.over), one.hard) for one in months]
-        return cls(place, start, saved_rows, saved_months, list(notes))
+        saved_months = [
+            (*one[:2], pack_int128(one.included), pack_int128(one.over), one.hard) for one in months
+        ]
+        return cls(feature_index, start, saved_rows, saved_months, list(notes))
 
     @property
     def rows(self) -> list[UsageRow]:
         """The usage rows."""
         found = []
         for begin, end, last, source, cost, saved_over, is_withheld in self.saved_rows:
-            over = unpacked(saved_over)
+            over = unpack_int128(saved_over)
             withheld = over if is_withheld else 0
-            found.append(UsageRow(begin, begin + end, begin + last, source, unpacked(cost), over, withheld))
+            found.append(
+                UsageRow(begin, begin + end, begin + last, source, unpack_int128(cost), over, withheld)
+            )
         return found
 
     @property
     def months(self) -> list[Month]:
         """The billing months."""
         return [
-            Month(start_ns, end_ns, unpacked(included), unpacked(over), hard)
+            Month(start_ns, end_ns, unpack_int128(included), unpack_int128(over), hard)
             for start_ns, end_ns, included, over, hard in self.saved_months
         ]
 
@@ -122,7 +131,10 @@ class EndedMonths(NamedTuple):
     records: MonthRecords
 
     def shed_months(self, starts: Period) -> list[int]:
-        """Return the UTC months whose records may have billing months that start in `starts`. Reads no file."""
+        """Return the UTC months whose records may have billing months that start in `starts`.
+
+        Reads no file.
+        """
         shed = self.ledger.shed
         if shed.latest_ns <= starts.start_ns:
             return []
@@ -142,13 +154,15 @@ class EndedMonths(NamedTuple):
         """Load the ledger's month records of some months and accounts into memory, with `MonthRecords.load`."""
         await self.records.load(offload, _KIND, months, first_account, last_account, count=count)
 
-    def record(self, account: int, place: int, month: int) -> EndedMonth | None:
+    def record(self, account: int, feature_index: int, month: int) -> EndedMonth | None:
         """Return a chain's month record for a UTC month; None if it has none."""
         found = [
             *self.records.of(_KIND, month, account),
             *self.ledger.shed.unfolded.get((month, account), ()),
         ]
-        latest = next((one for one in map(_decode, reversed(found)) if one.place == place), None)
+        latest = next(
+            (one for one in map(_decode, reversed(found)) if one.feature_index == feature_index), None
+        )
         return None if latest is None or latest.start is None else latest
 
     def accounts(self, months: Iterable[int], after: int) -> Iterator[int]:
@@ -161,54 +175,57 @@ class EndedMonths(NamedTuple):
         sources.append(sorted(account for month, account in unfolded if account > after and month in months))
         return (account for account, _ in groupby(heapq.merge(*sources)))
 
-    def _record_at(self, account: int, place: int, time_ns: int) -> EndedMonth | None:
+    def _record_at(self, account: int, feature_index: int, time_ns: int) -> EndedMonth | None:
         """Return the month record with the billing month that contains `time_ns`; None if it isn't shed.
 
         A shed month without usage gives an empty record.
         """
         ledger = self.ledger
-        if ledger.shed.latest_ns <= time_ns or ledger.shed.of(account, place).point.time_ns <= time_ns:
+        if (
+            ledger.shed.latest_ns <= time_ns
+            or ledger.shed.of(account, feature_index).point.time_ns <= time_ns
+        ):
             return None
-        month = record_month(ledger.month_of(account, place, max(time_ns, 0)).end_ns)
-        return self.record(account, place, month) or EndedMonth(place)
+        month = record_month(ledger.month_of(account, feature_index, max(time_ns, 0)).end_ns)
+        return self.record(account, feature_index, month) or EndedMonth(feature_index)
 
-    def month_at(self, account: int, place: int, time_ns: int) -> tuple[Month, Month] | None:
+    def month_at(self, account: int, feature_index: int, time_ns: int) -> tuple[Month, Month] | None:
         """Return the current and the sealed usage of the billing month at `time_ns`; None if it has no usage."""
-        if (record := self._record_at(account, place, time_ns)) is not None:
+        if (record := self._record_at(account, feature_index, time_ns)) is not None:
             month = next((one for one in record.months if one.start_ns <= time_ns < one.end_ns), None)
             return None if month is None else (month, as_sealed(month, record.notes))
         tables = self.ledger.tables
-        first = core.first_grant(tables.native, account, place)
+        first = core.first_grant(tables.native, account, feature_index)
         if first < 0 or (row := core.find_month(tables.native, first, time_ns)) < 0:
             return None
         _, start_ns, end_ns, included, over, hard, *_ = tables.months[row].item()
-        month = Month(start_ns, end_ns, number_of(included), number_of(over), hard)
-        return month, as_sealed(month, self.ledger.notes.of(account, place, SealedMonth))
+        month = Month(start_ns, end_ns, read_int128(included), read_int128(over), hard)
+        return month, as_sealed(month, self.ledger.notes.of(account, feature_index, SealedMonth))
 
-    def sealed_months(self, account: int, place: int, shed_months: Iterable[int]) -> list[Month]:
+    def sealed_months(self, account: int, feature_index: int, shed_months: Iterable[int]) -> list[Month]:
         """Return a chain's months as sealed, from the tables and from the month records of `shed_months`."""
         ledger, found = self.ledger, []
-        if (first := core.first_grant(ledger.tables.native, account, place)) < 0:
+        if (first := core.first_grant(ledger.tables.native, account, feature_index)) < 0:
             return []
         for month in shed_months:
-            if (record := self.record(account, place, month)) is not None:
+            if (record := self.record(account, feature_index, month)) is not None:
                 found += [as_sealed(one, record.notes) for one in record.months]
         notes, shed_ns = (
-            ledger.notes.of(account, place, SealedMonth),
-            ledger.shed.of(account, place).point.time_ns,
+            ledger.notes.of(account, feature_index, SealedMonth),
+            ledger.shed.of(account, feature_index).point.time_ns,
         )
         found += [as_sealed(Month(*one), notes) for one in ledger.months_of(first) if one[1] > shed_ns]
         return sorted(found)
 
-    def rows_in(self, account: int, place: int, month: Period) -> list[UsageRow]:
+    def rows_in(self, account: int, feature_index: int, month: Period) -> list[UsageRow]:
         """Return the usage rows of a billing month. The account must have a chain for the feature."""
-        if (record := self._record_at(account, place, month.start_ns)) is not None:
+        if (record := self._record_at(account, feature_index, month.start_ns)) is not None:
             return [row for row in record.rows if month.start_ns <= row.start_ns < month.end_ns]
         tables = self.ledger.tables
         usages = tables.usages
         starts = usages["start_ns"]
         return [
             read_usage_row(usages, row)
-            for row in tables.usage_chain(core.first_grant(tables.native, account, place))
+            for row in tables.usage_chain(core.first_grant(tables.native, account, feature_index))
             if month.start_ns <= starts.item(row) < month.end_ns
         ]

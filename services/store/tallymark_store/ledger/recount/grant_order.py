@@ -7,61 +7,73 @@ from typing import TYPE_CHECKING
 
 from tallymark_protocol.definitions.features import EVERY_PLAN, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_store.ledger.recount.account_grants import Counter, Source
-from tallymark_store.ledger.rules.draw_order import Offer, Rank, Tranche, seniorities, shares_of, tranches_of
+from tallymark_store.ledger.recount.account_grants import ReplayGrant, WindowCounter
+from tallymark_store.ledger.rules.draw_order import (
+    Candidate,
+    Rank,
+    Tranche,
+    seniorities,
+    split_cost,
+    tranches_of,
+)
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.rules.rollover import Carried
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
-Drawable = tuple[Source, Counter]  # a grant, and one of its windows
+DrawableWindow = tuple[ReplayGrant, WindowCounter]  # a grant, and one of its windows
 
 
-class Offers:
+class GrantOrder:
     """Orders one account's grants of a feature for drawing.
 
     A plan grant's window that began before rules version 13 is ordered like the window of any other grant.
     """
 
-    def __init__(self, ledger: Ledger, account: int, place: int, plans: Sequence[PlanGrant]) -> None:
+    def __init__(self, ledger: Ledger, account: int, feature_index: int, plans: Sequence[PlanGrant]) -> None:
         self._terms_ns = ledger.terms_ns
-        self._months, self._zone = ledger.billings.months_of(account), ledger.features[place].zone
+        self._months, self._zone = ledger.billings.months_of(account), ledger.features[feature_index].zone
         self.seniorities = seniorities(plans)
 
-    def rank(self, source: Source, counter: Counter, time_ns: int) -> Rank:
+    def rank(self, grant: ReplayGrant, counter: WindowCounter, time_ns: int) -> Rank:
         """Return the rank of a grant in its window."""
-        is_ordered = source.plan is not None and counter.start_ns >= self._terms_ns
-        seniority = self.seniorities[source.offset] if is_ordered else source.starts_ns
-        return Rank(min(counter.end_ns, source.at(time_ns).expires_ns), seniority, source.offset)
+        is_ordered = grant.plan is not None and counter.start_ns >= self._terms_ns
+        seniority = self.seniorities[grant.offset] if is_ordered else grant.starts_ns
+        return Rank(min(counter.end_ns, grant.at(time_ns).expires_ns), seniority, grant.offset)
 
     def tranches(self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int) -> list[Tranche]:
         """Return the tranches of a plan grant's window."""
         billing = self._months.billing_at(window.start_ns)
         return tranches_of(plan, window, carried, time_ns, self._zone if billing is None else billing.zone)
 
-    def draw(self, windows: Sequence[Drawable], time_ns: int, cost: int) -> list[tuple[Source, int]]:
-        """Draw a cost from some windows, with their amounts at `time_ns`. Return how much each grant covered."""
+    def draw(
+        self, windows: Sequence[DrawableWindow], time_ns: int, cost: int
+    ) -> list[tuple[ReplayGrant, int]]:
+        """Draw a cost from some windows, with their amounts at `time_ns`.
+
+        Return how much each grant covered.
+        """
         if len(windows) == 1:  # a single window needs no ordering
-            ((source, counter),) = windows
-            amount = source.amount_in(counter, time_ns)
-            share = cost if amount == UNLIMITED else min(cost, max(amount - counter.used, 0))
-            counter.used += share
-            return [(source, share)]
-        offers = []
-        for source, counter in windows:
-            rank = self.rank(source, counter, time_ns)
-            if source.plan is not None and counter.start_ns >= self._terms_ns:
+            ((grant, counter),) = windows
+            amount = grant.amount_in(counter, time_ns)
+            portion = cost if amount == UNLIMITED else min(cost, max(amount - counter.used, 0))
+            counter.used += portion
+            return [(grant, portion)]
+        candidates = []
+        for grant, counter in windows:
+            rank = self.rank(grant, counter, time_ns)
+            if grant.plan is not None and counter.start_ns >= self._terms_ns:
                 tranches = self.tranches(
-                    source.plan, Period(counter.start_ns, counter.end_ns), counter.carried, time_ns
+                    grant.plan, Period(counter.start_ns, counter.end_ns), counter.carried, time_ns
                 )
             else:
-                tranches = [Tranche(rank.end_ns, source.amount_in(counter, time_ns))]
-            offers.append(Offer(rank, tranches, counter.used))
+                tranches = [Tranche(rank.end_ns, grant.amount_in(counter, time_ns))]
+            candidates.append(Candidate(rank, tranches, counter.used))
         covered = []
-        for (source, counter), share in zip(windows, shares_of(cost, offers), strict=True):
-            counter.used += share
-            covered.append((source, share))
+        for (grant, counter), portion in zip(windows, split_cost(cost, candidates), strict=True):
+            counter.used += portion
+            covered.append((grant, portion))
         return covered
 
 
@@ -71,18 +83,18 @@ def serve_tranches(ledger: Ledger, first: int, time_ns: int) -> None:
     `first` is the row of the chain's first grant, and `time_ns` lies in the current windows of the rows.
     """
     tables = ledger.tables
-    account, place = tables.grants["account"].item(first), tables.grants["feature"].item(first)
-    plans = ledger.plan_grants(account, place)
-    offers = Offers(ledger, account, place, list(plans.values()))
-    for row in tables.chain(account, place):
+    account, feature_index = tables.grants["account"].item(first), tables.grants["feature"].item(first)
+    plans = ledger.plan_grants(account, feature_index)
+    order = GrantOrder(ledger, account, feature_index, list(plans.values()))
+    for row in tables.chain(account, feature_index):
         *_, starts_ns, expires_ns, window_start_ns, window_end_ns, key, _, _, every, _ = tables.grants[
             row
         ].item()
         if every & EVERY_PLAN and starts_ns <= time_ns < expires_ns and not tables.tranches.has(row):
             window, carried = (
                 Period(window_start_ns, window_end_ns),
-                ledger.notes.carried(account, place, key),
+                ledger.notes.carried(account, feature_index, key),
             )
-            tranches = offers.tranches(plans[key], window, carried, time_ns)
-            if tables.tranches.put(account, row, tranches, offers.seniorities[key]):
-                tables.use(**tables.tranches.native)
+            tranches = order.tranches(plans[key], window, carried, time_ns)
+            if tables.tranches.put(account, row, tranches, order.seniorities[key]):
+                tables.set_fields(**tables.tranches.native)

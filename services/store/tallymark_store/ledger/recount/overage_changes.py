@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from tallymark_protocol import limits
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_store.ledger.features.versions import OWN
+from tallymark_store.ledger.features.versions import OWN_EVENTS
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
 
@@ -42,7 +42,7 @@ class OverageChanges:
         return _events(self._withheld)
 
 
-def with_posted(kept: Sequence[UsageRow], rows: Sequence[UsageRow]) -> list[UsageRow]:
+def with_reported_overage(kept: Sequence[UsageRow], rows: Sequence[UsageRow]) -> list[UsageRow]:
     """Return `kept`, the rows that remain of `rows`, plus a row for the reported overage of the others.
 
     A stored row's overage is withheld either entirely or not at all, so a mixed row is split in two.
@@ -50,7 +50,7 @@ def with_posted(kept: Sequence[UsageRow], rows: Sequence[UsageRow]) -> list[Usag
     time_ns = rows[0].start_ns
     over = sum(row.over for row in rows) - sum(row.over for row in kept)
     withheld = sum(row.withheld for row in rows) - sum(row.withheld for row in kept)
-    rest = [UsageRow(time_ns, time_ns, time_ns, OWN, 0, over, withheld)] if over or withheld else []
+    rest = [UsageRow(time_ns, time_ns, time_ns, OWN_EVENTS, 0, over, withheld)] if over or withheld else []
     found = []
     for row in (*kept, *rest):
         if row.withheld in {0, row.over}:

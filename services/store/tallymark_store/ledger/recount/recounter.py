@@ -20,35 +20,35 @@ from tallymark_store.ledger.grants.windows import NOTHING
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.records import (
     AccountRecount,
-    GrantUse,
-    MonthUse,
-    PlanUse,
-    RowUse,
-    WindowUse,
+    RecountedGrant,
+    RecountedMonth,
+    RecountedPlanState,
+    RecountedRow,
+    RecountedWindow,
 )
-from tallymark_store.ledger.recount.account_grants import DEFAULT, Counter, Source
+from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET, ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month, record_month
-from tallymark_store.ledger.recount.replay import DifferenceError, MonthSums, Replayer
+from tallymark_store.ledger.recount.replay import MonthSums, Replayer, StartingPointMismatchError
 from tallymark_store.ledger.recount.shedding import (
     NO_MONTH,
-    Reach,
     Replayed,
+    ReplayRange,
     changed_times,
     months_to_load,
-    reaches,
+    replay_ranges,
     shedding_of,
 )
-from tallymark_store.ledger.storage.usage_rows import FREE, UsageRow
+from tallymark_store.ledger.storage.usage_rows import FREE_ROW, UsageRow
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
 
-_STARTING_POINT_WORK: Final = 5  # the `Replay.work` of making one starting point and its month record
+_STARTING_POINT_WORK: Final = 5  # the `RecountResult.work` of making one starting point and its month record
 _MONTHS_IN_STARTING_POINT: Final = 2  # how many later starting points still contain a month's window
 
 
-class Replay(NamedTuple):
+class RecountResult(NamedTuple):
     """The result of a recount."""
 
     recount: AccountRecount
@@ -64,54 +64,54 @@ class UnreadMonthsError(Exception):
         self.months = months
 
 
-def replay(
+def recount_account(
     ledger: Ledger,
     account: int,
-    place: int,
+    feature_index: int,
     now_ns: int,
     sealed_ns: int,
     measured: Sequence[UsageRow] = (),
     *,
-    gives_up: bool = False,
+    skips_measuring: bool = False,
     ended: EndedMonths | None = None,
     last_month: int = NO_MONTH,
-) -> Replay:
+) -> RecountResult:
     """Recount an account's usage of a feature.
 
     Args:
         ledger: as of the end of the log.
         account: an account that has a chain for the feature.
-        place: the feature.
+        feature_index: the feature.
         now_ns: the append time of the record that will contain the result.
         sealed_ns: the months that end before this instant are sealed.
         measured: rows to add: rows computed from raw events, and the negated rows that had those events.
-        gives_up: True if the raw events are gone, so that no row can be measured.
+        skips_measuring: True if the raw events are gone, so that no row can be measured.
         ended: the reader of shed months, if the caller has loaded them.
         last_month: the last UTC month to shed.
 
     Raises:
         UnreadMonthsError: a shed month has changed, and `ended` is None.
     """
-    for held in ledger.reservations.of(account, place).values() if last_month != NO_MONTH else ():
+    for held in ledger.reservations.of(account, feature_index).values() if last_month != NO_MONTH else ():
         # Don't shed the windows on which the reservation's settlement may still draw.
-        if held.made_ns and now_ns < held.kept_ns:
+        if held.made_ns and now_ns < held.retained_until_ns:
             last_month = min(last_month, month_number(held.made_ns) - 1)
-    replayer = _Recounter(ledger, account, place, gives_up=gives_up)
-    terms = replayer.terms
+    replayer = _Recounter(ledger, account, feature_index, skips_measuring=skips_measuring)
+    grants = replayer.grants
     if (changed := replayer.changed_times(measured)) is None:
         return replayer.run(None, measured, now_ns, sealed_ns, last_month)
     if ended is None:
-        raise UnreadMonthsError(months_to_load(terms, changed))
-    for reach in reaches(ended, terms, changed, beyond=_MONTHS_IN_STARTING_POINT):
-        with suppress(DifferenceError):
-            replayer = _Recounter(ledger, account, place, gives_up=gives_up)
-            return replayer.run(reach, measured, now_ns, sealed_ns, last_month)
-    raise AssertionError("the last reach rejoins nothing")
+        raise UnreadMonthsError(months_to_load(grants, changed))
+    for replay_range in replay_ranges(ended, grants, changed, beyond=_MONTHS_IN_STARTING_POINT):
+        with suppress(StartingPointMismatchError):
+            replayer = _Recounter(ledger, account, feature_index, skips_measuring=skips_measuring)
+            return replayer.run(replay_range, measured, now_ns, sealed_ns, last_month)
+    raise AssertionError("the last range expects no starting point")
 
 
-def expected_work(ledger: Ledger, account: int, place: int) -> int:
-    """Estimate the `Replay.work` of an account's recount."""
-    grants = list(ledger.tables.chain(account, place))
+def expected_work(ledger: Ledger, account: int, feature_index: int) -> int:
+    """Estimate the `RecountResult.work` of an account's recount."""
+    grants = list(ledger.tables.chain(account, feature_index))
     return _work_of(core.count_usages(ledger.tables.native, grants[0]), len(grants))
 
 
@@ -124,16 +124,21 @@ class _Recounter(Replayer):
 
     def changed_times(self, measured: Sequence[UsageRow]) -> Period | None:
         """Return the range of event time in which the shed months need a replay; None if they need none."""
-        return changed_times(self.terms, [*self._stored, *measured, *self._rows_before_feature()])
+        return changed_times(self.grants, [*self._stored, *measured, *self._rows_before_feature()])
 
     def run(
-        self, reach: Reach | None, measured: Sequence[UsageRow], now_ns: int, sealed_ns: int, last_month: int
-    ) -> Replay:
+        self,
+        replay_range: ReplayRange | None,
+        measured: Sequence[UsageRow],
+        now_ns: int,
+        sealed_ns: int,
+        last_month: int,
+    ) -> RecountResult:
         """Replay the rows, and return the differences from the ledger. Raises DifferenceError."""
-        rows = self._begin(reach, measured)
+        rows = self._begin(replay_range, measured)
         stored = self._stored_months()
-        if reach is not None or last_month != NO_MONTH:
-            self._schedule_starting_points(rows, stored, max(last_month, self.terms.shed.point.month))
+        if replay_range is not None or last_month != NO_MONTH:
+            self._schedule_starting_points(rows, stored, max(last_month, self.grants.shed.point.month))
         self._replay(rows)
         unmeasured = None
         if spans := self._unmeasured:
@@ -143,24 +148,26 @@ class _Recounter(Replayer):
             changed or unmeasured or self._overage_changes.over or self._overage_changes.withheld
         )
         shedding, kept, row_count = None, self._result, max(len(self._result), len(self._stored))
-        if reach is not None or self._point != self._reach.start:
+        if replay_range is not None or self._point != self._range.start:
             replayed = Replayed(self._points, self._point, sorted(self._result), months, self._notes)
-            shedding = shedding_of(self.terms, self._reach, replayed)
+            shedding = shedding_of(self.grants, self._range, replayed)
             kept = [row for row in kept if self._is_at_or_after(self._point, row.start_ns)]
             row_count = len(kept)
-        sources, rejoins = self.terms.sources, self._reach.rejoins
+        all_grants, expected_end = self.grants.all, self._range.expected_end
         # A recount that only sheds months leaves the rows of grants untouched, and with them the alert state.
-        is_due = has_changed or last_month == NO_MONTH or self._ledger.is_stale(self._account, self._place)
+        is_due = (
+            has_changed or last_month == NO_MONTH or self._ledger.is_stale(self._account, self._feature_index)
+        )
         until_ns = TIME_END_NS
-        if rejoins is not None and all(one.end_ns <= rejoins.time_ns for one in changed):
+        if expected_end is not None and all(one.end_ns <= expected_end.time_ns for one in changed):
             before, after = (
-                {row for row in some if row.start_ns >= rejoins.time_ns}
+                {row for row in some if row.start_ns >= expected_end.time_ns}
                 for some in (self._stored, self._result)
             )
-            until_ns = rejoins.time_ns if before == after else TIME_END_NS
+            until_ns = expected_end.time_ns if before == after else TIME_END_NS
         recount = AccountRecount(
             self._account,
-            [use for one in sources if is_due and (use := self._recounted_grant(one, now_ns)) is not None],
+            [use for one in all_grants if is_due and (use := self._recounted_grant(one, now_ns)) is not None],
             row_count,
             self._changed_rows(kept, row_count),
             self._with_unshed_months(changed, months),
@@ -171,10 +178,10 @@ class _Recounter(Replayer):
             shedding=shedding,
             until_ns=until_ns,
         )
-        windows = sum(1 + len(one.carried) // 30 for source in sources for one in source.counters)
-        terms = sum(len(source.terms) for source in sources)
-        work = _work_of(len(self._stored) + len(self._shed_rows), len(sources)) + windows + terms
-        return Replay(recount, unmeasured, work + _STARTING_POINT_WORK * len(self._points))
+        windows = sum(1 + len(one.carried) // 30 for grant in all_grants for one in grant.counters)
+        term_count = sum(len(grant.terms) for grant in all_grants)
+        work = _work_of(len(self._stored) + len(self._shed_rows), len(all_grants)) + windows + term_count
+        return RecountResult(recount, unmeasured, work + _STARTING_POINT_WORK * len(self._points))
 
     def _schedule_starting_points(
         self, rows: Iterable[UsageRow], stored: Iterable[int], last_month: int
@@ -183,62 +190,65 @@ class _Recounter(Replayer):
 
         A UTC month gets one if it has a month record already, or if a billing month with usage ends in it.
         """
-        months, end_ns, until_ns = set(self._reach.records), -1, month_bounds(last_month).end_ns
+        months, end_ns, until_ns = set(self._range.records), -1, month_bounds(last_month).end_ns
         for time_ns in sorted({*(row.start_ns for row in rows), *stored, *self._months}):
             if end_ns <= max(time_ns, 0) < until_ns:
-                end_ns = self.terms.month_at(max(time_ns, 0)).end_ns
+                end_ns = self.grants.month_at(max(time_ns, 0)).end_ns
                 months.add(record_month(end_ns))
         self._scheduled_points = [
-            (self.terms.month_at(month_bounds(month).end_ns).start_ns, month)
+            (self.grants.month_at(month_bounds(month).end_ns).start_ns, month)
             for month in sorted(months, reverse=True)
-            if self._reach.start.month < month <= last_month
+            if self._range.start.month < month <= last_month
         ]
 
     # ------------------------------------------------------------ the result
 
-    def _recounted_grant(self, source: Source, now_ns: int) -> GrantUse | None:
+    def _recounted_grant(self, grant: ReplayGrant, now_ns: int) -> RecountedGrant | None:
         """Return a grant's current and previous window; None if its row needn't be written."""
-        terms = self.terms
-        time_ns = max(min(now_ns, source.at(now_ns).expires_ns - 1), source.starts_ns)
-        if source.offset == DEFAULT and source.at(now_ns).amount == NOTHING:
+        grants = self.grants
+        time_ns = max(min(now_ns, grant.at(now_ns).expires_ns - 1), grant.starts_ns)
+        if grant.offset == DEFAULT_OFFSET and grant.at(now_ns).amount == NOTHING:
             return None
         # The usage that a future plan grant will inherit isn't known yet.
-        if source.plan is not None and now_ns < source.starts_ns:
+        if grant.plan is not None and now_ns < grant.starts_ns:
             return None
-        present = terms.counter(source, time_ns)
-        past = next((one for one in source.counters if one.end_ns == present.start_ns), None)
+        present = grants.counter(grant, time_ns)
+        past = next((one for one in grant.counters if one.end_ns == present.start_ns), None)
         if (
             past is None
-            and present.start_ns > source.starts_ns
-            and terms.has_rule_at(source, present.start_ns - 1)
+            and present.start_ns > grant.starts_ns
+            and grants.has_rule_at(grant, present.start_ns - 1)
         ):
-            past = terms.counter(source, present.start_ns - 1)
+            past = grants.counter(grant, present.start_ns - 1)
         is_unused = not any(one.used or one.beyond for one in (present, past) if one is not None)
-        if source.offset == DEFAULT and is_unused and not self._has_default_row():
+        if grant.offset == DEFAULT_OFFSET and is_unused and not self._has_default_row():
             return None
-        return GrantUse(
-            source.offset,
-            _recounted_window(source, present, now_ns if source.plan is None else time_ns),
-            None if past is None else _recounted_window(source, past, now_ns),
-            None if source.plan is None else PlanUse(*terms.plan_state(source.plan, present, time_ns)),
+        return RecountedGrant(
+            grant.offset,
+            _recounted_window(grant, present, now_ns if grant.plan is None else time_ns),
+            None if past is None else _recounted_window(grant, past, now_ns),
+            None
+            if grant.plan is None
+            else RecountedPlanState(*grants.plan_state(grant.plan, present, time_ns)),
         )
 
     def _has_default_row(self) -> bool:
         tables = self._ledger.tables
         return any(
-            tables.grants[row]["every"] == EVERY_DEFAULT for row in tables.chain(self._account, self._place)
+            tables.grants[row]["every"] == EVERY_DEFAULT
+            for row in tables.chain(self._account, self._feature_index)
         )
 
-    def _changed_rows(self, kept: Iterable[UsageRow], count: int) -> list[RowUse]:
+    def _changed_rows(self, kept: Iterable[UsageRow], count: int) -> list[RecountedRow]:
         """Return the recounted usage rows that differ from the stored row at the same position.
 
         The newest row comes first in the chain, because most events go to that row.
         """
         rows = sorted(kept, reverse=True)
-        rows += [FREE] * (count - len(rows))
-        stored = [FREE] * (len(rows) - len(self._stored)) + self._stored
+        rows += [FREE_ROW] * (count - len(rows))
+        stored = [FREE_ROW] * (len(rows) - len(self._stored)) + self._stored
         return [
-            RowUse(
+            RecountedRow(
                 at,
                 row.start_ns,
                 row.end_ns,
@@ -254,13 +264,13 @@ class _Recounter(Replayer):
 
     def _stored_months(self) -> dict[int, Month]:
         """Return the months before the recount, by start: those in the tables and in the replayed records."""
-        point = self.terms.shed.point
+        point = self.grants.shed.point
         months = [
             Month(*one) for one in self._ledger.months_of(self._first) if self._is_at_or_after(point, one[0])
         ]
         months += [
             one
-            for record in self._reach.records.values()
+            for record in self._range.records.values()
             for one in record.months
             if self._is_month_start(one.start_ns)
         ]
@@ -268,17 +278,17 @@ class _Recounter(Replayer):
 
     def _is_month_start(self, start_ns: int) -> bool:
         """Return whether a billing month still starts at `start_ns`. A backdated billing day can move it."""
-        return self.terms.month_at(max(start_ns, 0)).start_ns == start_ns
+        return self.grants.month_at(max(start_ns, 0)).start_ns == start_ns
 
     def _recounted_months(
         self, stored: dict[int, Month], sealed_ns: int
-    ) -> tuple[list[Month], list[MonthUse]]:
+    ) -> tuple[list[Month], list[RecountedMonth]]:
         """Return two lists: the months that are shed before or after the recount, and the months that change."""
         noted = {note.start_ns for note in self._notes if isinstance(note, SealedMonth)}
-        shed_ns = max(self._point.time_ns, self.terms.shed.point.time_ns)
+        shed_ns = max(self._point.time_ns, self.grants.shed.point.time_ns)
         months, changed = [], []
         for start_ns in sorted({*stored, *self._months}):
-            found = self._months.get(start_ns) or MonthSums(self.terms.month_at(max(start_ns, 0)).end_ns)
+            found = self._months.get(start_ns) or MonthSums(self.grants.month_at(max(start_ns, 0)).end_ns)
             new = Month(
                 start_ns,
                 found.end_ns,
@@ -294,11 +304,13 @@ class _Recounter(Replayer):
             keeps = new.end_ns < sealed_ns and start_ns not in noted and not self._is_inside_row(new.end_ns)
             if keeps and is_shed:
                 old = stored.get(start_ns) or Month(*new[:2], 0, 0, 0)
-                self._notes.append(SealedMonth(0, self._account, self._place, start_ns, *old.figures))
+                self._notes.append(SealedMonth(0, self._account, self._feature_index, start_ns, *old.figures))
             changed.append(_recounted_month(new, keeps_former=keeps and not is_shed))
         return months, changed
 
-    def _with_unshed_months(self, changed: list[MonthUse], months: Iterable[Month]) -> list[MonthUse]:
+    def _with_unshed_months(
+        self, changed: list[RecountedMonth], months: Iterable[Month]
+    ) -> list[RecountedMonth]:
         """Return the changed months, plus the shed months that move back into the tables."""
         found = {
             one.start_ns: _recounted_month(one, keeps_former=False)
@@ -317,12 +329,12 @@ class _Recounter(Replayer):
         return any(row.cost and row.start_ns < time_ns <= row.last_ns for row in rows)
 
 
-def _recounted_month(month: Month, *, keeps_former: bool) -> MonthUse:
-    return MonthUse(month.start_ns, month.end_ns, *month.figures, keeps_former)
+def _recounted_month(month: Month, *, keeps_former: bool) -> RecountedMonth:
+    return RecountedMonth(month.start_ns, month.end_ns, *month.figures, keeps_former)
 
 
-def _recounted_window(source: Source, counter: Counter, now_ns: int) -> WindowUse:
-    amount = source.amount_in(counter, min(counter.end_ns - 1, now_ns))
-    return WindowUse(
+def _recounted_window(grant: ReplayGrant, counter: WindowCounter, now_ns: int) -> RecountedWindow:
+    amount = grant.amount_in(counter, min(counter.end_ns - 1, now_ns))
+    return RecountedWindow(
         counter.start_ns, counter.end_ns, amount, *map(int128.to_bytes, (counter.used, counter.beyond))
     )

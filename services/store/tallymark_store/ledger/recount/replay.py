@@ -20,49 +20,54 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN, UNMEASURED
+from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS, UNMEASURED
 from tallymark_store.ledger.grants.windows import Inherited
 from tallymark_store.ledger.notes import SealedMonth, Settled
-from tallymark_store.ledger.recount.account_grants import AccountGrants, Counter, Source, is_payable
+from tallymark_store.ledger.recount.account_grants import (
+    AccountGrants,
+    ReplayGrant,
+    WindowCounter,
+    is_payable,
+)
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.ledger.recount.grant_order import Offers
-from tallymark_store.ledger.recount.overage_changes import OverageChanges, with_posted
+from tallymark_store.ledger.recount.grant_order import GrantOrder
+from tallymark_store.ledger.recount.overage_changes import OverageChanges, with_reported_overage
 from tallymark_store.ledger.recount.reserved_usage import ReservedUsage, ended_windows
 from tallymark_store.ledger.recount.shedding import (
     NO_MONTH,
-    Reach,
-    reaches,
+    ReplayRange,
+    replay_ranges,
 )
-from tallymark_store.ledger.storage.reservations import Held
+from tallymark_store.ledger.storage.reservations import Reservation
 from tallymark_store.ledger.storage.starting_points import ORIGIN, StartingPoint
-from tallymark_store.ledger.storage.tables import number_of
+from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.ledger.storage.usage_rows import UsageRow, usage_rows
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
 
-class DifferenceError(Exception):
+class StartingPointMismatchError(Exception):
     """A replay has ended at another starting point than its `ReplayRange.expected_end`."""
 
 
-class Use(NamedTuple):
+class IntervalUsage(NamedTuple):
     """The usage of one interval, and the grants that have covered it."""
 
     time_ns: int
     month_end_ns: int  # the end of the billing month in which the usage counts; 0: it counts in none
-    in_force: list[Source]
-    covered: list[tuple[Source, int]]
+    in_force: list[ReplayGrant]
+    covered: list[tuple[ReplayGrant, int]]
     over: int
     hard: int  # the part of `over` that came under a hard limit
 
 
-class Outlasting(NamedTuple):
+class EndedCoverage(NamedTuple):
     """How much of an account's active reservations is covered by windows that have ended."""
 
     covered: int  # excludes units that would have rolled over, or that count against a current window
     # For each reservation that has outlasted a window: the end of the last such window, and the reservation.
-    ends: Sequence[tuple[int, Held]]
+    ends: Sequence[tuple[int, Reservation]]
     until_ns: int  # the result is valid until this next change of the account's grants
 
     def reserved_at(self, time_ns: int) -> int:
@@ -80,67 +85,79 @@ class MonthSums(msgspec.Struct):
     prepaid: int = 0  # the part of the opening balance's `included` that one-time grants covered
 
 
-def inherited_by(ledger: Ledger, account: int, place: int, key: int) -> Inherited:
+def inherited_by(ledger: Ledger, account: int, feature_index: int, key: int) -> Inherited:
     """Replay an account, and return what the first window of the plan grant with a key inherits."""
-    return Replayer(ledger, account, place, gives_up=True).inherited_by(key)
+    return Replayer(ledger, account, feature_index, skips_measuring=True).inherited_by(key)
 
 
-def uses_of(ended: EndedMonths, account: int, place: int, month: Period) -> list[Use]:
+def interval_usages_of(
+    ended: EndedMonths, account: int, feature_index: int, month: Period
+) -> list[IntervalUsage]:
     """Replay an account, and return the usage of each interval of a billing month, in time order.
 
     The account must have a chain for the feature.
     """
-    replayer, reach = Replayer(ended.ledger, account, place, gives_up=True), None
-    if month.start_ns < replayer.terms.shed.point.time_ns:
-        reach = next(reaches(ended, replayer.terms, month))._replace(rejoins=None)
-    return replayer.uses(reach, month)
+    replayer, replay_range = Replayer(ended.ledger, account, feature_index, skips_measuring=True), None
+    if month.start_ns < replayer.grants.shed.point.time_ns:
+        replay_range = next(replay_ranges(ended, replayer.grants, month))._replace(expected_end=None)
+    return replayer.uses(replay_range, month)
 
 
-def outlasting_of(
-    ledger: Ledger, account: int, place: int, reservations: Sequence[Held], changed_ns: int, now_ns: int
-) -> Outlasting:
+def ended_coverage_of(
+    ledger: Ledger,
+    account: int,
+    feature_index: int,
+    reservations: Sequence[Reservation],
+    changed_ns: int,
+    now_ns: int,
+) -> EndedCoverage:
     """Return how much of some reservations is covered by windows that have ended.
 
     All the reservations were made before `changed_ns`, the last change of the account's grants.
     """
-    terms = AccountGrants(ledger, account, place)
+    grants = AccountGrants(ledger, account, feature_index)
     ends = [
         (max(ended), one)
         for one in sorted(reservations, key=lambda one: one.made_ns)
-        if (ended := ended_windows(terms, one.made_ns, now_ns))
+        if (ended := ended_windows(grants, one.made_ns, now_ns))
     ]
-    until_ns = terms.interval_at(now_ns, terms.month_at(now_ns)).end_ns
+    until_ns = grants.interval_at(now_ns, grants.month_at(now_ns)).end_ns
     if not ends:
-        return Outlasting(0, (), until_ns)
-    notes = [Settled(0, account, place, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
+        return EndedCoverage(0, (), until_ns)
+    notes = [Settled(0, account, feature_index, one.made_ns, now_ns + 1, one.amount) for _, one in ends]
     settled, unsettled = (
-        Replayer(ledger, account, place, gives_up=True).available_after(pending, changed_ns, now_ns)
+        Replayer(ledger, account, feature_index, skips_measuring=True).available_after(
+            pending, changed_ns, now_ns
+        )
         for pending in (notes, [])
     )
-    return Outlasting(max(settled - unsettled, 0), ends, until_ns)
+    return EndedCoverage(max(settled - unsettled, 0), ends, until_ns)
 
 
 class Replayer:
-    """A single replay of an account's usage of a feature. With `gives_up`, it never asks for raw events."""
+    """A single replay of an account's usage of a feature.
 
-    def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
-        self._ledger, self._account, self._place = ledger, account, place
-        self._first = next(ledger.tables.chain(account, place), -1)
-        self.terms = AccountGrants(ledger, account, place)
-        plans = [source.plan for source in self.terms.sources if source.plan is not None]
-        self._offers = Offers(ledger, account, place, plans)
+    With `skips_measuring`, it never asks for raw events.
+    """
+
+    def __init__(self, ledger: Ledger, account: int, feature_index: int, *, skips_measuring: bool) -> None:
+        self._ledger, self._account, self._feature_index = ledger, account, feature_index
+        self._first = next(ledger.tables.chain(account, feature_index), -1)
+        self.grants = AccountGrants(ledger, account, feature_index)
+        plans = [grant.plan for grant in self.grants.all if grant.plan is not None]
+        self._order = GrantOrder(ledger, account, feature_index, plans)
         self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []
-        self._gives_up = gives_up
+        self._gives_up = skips_measuring
         # By the source of usage rows, the ranges of event time in which the rows count.
         self._spans: dict[int, list[int]] = {
-            OWN: [0, TIME_END_NS],
+            OWN_EVENTS: [0, TIME_END_NS],
             BEFORE_TRACKING: [0, TIME_END_NS],
         }
-        self._measured_ns = ledger.measured_ns(account, place)
-        self._reach = Reach(self.terms.shed.point, {})
+        self._measured_ns = ledger.measured_ns(account, feature_index)
+        self._range = ReplayRange(self.grants.shed.point, {})
         self._notes: list[SealedMonth | Settled] = [
-            *ledger.notes.of(account, place, SealedMonth),
-            *ledger.notes.of(account, place, Settled),
+            *ledger.notes.of(account, feature_index, SealedMonth),
+            *ledger.notes.of(account, feature_index, Settled),
         ]
         self._shed_rows: list[UsageRow] = []  # the usage rows of the replayed month records
         self._months: dict[int, MonthSums] = {}  # by start
@@ -148,25 +165,28 @@ class Replayer:
         self._scheduled_points: list[tuple[int, int]] = []
         self._points: list[tuple[StartingPoint, StartingPoint]] = []  # see `Replayed.points`
         # The latest starting point, and the latest starting point from which a replay can start.
-        self._last_point = self._point = self._reach.start
+        self._last_point = self._point = self._range.start
         self._overage_changes = OverageChanges()
         self._result: list[UsageRow] = []
         self._unmeasured: list[Period] = []
-        self._uses: list[Use] = []
+        self._uses: list[IntervalUsage] = []
 
     def inherited_by(self, key: int) -> Inherited:
         """Replay the rows before a plan grant's start, and return what its first window inherits."""
-        source = next(one for one in self.terms.sources if one.offset == key)
-        self._stored = [row for row in self._stored if row.start_ns < source.starts_ns]
+        grant = next(one for one in self.grants.all if one.offset == key)
+        self._stored = [row for row in self._stored if row.start_ns < grant.starts_ns]
         self._replay(self._begin(None))
-        first = self.terms.counter(source, source.starts_ns)
-        return Inherited(first.kept, first.beyond, first.carried)
+        first = self.grants.counter(grant, grant.starts_ns)
+        return Inherited(first.inherited, first.beyond, first.carried)
 
-    def uses(self, reach: Reach | None, month: Period) -> list[Use]:
+    def uses(self, replay_range: ReplayRange | None, month: Period) -> list[IntervalUsage]:
         """Replay the rows, and return the usage of each interval of `month`."""
-        if reach is not None and max(reach.records, default=NO_MONTH) < self.terms.shed.point.month:
+        if (
+            replay_range is not None
+            and max(replay_range.records, default=NO_MONTH) < self.grants.shed.point.month
+        ):
             self._stored = [row for row in self._stored if row.start_ns < month.end_ns]
-        self._replay(self._begin(reach))
+        self._replay(self._begin(replay_range))
         return [use for use in self._uses if use.month_end_ns == month.end_ns]
 
     def available_after(self, pending: Sequence[Settled], changed_ns: int, now_ns: int) -> int:
@@ -178,28 +198,28 @@ class Replayer:
         self._stored = [row for row in self._stored if row.start_ns < changed_ns]
         settled = self._replay(self._begin(None), pending)
         settled.draw_until(now_ns)
-        available = sum(share for _, share in settled.covered_at(now_ns + 1)) - sum(
+        available = sum(portion for _, portion in settled.covered_at(now_ns + 1)) - sum(
             use.over for use in self._uses
         )
-        for source in self.terms.in_force(now_ns):
-            counter = self.terms.counter(source, now_ns)
-            if (amount := source.amount_in(counter, now_ns)) != UNLIMITED:
+        for grant in self.grants.in_force(now_ns):
+            counter = self.grants.counter(grant, now_ns)
+            if (amount := grant.amount_in(counter, now_ns)) != UNLIMITED:
                 available += max(amount - counter.used, 0)
         return available
 
     def _replay(self, rows: Sequence[UsageRow], pending: Sequence[Settled] = ()) -> ReservedUsage:
         """Replay the rows, one interval at a time. `pending` are hypothetical settlements, without rows."""
-        for source in {row.source for row in rows} - self._spans.keys():
-            self._spans[source] = self.terms.load_spans(source)
+        for load in {row.source for row in rows} - self._spans.keys():
+            self._spans[load] = self.grants.load_spans(load)
         notes = [note for note in self._notes if isinstance(note, Settled)]
-        settled = ReservedUsage(notes, pending, rows, self.terms, self._offers)
+        settled = ReservedUsage(notes, pending, rows, self.grants, self._order)
         month, first = Period(0, 0), 0
         while first < len(rows):
             time_ns = rows[first].start_ns
             self._make_starting_points(time_ns, settled)
             settled.draw_until(time_ns)
-            month = month if time_ns < month.end_ns else self.terms.month_at(time_ns)
-            interval, end = self.terms.interval_at(time_ns, month), first
+            month = month if time_ns < month.end_ns else self.grants.month_at(time_ns)
+            interval, end = self.grants.interval_at(time_ns, month), first
             while end < len(rows) and rows[end].start_ns < interval.end_ns:
                 end += 1
             self._replay_interval(rows[first:end], interval, month, settled.covered_at(time_ns))
@@ -209,36 +229,43 @@ class Replayer:
 
     def _rows_before_feature(self) -> list[UsageRow]:
         """Return a placeholder row for events from before the feature, if a backdated grant now covers them."""
-        applies_ns = self.terms.applies_ns
-        until_ns = min(self._ledger.unmeasured_ns(self._place), self._measured_ns or TIME_END_NS)
+        applies_ns = self.grants.applies_ns
+        until_ns = min(self._ledger.unmeasured_ns(self._feature_index), self._measured_ns or TIME_END_NS)
         if max(applies_ns, 1) >= until_ns:
             return []
         return [UsageRow(applies_ns, applies_ns, until_ns - 1, UNMEASURED, 1)]
 
     # ------------------------------------------------------------ starting points
 
-    def _begin(self, reach: Reach | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
-        """Restore the starting point of `reach`, or else the one in memory. Return the rows from there on."""
-        if reach is not None:
-            self._reach, self._last_point, self._point = reach, reach.start, reach.start
-            self._shed_rows = [row for record in reach.records.values() for row in record.rows]
-            self._notes[:0] = [note for record in reach.records.values() for note in record.notes]
-        start, rejoins = self._reach.start, self._reach.rejoins
+    def _begin(self, replay_range: ReplayRange | None, measured: Sequence[UsageRow] = ()) -> list[UsageRow]:
+        """Restore the starting point of `replay_range`, or else the one in memory.
+
+        Return the rows from there on.
+        """
+        if replay_range is not None:
+            self._range, self._last_point, self._point = replay_range, replay_range.start, replay_range.start
+            self._shed_rows = [row for record in replay_range.records.values() for row in record.rows]
+            self._notes[:0] = [note for record in replay_range.records.values() for note in record.notes]
+        start, expected_end = self._range.start, self._range.expected_end
         if start != ORIGIN:
-            self.terms.restore(start)
-        skipped = Period(0, 0) if rejoins is None else Period(rejoins.time_ns, self.terms.shed.point.time_ns)
-        for _, start_ns, end_ns, included, over, prepaid, *_ in self.terms.opening_months.tolist():
+            self.grants.restore(start)
+        skipped = (
+            Period(0, 0)
+            if expected_end is None
+            else Period(expected_end.time_ns, self.grants.shed.point.time_ns)
+        )
+        for _, start_ns, end_ns, included, over, prepaid, *_ in self.grants.opening_months.tolist():
             if (
                 start_ns < end_ns
                 and self._is_at_or_after(start, start_ns)
                 and not skipped.start_ns <= start_ns < skipped.end_ns
             ):
-                end_ns = self.terms.month_at(max(start_ns, 0)).end_ns
+                end_ns = self.grants.month_at(max(start_ns, 0)).end_ns
                 self._months[start_ns] = MonthSums(
-                    end_ns, number_of(included), number_of(over), prepaid=prepaid
+                    end_ns, read_int128(included), read_int128(over), prepaid=prepaid
                 )
         if earlier := self._rows_before_feature():
-            self._measured_ns = max(self.terms.applies_ns, 1)
+            self._measured_ns = max(self.grants.applies_ns, 1)
         rows = _netted([*self._shed_rows, *self._stored, *measured, *earlier])
         return [row for row in rows if self._is_at_or_after(start, row.start_ns)]
 
@@ -248,20 +275,20 @@ class Replayer:
 
     def _make_starting_points(self, time_ns: int, settled: ReservedUsage) -> None:
         """Make the scheduled starting points up to `time_ns`. Raises DifferenceError."""
-        terms, rejoins = self.terms, self._reach.rejoins
+        grants, expected_end = self.grants, self._range.expected_end
         while self._scheduled_points and self._scheduled_points[-1][0] <= time_ns:
             cut_ns, month = self._scheduled_points.pop()
             settled.draw_until(cut_ns - 1)
             # Rows that have yet to be measured stay in the tables, and so do all later ones.
             is_usable = not self._unmeasured and not settled.has_drawn_across(cut_ns)
-            digest = terms.digest_before(cut_ns) if is_usable else None
-            point = StartingPoint(cut_ns, month, digest, terms.sources[-1].rule, terms.saved(cut_ns))
+            digest = grants.digest_before(cut_ns) if is_usable else None
+            point = StartingPoint(cut_ns, month, digest, grants.all[-1].rule, grants.saved(cut_ns))
             self._points.append((self._last_point, point))
-            if rejoins is not None and month == rejoins.month:
-                if point != rejoins:
-                    raise DifferenceError
-                point = terms.shed.point
-                terms.restore(point)
+            if expected_end is not None and month == expected_end.month:
+                if point != expected_end:
+                    raise StartingPointMismatchError
+                point = grants.shed.point
+                grants.restore(point)
             self._last_point = point
             if is_usable:
                 self._point = point
@@ -273,7 +300,7 @@ class Replayer:
         rows: Sequence[UsageRow],
         interval: Period,
         period: Period,
-        reserved: Sequence[tuple[Source, int]],
+        reserved: Sequence[tuple[ReplayGrant, int]],
     ) -> None:
         time_ns, over, withheld = rows[0].start_ns, 0, 0
         costs: dict[bool, int] = {}  # by whether the events count in a billing month
@@ -281,8 +308,8 @@ class Replayer:
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
                 is_in_month = row.source != BEFORE_TRACKING
                 costs[is_in_month] = costs.get(is_in_month, 0) + row.cost
-        if costs and time_ns >= self.terms.applies_ns:
-            in_force = self.terms.in_force(time_ns)
+        if costs and time_ns >= self.grants.applies_ns:
+            in_force = self.grants.in_force(time_ns)
             if costs.get(False):
                 self._draw_cost(in_force, time_ns, costs[False], MonthSums(0, *[int128.MAX] * 4))
             if costs.get(True):
@@ -294,7 +321,7 @@ class Replayer:
 
     def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, over: int, withheld: int) -> None:
         """Add an interval's rows to the result, and record the change of its overage."""
-        sources, kept = self._ledger.sources, list[UsageRow]()
+        loads, kept = self._ledger.loads, list[UsageRow]()
         unmeasured_count = len(self._unmeasured)
         for row in rows:
             spans_change = row.last_ns >= interval.end_ns or row.source == UNMEASURED
@@ -306,7 +333,7 @@ class Replayer:
                 # The empty range makes new events go to other rows.
                 kept.append(row._replace(end_ns=row.start_ns))
             elif (
-                row.source not in sources.deleted
+                row.source not in loads.deleted
                 and row.source != UNMEASURED
                 and (row.cost or not spans_change)
             ):
@@ -315,7 +342,7 @@ class Replayer:
         # Overage is provisional until the row is measured, and a sender would report it, so hold the change
         # back. Before rules version 13, other stores expect the change at once.
         if len(self._unmeasured) > unmeasured_count and self._ledger.terms_ns < TIME_END_NS:
-            self._result += with_posted(kept, rows)
+            self._result += with_reported_overage(kept, rows)
             return
         self._overage_changes.replace(rows, interval, over=over, withheld=withheld)
         self._result += [row._replace(over=over, withheld=withheld) for row in kept[:1]]
@@ -323,32 +350,34 @@ class Replayer:
 
     def _is_measurable(self, row: UsageRow) -> bool:
         """Return whether a row may be measured from raw events. Rows within an opening balance may not."""
-        beginning = self._ledger.versions.beginnings[self._place]
-        return not self._gives_up and (not beginning.has_opening or row.start_ns >= beginning.append_ns)
+        recount_start = self._ledger.versions.recount_starts[self._feature_index]
+        return not self._gives_up and (
+            not recount_start.has_opening_balance or row.start_ns >= recount_start.append_ns
+        )
 
     def _draw_cost(
         self,
-        sources: list[Source],
+        in_force: list[ReplayGrant],
         time_ns: int,
         cost: int,
         month: MonthSums,
-        reserved: Sequence[tuple[Source, int]] = (),
+        reserved: Sequence[tuple[ReplayGrant, int]] = (),
     ) -> int:
         """Draw a cost from the grants, or refund a negative cost. Return the change of the overage.
 
         `reserved` lists the parts of the cost that ended windows have already covered.
         """
-        terms = self.terms
-        windows = [(source, terms.counter(source, time_ns)) for source in sources]
+        grants = self.grants
+        windows = [(grant, grants.counter(grant, time_ns)) for grant in in_force]
         if len(windows) > 1:
-            windows.sort(key=lambda one: self._offers.rank(one[0], one[1], time_ns))
+            windows.sort(key=lambda one: self._order.rank(one[0], one[1], time_ns))
         if cost < 0:
             return _give_back([counter for _, counter in windows], -cost, month)
         covered = [
             *reserved,
-            *self._offers.draw(windows, time_ns, cost - sum(share for _, share in reserved)),
+            *self._order.draw(windows, time_ns, cost - sum(portion for _, portion in reserved)),
         ]
-        over = cost - sum(share for _, share in covered)
+        over = cost - sum(portion for _, portion in covered)
         if over and windows:
             # Record the overage on one window. Prefer a recurring grant, and then a grant with a soft limit.
             _, with_overage = min(
@@ -357,9 +386,9 @@ class Replayer:
             with_overage.beyond += over
         month.included += cost - over
         month.over += over
-        hard = 0 if is_payable(sources, time_ns) else over
+        hard = 0 if is_payable(in_force, time_ns) else over
         month.hard += hard
-        self._uses.append(Use(time_ns, month.end_ns, sources, covered, over, hard))
+        self._uses.append(IntervalUsage(time_ns, month.end_ns, in_force, covered, over, hard))
         return over
 
 
@@ -385,7 +414,7 @@ def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
     kept.append(row)
 
 
-def _give_back(counters: list[Counter], amount: int, month: MonthSums) -> int:
+def _give_back(counters: list[WindowCounter], amount: int, month: MonthSums) -> int:
     """Refund usage that is part of an opening balance: first the overage, then the use of grants.
 
     Return the change of the overage.

@@ -17,33 +17,33 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from tallymark_protocol.definitions.features import UNLIMITED
-from tallymark_store.ledger.features.versions import OWN
+from tallymark_store.ledger.features.versions import OWN_EVENTS
 from tallymark_store.ledger.notes import Settled
-from tallymark_store.ledger.recount.account_grants import AccountGrants, Source
-from tallymark_store.ledger.recount.grant_order import Drawable, Offers
+from tallymark_store.ledger.recount.account_grants import AccountGrants, ReplayGrant
+from tallymark_store.ledger.recount.grant_order import DrawableWindow, GrantOrder
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
 
-def ended_windows(terms: AccountGrants, made_ns: int, used_ns: int) -> dict[int, list[Drawable]]:
+def ended_windows(grants: AccountGrants, made_ns: int, used_ns: int) -> dict[int, list[DrawableWindow]]:
     """Return the windows that were in force at `made_ns` and had ended by `used_ns`, grouped by their end.
 
     Lowering a window's amount also counts as ending it.
     """
-    changes = terms.instants[bisect_right(terms.instants, made_ns) : bisect_right(terms.instants, used_ns)]
-    found: defaultdict[int, list[Drawable]] = defaultdict(list)
-    for source in terms.in_force(made_ns):
-        counter = terms.counter(source, made_ns)
-        ends = (one for one in changes if one < counter.end_ns and _ends_at(terms, (source, counter), one))
+    changes = grants.instants[bisect_right(grants.instants, made_ns) : bisect_right(grants.instants, used_ns)]
+    found: defaultdict[int, list[DrawableWindow]] = defaultdict(list)
+    for grant in grants.in_force(made_ns):
+        counter = grants.counter(grant, made_ns)
+        ends = (one for one in changes if one < counter.end_ns and _ends_at(grants, (grant, counter), one))
         if (end_ns := next(ends, counter.end_ns)) <= used_ns:
-            found[end_ns].append((source, counter))
+            found[end_ns].append((grant, counter))
     return found
 
 
-def _ends_at(terms: AccountGrants, window: Drawable, time_ns: int) -> bool:
-    source, counter = window
-    if all(one is not source for one in terms.in_force(time_ns)) or not terms.has_rule_at(source, time_ns):
+def _ends_at(grants: AccountGrants, window: DrawableWindow, time_ns: int) -> bool:
+    grant, counter = window
+    if all(one is not grant for one in grants.in_force(time_ns)) or not grants.has_rule_at(grant, time_ns):
         return True
-    before, after = source.amount_in(counter, time_ns - 1), source.amount_in(counter, time_ns)
+    before, after = grant.amount_in(counter, time_ns - 1), grant.amount_in(counter, time_ns)
     return after != UNLIMITED and (before == UNLIMITED or after < before)
 
 
@@ -58,10 +58,10 @@ class ReservedUsage:
         notes: Sequence[Settled],
         pending: Sequence[Settled],
         rows: Iterable[UsageRow],
-        terms: AccountGrants,
-        offers: Offers,
+        grants: AccountGrants,
+        order: GrantOrder,
     ) -> None:
-        self._terms, self._offers = terms, offers
+        self._grants, self._order = grants, order
         notes = [*notes, *pending]
         self._instants = [note.used_ns for note in notes]
         self._amounts = [note.amount for note in notes]  # by note, the amount that no window has covered yet
@@ -71,14 +71,14 @@ class ReservedUsage:
             self._costs[note.used_ns] += note.amount
         instants = {note.used_ns for note in notes}
         for row in rows if notes else ():
-            if row.source == OWN and row.start_ns in instants:
+            if row.source == OWN_EVENTS and row.start_ns in instants:
                 self._costs[row.start_ns] += row.cost
         # By the event time of the usage, how much each grant has covered.
-        self._covered: defaultdict[int, list[tuple[Source, int]]] = defaultdict(list)
+        self._covered: defaultdict[int, list[tuple[ReplayGrant, int]]] = defaultdict(list)
         # A heap of things to do. Each entry has an instant, True if a reservation begins then or False if
         # windows end, the event time of the usage, and the index of the note.
         self._due = sorted((note.made_ns, True, note.used_ns, number) for number, note in enumerate(notes))
-        self._ended: dict[int, dict[int, list[Drawable]]] = {}  # `ended_windows` by the index of a note
+        self._ended: dict[int, dict[int, list[DrawableWindow]]] = {}  # `ended_windows` by the index of a note
 
     def draw_until(self, time_ns: int) -> None:
         """Draw the settlements from the windows that end by `time_ns`.
@@ -88,14 +88,14 @@ class ReservedUsage:
         while self._due and self._due[0][0] <= time_ns:
             due_ns, begins, used_ns, number = heapq.heappop(self._due)
             if begins:
-                self._ended[number] = ended_windows(self._terms, due_ns, used_ns)
+                self._ended[number] = ended_windows(self._grants, due_ns, used_ns)
                 for end_ns in self._ended[number]:
                     heapq.heappush(self._due, (end_ns, False, used_ns, number))
             elif (cost := min(self._amounts[number], self._costs[used_ns])) > 0:
-                for source, share in self._offers.draw(self._ended[number][due_ns], due_ns - 1, cost):
-                    self._amounts[number] -= share
-                    self._costs[used_ns] -= share
-                    self._covered[used_ns].append((source, share))
+                for grant, portion in self._order.draw(self._ended[number][due_ns], due_ns - 1, cost):
+                    self._amounts[number] -= portion
+                    self._costs[used_ns] -= portion
+                    self._covered[used_ns].append((grant, portion))
 
     def has_drawn_across(self, time_ns: int) -> bool:
         """Return whether usage from `time_ns` on may have drawn on a window that ended before `time_ns`."""
@@ -104,6 +104,6 @@ class ReservedUsage:
             for number, used_ns in enumerate(self._instants)
         )
 
-    def covered_at(self, time_ns: int) -> list[tuple[Source, int]]:
+    def covered_at(self, time_ns: int) -> list[tuple[ReplayGrant, int]]:
         """Remove and return how much each ended window has covered of the usage at `time_ns`."""
         return self._covered.pop(time_ns, [])

@@ -18,7 +18,7 @@ from tallymark_protocol.periods.bill_periods import month_bounds, month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
-from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN
+from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS
 from tallymark_store.ledger.notes import SealedMonth, Settled, time_of
 from tallymark_store.ledger.records import Shedding
 from tallymark_store.ledger.recount.account_grants import AccountGrants
@@ -46,14 +46,14 @@ SHED_AGE_NS = 35 * DAY_NS  # how long after a UTC month's end its billing months
 NO_MONTH: Final = ORIGIN.month
 
 
-class Reach(NamedTuple):
+class ReplayRange(NamedTuple):
     """The month records that one replay goes through."""
 
     start: StartingPoint
     records: Mapping[int, EndedMonth]  # by UTC month
     # The stored starting point of the next month record, at which the replay expects to arrive. None: the
     # range includes the last record, and the replay continues with the tables.
-    rejoins: StartingPoint | None = None
+    expected_end: StartingPoint | None = None
 
 
 def last_month_to_shed(now_ns: int) -> int:
@@ -68,58 +68,62 @@ def chains_to_shed(ledger: Ledger, last_month: int) -> list[tuple[int, int]]:
     months = tables.months[(ends > 0) & (ends <= end_ns)]
     # Rows that count in no month, such as those of a staged load.
     usages = tables.usages[(lasts >= 0) & (lasts < end_ns - MONTH_NS_MAX)]
-    for place in sorted(ledger.versions.beginnings):
-        accounts = sorted_distinct(*(rows["account"][rows["feature"] == place] for rows in (months, usages)))
-        found += [(account, place) for account in accounts.tolist()]
+    for feature_index in sorted(ledger.versions.recount_starts):
+        accounts = sorted_distinct(
+            *(rows["account"][rows["feature"] == feature_index] for rows in (months, usages))
+        )
+        found += [(account, feature_index) for account in accounts.tolist()]
     return found
 
 
-def changed_times(terms: AccountGrants, rows: Iterable[UsageRow]) -> Period | None:
+def changed_times(grants: AccountGrants, rows: Iterable[UsageRow]) -> Period | None:
     """Return the range of event time in which a chain's shed months are out of date; None if they aren't.
 
     `rows` are the chain's usage rows that aren't shed, among which are those of late events.
     """
-    point = terms.shed.point
+    point = grants.shed.point
     if point == ORIGIN:
         return None
     times = [row.start_ns for row in rows if row.start_ns < point.time_ns and row.start_ns <= row.last_ns]
-    for load in terms.shed.loads:
-        if load.spans != terms.load_spans(load.source):
+    for load in grants.shed.loads:
+        if load.spans != grants.load_spans(load.source):
             times += load.first_ns, load.last_ns
-    if not terms.fits(point):
+    if not grants.fits(point):
         return Period(min([point.time_ns, *times]), TIME_END_NS)
     return Period(min(times), max(times) + 1) if times else None
 
 
-def months_to_load(terms: AccountGrants, changed: Period) -> range:
+def months_to_load(grants: AccountGrants, changed: Period) -> range:
     """Return the UTC months whose records a recount may read."""
     first = 0 if changed.end_ns == TIME_END_NS else month_number(changed.start_ns) - 1
-    return range(max(first, terms.shed.first_month), terms.shed.point.month + 1)
+    return range(max(first, grants.shed.first_month), grants.shed.point.month + 1)
 
 
-def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: int = 0) -> Iterator[Reach]:
+def replay_ranges(
+    ended: EndedMonths, grants: AccountGrants, times: Period, *, beyond: int = 0
+) -> Iterator[ReplayRange]:
     """Yield ever longer ranges of month records that cover `times`, for a replay to try in turn.
 
     The first range has `beyond` extra records. The last range has no `expected_end`, so it can't fail.
     """
-    shed, read = terms.shed, dict[int, EndedMonth | None]()
+    shed, read = grants.shed, dict[int, EndedMonth | None]()
 
     def records_from(first: int) -> Iterator[tuple[int, EndedMonth]]:
         for month in range(max(first, shed.first_month), shed.point.month + 1):
             if month not in read:
-                read[month] = ended.record(terms.account, terms.place, month)
+                read[month] = ended.record(grants.account, grants.feature_index, month)
             if (record := read[month]) is not None:
                 yield month, record
 
     start = shed.point
     if times.start_ns < start.time_ns:
-        first = record_month(terms.month_at(max(times.start_ns, 0)).end_ns)
+        first = record_month(grants.month_at(max(times.start_ns, 0)).end_ns)
         start = next((record.start for _, record in records_from(first) if record.start), start)
-    while start != ORIGIN and (times.start_ns < start.time_ns or not terms.fits(start)):
-        earlier = ended.record(terms.account, terms.place, start.month)
+    while start != ORIGIN and (times.start_ns < start.time_ns or not grants.fits(start)):
+        earlier = ended.record(grants.account, grants.feature_index, start.month)
         if earlier is None or earlier.start is None:
             # Retention has deleted the earlier months, so this starting point has to be accepted as it is.
-            start = replace(start, terms=terms.digest_before(start.time_ns))
+            start = replace(start, terms=grants.digest_before(start.time_ns))
             break
         start = earlier.start
     records: dict[int, EndedMonth] = {}
@@ -128,11 +132,11 @@ def reaches(ended: EndedMonths, terms: AccountGrants, times: Period, *, beyond: 
         point = record.start
         if point is not None and point.terms is not None and point.time_ns >= times.end_ns and records:
             if not skipped:
-                yield Reach(start, dict(records), point)
+                yield ReplayRange(start, dict(records), point)
                 skipped = len(records)
             skipped -= 1
         records[month] = record
-    yield Reach(start, records)
+    yield ReplayRange(start, records)
 
 
 class Replayed(NamedTuple):
@@ -146,7 +150,7 @@ class Replayed(NamedTuple):
     notes: Sequence[SealedMonth | Settled]
 
 
-def shedding_of(terms: AccountGrants, reach: Reach, replayed: Replayed) -> Shedding:
+def shedding_of(grants: AccountGrants, replay_range: ReplayRange, replayed: Replayed) -> Shedding:
     """Return a chain's new summary, and those of its month records that change."""
     point, records = replayed.point, {}
     for start, end in replayed.points:
@@ -157,27 +161,29 @@ def shedding_of(terms: AccountGrants, reach: Reach, replayed: Replayed) -> Shedd
                 for some in (replayed.rows, replayed.months)
             )
             records[end.month] = EndedMonth.of(
-                terms.place,
+                grants.feature_index,
                 start,
                 replayed.rows[slice(*rows)],
                 replayed.months[slice(*months)],
                 (note for note in replayed.notes if low <= time_of(note) < high),
             )
-    summary = _summary_of(terms, replayed, min(records, default=point.month + 1))
-    records |= {month: EndedMonth(terms.place) for month in reach.records if month > point.month}
+    summary = _summary_of(grants, replayed, min(records, default=point.month + 1))
+    records |= {
+        month: EndedMonth(grants.feature_index) for month in replay_range.records if month > point.month
+    }
     return Shedding(
         encode_summary(summary),
         [
             (month, encode_ended_month(one))
             for month, one in records.items()
-            if one != reach.records.get(month)
+            if one != replay_range.records.get(month)
         ],
-        [note for note in replayed.notes if point.time_ns <= time_of(note) < terms.shed.point.time_ns],
+        [note for note in replayed.notes if point.time_ns <= time_of(note) < grants.shed.point.time_ns],
     )
 
 
-def _summary_of(terms: AccountGrants, replayed: Replayed, first_month: int) -> ShedSummary:
-    former, end_ns = terms.shed, replayed.point.time_ns
+def _summary_of(grants: AccountGrants, replayed: Replayed, first_month: int) -> ShedSummary:
+    former, end_ns = grants.shed, replayed.point.time_ns
     rows = [row for row in replayed.rows if row.start_ns < end_ns]
     starts, lasts = [row.start_ns for row in rows[:1]], [row.last_ns for row in rows]
     if former.point != ORIGIN:
@@ -187,7 +193,7 @@ def _summary_of(terms: AccountGrants, replayed: Replayed, first_month: int) -> S
         lasts.append(min(former.last_ns, end_ns - 1))
     ranges = {load.source: [load.first_ns, min(load.last_ns, end_ns - 1)] for load in former.loads}
     for row in rows:
-        if row.source not in {OWN, BEFORE_TRACKING}:
+        if row.source not in {OWN_EVENTS, BEFORE_TRACKING}:
             ranges.setdefault(row.source, []).append(row.start_ns)
     settled = {*former.settled, *(note.used_ns for note in replayed.notes if isinstance(note, Settled))}
     return ShedSummary(
@@ -196,9 +202,9 @@ def _summary_of(terms: AccountGrants, replayed: Replayed, first_month: int) -> S
         min(starts, default=0),
         max(lasts, default=-1),
         [
-            ShedLoad(source, min(times), max(times), terms.load_spans(source))
+            ShedLoad(source, min(times), max(times), grants.load_spans(source))
             for source, times in sorted(ranges.items())
-            if max(times) < end_ns and not terms.is_deleted(source)
+            if max(times) < end_ns and not grants.is_deleted(source)
         ],
         sorted(one for one in settled if one < end_ns),
     )

@@ -10,46 +10,49 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from tallymark_core.library import core
-from tallymark_store.ledger.recount.replay import Outlasting, outlasting_of
-from tallymark_store.ledger.storage.reservations import Held
+from tallymark_store.ledger.recount.replay import EndedCoverage, ended_coverage_of
+from tallymark_store.ledger.storage.reservations import Reservation
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
 _CACHED_MAX: Final = 16_384  # chains
-_NONE: Final = Outlasting(0, (), 0)
+_NONE: Final = EndedCoverage(0, (), 0)
 
 
-class OutlastingReservations:
-    """Caches those replays for one ledger. No checkpoint has the cache, and no record's meaning depends on it."""
+class SpanningReservations:
+    """Caches those replays for one ledger.
+
+    No checkpoint has the cache, and no record's meaning depends on it.
+    """
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         # By chain: the time of the last change of grants, the reservations made before it, and the result.
-        self._cache: dict[tuple[int, int], tuple[int, list[Held], Outlasting]] = {}
+        self._cache: dict[tuple[int, int], tuple[int, list[Reservation], EndedCoverage]] = {}
 
-    def of(self, account: int, place: int, now_ns: int) -> Outlasting:
+    def of(self, account: int, feature_index: int, now_ns: int) -> EndedCoverage:
         """Return how much of an account's active reservations is covered by windows that have ended."""
         ledger = self._ledger
-        changed_ns = core.last_change(ledger.tables.native, account, place, now_ns)
+        changed_ns = core.last_change(ledger.tables.native, account, feature_index, now_ns)
         earlier = [
             one
-            for one in ledger.reservations.of(account, place).values()
+            for one in ledger.reservations.of(account, feature_index).values()
             if 0 < one.made_ns < changed_ns and now_ns < one.expires_ns
         ]
-        if not earlier or place not in ledger.versions.beginnings:
+        if not earlier or feature_index not in ledger.versions.recount_starts:
             return _NONE
-        known = self._cache.get((account, place))
+        known = self._cache.get((account, feature_index))
         if known is None or known[:2] != (changed_ns, earlier) or known[2].until_ns <= now_ns:
             if len(self._cache) >= _CACHED_MAX:
                 del self._cache[next(iter(self._cache))]
-            found = outlasting_of(ledger, account, place, earlier, changed_ns, now_ns)
-            known = self._cache[account, place] = changed_ns, earlier, found
+            found = ended_coverage_of(ledger, account, feature_index, earlier, changed_ns, now_ns)
+            known = self._cache[account, feature_index] = changed_ns, earlier, found
         return known[2]
 
-    def forget(self, account: int, place: int) -> None:
+    def forget(self, account: int, feature_index: int) -> None:
         """Drop the cached result of an account that was recounted."""
-        self._cache.pop((account, place), None)
+        self._cache.pop((account, feature_index), None)
 
     def forget_all(self) -> None:
         """Drop all results."""

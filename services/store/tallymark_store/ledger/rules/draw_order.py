@@ -4,7 +4,7 @@
    one tranche, which expires with the window. Units that a plan would roll over expire later (`tranches_of`).
 2. A grant's usage so far has used up its earliest tranches (`_remaining`).
 3. Usage draws on the remaining tranches of all grants by their expiry, and then by the grants' `Rank`
-   (`shares_of`).
+   (`split_cost`).
 
 The core draws the events of the running interval in the same order (`drawing.c`), from the tranches that are
 computed here.
@@ -38,7 +38,7 @@ class Rank(NamedTuple):
     offset: int  # of the event that created the grant
 
 
-class Offer(NamedTuple):
+class Candidate(NamedTuple):
     """A grant on which usage can draw: its rank, and the tranches and usage of its window."""
 
     rank: Rank
@@ -83,25 +83,25 @@ def seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
     return {key: numbers[group] for key, group in groups.items()}
 
 
-def shares_of(cost: int, offers: Sequence[Offer]) -> list[int]:
+def split_cost(cost: int, candidates: Sequence[Candidate]) -> list[int]:
     """Return how much of a cost each candidate covers."""
     tranches = [
-        (tranche.expires_ns, offer.rank, position, tranche.amount)
-        for position, offer in enumerate(offers)
-        for tranche in _remaining(offer)
+        (tranche.expires_ns, candidate.rank, position, tranche.amount)
+        for position, candidate in enumerate(candidates)
+        for tranche in _remaining(candidate)
     ]
-    shares = [0] * len(offers)
+    portions = [0] * len(candidates)
     for _, _, position, amount in sorted(tranches):
-        share = cost if amount == UNLIMITED else min(cost, amount)
-        shares[position] += share
-        cost -= share
-    return shares
+        portion = cost if amount == UNLIMITED else min(cost, amount)
+        portions[position] += portion
+        cost -= portion
+    return portions
 
 
-def _remaining(offer: Offer) -> Iterator[Tranche]:
+def _remaining(candidate: Candidate) -> Iterator[Tranche]:
     """Yield a grant's tranches, less the usage so far."""
-    used = offer.used
-    for tranche in offer.tranches:
+    used = candidate.used
+    for tranche in candidate.tranches:
         if tranche.amount == UNLIMITED:
             yield tranche
         elif tranche.amount > used:

@@ -8,10 +8,10 @@ import msgspec
 
 from tallymark_protocol.messages import ChangeKind, FirstMonth
 from tallymark_protocol.model import Allowance, Term
-from tallymark_store.ledger.rules.phases import Word
+from tallymark_store.ledger.rules.phases import Int64
 
 # When a fact takes effect: at an instant, or at the end of the term or month in which it is announced.
-Due = Word | Literal["term_end", "month_end"]
+Due = Int64 | Literal["term_end", "month_end"]
 Kind = ChangeKind | Literal["migration"]
 
 
@@ -19,7 +19,7 @@ class _Fact(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: ClassVar[Kind | None] = None  # the name by which a `Withdrawal` selects such facts
 
     call: int  # the number of the call that stated the fact; later calls have higher numbers
-    announced_ns: Word  # the time of the call, or `due` if that is earlier
+    announced_ns: Int64  # the time of the call, or `due` if that is earlier
     due: Due
     plan: str  # the code of the plan that the call names; "": all plans
 
@@ -38,11 +38,11 @@ class Start(_Fact, frozen=True, tag=1):
     keeps_version: bool = False  # whether an account that is on the plan by then keeps its own version
     source: str | None = None  # None: the source is kept, unless the plan changes
     first_month: FirstMonth = "whole"
-    anchor_ns: Word = 0  # 0: the anchor is kept
+    anchor_ns: Int64 = 0  # 0: the anchor is kept
     is_utc: bool = False
     # None: a "year" that an earlier call chose is kept; otherwise the plan's term applies
     term: Term | None = None
-    trial_ends_ns: Word = 0  # 0: not a trial
+    trial_ends_ns: Int64 = 0  # 0: not a trial
     continues: bool = False  # whether the plan continues as a paid subscription after the trial
     shares_allowance: bool = False  # for a trial of rules version 12, which has no grant of its own
 
@@ -68,7 +68,7 @@ class Overrides(_Fact, frozen=True, tag=3):
 class Anchoring(_Fact, frozen=True, tag=4):
     """Gives a subscription an anchor, so that it keeps its months when the account's billing day changes."""
 
-    anchor_ns: Word
+    anchor_ns: Int64
 
 
 class Migration(_Fact, frozen=True, tag=5):

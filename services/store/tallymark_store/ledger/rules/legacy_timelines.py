@@ -11,7 +11,7 @@ from msgspec.structs import astuple, replace
 
 from tallymark_store.ledger.rules.facts import Cancellation, Due, Fact, Migration, Overrides, Quantity, Start
 from tallymark_store.ledger.rules.phases import (
-    EARLIER_FIELDS,
+    LEGACY_FIELDS,
     NO_PLAN,
     Phase,
     Timeline,
@@ -77,7 +77,7 @@ def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str
         yield Overrides(*head, phase.overrides, prorates)
 
 
-def as_earlier(timeline: Timeline, facts: list[Fact]) -> Timeline:
+def as_legacy(timeline: Timeline, facts: list[Fact]) -> Timeline:
     """Return a timeline with only the fields that rules version 12 knows."""
     migrations = {(one.plan, one.version) for one in facts if isinstance(one, Migration)}
     found: list[Phase] = []
@@ -85,6 +85,6 @@ def as_earlier(timeline: Timeline, facts: list[Fact]) -> Timeline:
         is_migration = (
             (phase.plan, phase.version) in migrations and bool(found) and found[-1].version != phase.version
         )
-        earlier = replace(Phase(*astuple(phase)[:EARLIER_FIELDS]), is_migration=is_migration)
+        earlier = replace(Phase(*astuple(phase)[:LEGACY_FIELDS]), is_migration=is_migration)
         found.append(earlier if phase.is_derived else phase)
     return found

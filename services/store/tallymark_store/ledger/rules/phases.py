@@ -12,9 +12,9 @@ import msgspec
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.model import Allowance, Term
 
-Word = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
-EARLIER_FIELDS: Final = 11  # the leading fields of `Phase` that rules version 12 knows
+LEGACY_FIELDS: Final = 11  # the leading fields of `Phase` that rules version 12 knows
 
 _start_of: Final = attrgetter("start_ns")
 
@@ -23,23 +23,25 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An account's subscription in one group of plans, from an instant until the next phase."""
 
     number: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]  # unique among the account's phases
-    start_ns: Word
+    start_ns: Int64
     plan: str = ""  # "": the account has no plan of the group
     version: int = 0
     quantity: Annotated[int, msgspec.Meta(ge=1)] = 1
     overrides: dict[int, Allowance] = {}  # by the uid of a feature
-    trial_ends_ns: Word = 0  # 0: not a trial
+    trial_ends_ns: Int64 = 0  # 0: not a trial
     continues: bool = False  # whether the plan continues as a paid subscription after the trial
     source: str = ""
     # By feature uid, the prorated amount of the window in which the phase starts.
-    prorated: dict[int, Word] = {}
+    prorated: dict[int, Int64] = {}
     is_migration: bool = False  # rules version 12 only: the phase is a migration, which other changes keep
     is_derived: bool = False  # whether the phase was derived from facts; only then are the fields below set
-    anchor_ns: Word = 0  # the anchor of the paid months; 0: they are the account's billing months
+    anchor_ns: Int64 = 0  # the anchor of the paid months; 0: they are the account's billing months
     is_utc: bool = False  # whether the months count in UTC, and not in the account's time zone
-    years_ns: Word = 0  # the anchor of yearly terms; 0: terms are monthly
+    years_ns: Int64 = 0  # the anchor of yearly terms; 0: terms are monthly
     restarts: bool = False  # whether a new term begins with the phase
-    trial_starts_ns: Word = 0  # 0: not a trial, or a trial of rules version 12, which uses the paid allowance
+    trial_starts_ns: Int64 = (
+        0  # 0: not a trial, or a trial of rules version 12, which uses the paid allowance
+    )
     is_contract_end: bool = False  # whether `ends_at` has ended the subscription
     suspended: Phase | None = None  # the subscription that this trial or pause interrupts
 

@@ -122,7 +122,7 @@ class PlanGrant(NamedTuple):
         """Return the step in effect at `time_ns`, or the first step if the grant hasn't started."""
         return self.steps[bisect_right(self.steps, time_ns, 1, key=_start_of) - 1]
 
-    def turns_after(self, time_ns: int) -> int:
+    def next_step_ns(self, time_ns: int) -> int:
         """Return when the first step after `time_ns` starts; 0 if there is none."""
         following = bisect_right(self.steps, time_ns, 1, key=_start_of)
         return self.steps[following][0] if following < len(self.steps) else 0

@@ -17,9 +17,9 @@ from typing import Final
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.model import Rollover
-from tallymark_store.ledger.rules.phases import Word
+from tallymark_store.ledger.rules.phases import Int64
 
-Carried = tuple[tuple[int, Word], ...]  # pairs of months left and amount, sorted by months left
+Carried = tuple[tuple[int, Int64], ...]  # pairs of months left and amount, sorted by months left
 
 FOREVER: Final = limits.ROLLOVER_MONTHS_MAX + 1  # the months left of an amount that doesn't expire
 

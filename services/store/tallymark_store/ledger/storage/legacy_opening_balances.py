@@ -13,7 +13,7 @@ import numpy as np
 from tallymark_store.ledger.storage.tables import MONTH, WHOLE_GRANT, Rows, Tables
 
 
-class Openings:
+class OpeningBalances:
     """The opening balances of one ledger. Immutable.
 
     Attributes:
@@ -28,7 +28,7 @@ class Openings:
             raise ValueError("the opening balances have other fields")
         self._accounts = self.grants["account"].copy(), self.months["account"].copy()
 
-    def of(self, account: int, place: int) -> tuple[Rows, Rows]:
+    def of(self, account: int, feature_index: int) -> tuple[Rows, Rows]:
         """Return an account's grants and months of a feature."""
         if not len(self.grants):
             return self.grants, self.months
@@ -37,21 +37,21 @@ class Openings:
             rows[accounts.searchsorted(number) : accounts.searchsorted(number, side="right")]
             for rows, accounts in zip((self.grants, self.months), self._accounts, strict=True)
         )
-        return grants[grants["feature"] == place], months[months["feature"] == place]
+        return grants[grants["feature"] == feature_index], months[months["feature"] == feature_index]
 
-    def plus(self, tables: Tables, places: Collection[int]) -> Openings:
+    def plus(self, tables: Tables, feature_indexes: Collection[int]) -> OpeningBalances:
         """Return a copy that also has the current rows of some more features as their opening balances."""
-        chosen = np.isin(tables.grants["feature"], list(places))
+        chosen = np.isin(tables.grants["feature"], list(feature_indexes))
         grants = np.zeros(int(chosen.sum()), WHOLE_GRANT)
         for rows in (tables.grants[chosen], tables.side_rows_of(np.flatnonzero(chosen))):
             grants[list(rows.dtype.names or ())] = rows
-        months = tables.months[np.isin(tables.months["feature"], list(places))]
-        return Openings(_sorted(self.grants, grants), _sorted(self.months, months))
+        months = tables.months[np.isin(tables.months["feature"], list(feature_indexes))]
+        return OpeningBalances(_sorted(self.grants, grants), _sorted(self.months, months))
 
-    def only(self, places: Collection[int]) -> Openings:
+    def only(self, feature_indexes: Collection[int]) -> OpeningBalances:
         """Return a copy with only the opening balances of some features."""
-        return Openings(
-            *(rows[np.isin(rows["feature"], list(places))] for rows in (self.grants, self.months))
+        return OpeningBalances(
+            *(rows[np.isin(rows["feature"], list(feature_indexes))] for rows in (self.grants, self.months))
         )
 
 

@@ -41,29 +41,29 @@ class PendingEvents:
         written: the number of the first pending event that isn't in the log.
     """
 
-    def __init__(self, tables: Tables, posted: int = 0) -> None:
-        self.posted = posted
+    def __init__(self, tables: Tables, written: int = 0) -> None:
+        self.written = written
         self._tables = tables
-        self._first = posted  # the number of the first pending event in the tables
+        self._first = written  # the number of the first pending event in the tables
         # The undo log: the offset of each uncommitted record, with the value of `written` before that record.
         self._undo_log: deque[tuple[int, int]] = deque()
 
     def __bool__(self) -> bool:
         """Return whether any pending event has yet to be written."""
-        return self._tables.counters.item(LedgerCounters.PENDING_EVENTS) > self.posted - self._first
+        return self._tables.counters.item(LedgerCounters.PENDING_EVENTS) > self.written - self._first
 
     @property
     def waiting(self) -> Rows:
         """The pending events that have yet to be written."""
-        return self._tables.pending_events[self.posted - self._first :]
+        return self._tables.pending_events[self.written - self._first :]
 
-    def note_posted(self, offset: int, end: int) -> None:
+    def note_written(self, offset: int, end: int) -> None:
         """Note that the record at `offset` contains the pending events with numbers below `end`."""
-        self._undo_log.append((offset, self.posted))
-        self.posted = min(max(end, self.posted), self.posted + len(self.waiting))
+        self._undo_log.append((offset, self.written))
+        self.written = min(max(end, self.written), self.written + len(self.waiting))
 
     def _written_below(self, offset: int) -> int:
-        return next((posted for at, posted in self._undo_log if at >= offset), self.posted)
+        return next((written for at, written in self._undo_log if at >= offset), self.written)
 
     def commit(self, end_offset: int) -> None:
         """Drop the pending events that were written by committed records, which lie below `end_offset`."""
@@ -75,16 +75,16 @@ class PendingEvents:
         while self._undo_log and self._undo_log[0][0] < end_offset:
             self._undo_log.popleft()
 
-    def roll_back(self, applied: int) -> None:
+    def roll_back(self, folded_offset: int) -> None:
         """Treat the pending events that the records from an offset on contain as unwritten again."""
-        while self._undo_log and self._undo_log[-1][0] >= applied:
-            _, self.posted = self._undo_log.pop()
+        while self._undo_log and self._undo_log[-1][0] >= folded_offset:
+            _, self.written = self._undo_log.pop()
 
-    def earlier(self, applied: int) -> tuple[int, Rows]:
+    def folded(self, folded_offset: int) -> tuple[int, Rows]:
         """Return `written`, and a copy of `waiting`, as of the folded offset."""
-        posted = self._written_below(applied)
-        rows = self._tables.pending_events[posted - self._first :]
-        return posted, rows[rows["offset"] < applied]
+        written = self._written_below(folded_offset)
+        rows = self._tables.pending_events[written - self._first :]
+        return written, rows[rows["offset"] < folded_offset]
 
 
 def event_rows(pending_events: Rows) -> Rows:

@@ -18,7 +18,7 @@ _LATE_SETTLEMENT_NS: Final = 7 * DAY_NS
 _SWEEP_RESERVATIONS_MIN: Final = 1_024  # with fewer reservations, `commit` doesn't look for expired ones
 
 
-class Held(NamedTuple):
+class Reservation(NamedTuple):
     """A reservation."""
 
     amount: int
@@ -28,7 +28,7 @@ class Held(NamedTuple):
     outlasts_ns: int = 0  # the first change of the account's grants that was due before the expiry; 0: none
 
     @property
-    def kept_ns(self) -> int:
+    def retained_until_ns(self) -> int:
         """Until when the ledger remembers the reservation.
 
         A reservation that outlasts a change of grants is remembered past its expiry, because a client's queue
@@ -41,14 +41,14 @@ class ReservationRow(NamedTuple):
     """A reservation with its account, feature and key."""
 
     account: int
-    place: int
+    feature_index: int
     key: bytes  # `key_of` the reservation's id
-    held: Held
+    held: Reservation
 
 
 class _Stored(msgspec.Struct, array_like=True):
     account: int
-    place: int
+    feature_index: int
     key: bytes
     amount: int
     expires_ns: int
@@ -61,13 +61,13 @@ class Reservations:
     """The reservations of one replica of a partition."""
 
     def __init__(self) -> None:
-        self._held: dict[tuple[int, int], dict[bytes, Held]] = {}  # by chain, then by key
+        self._held: dict[tuple[int, int], dict[bytes, Reservation]] = {}  # by chain, then by key
         self._count = 0
         self._sweep_at = (
             _SWEEP_RESERVATIONS_MIN  # the number of reservations at which expired ones are dropped
         )
         # The undo log: offset, account, feature index, key, and the former reservation or None.
-        self._undo_log: deque[tuple[int, int, int, bytes, Held | None]] = deque()
+        self._undo_log: deque[tuple[int, int, int, bytes, Reservation | None]] = deque()
 
     def __bool__(self) -> bool:
         return self._count > 0
@@ -77,34 +77,38 @@ class Reservations:
         """The approximate memory use of the reservations."""
         return 400 * len(self._held) + 300 * self._count
 
-    def total(self, account: int, place: int, now_ns: int) -> int:
+    def total(self, account: int, feature_index: int, now_ns: int) -> int:
         """Return how much an account has reserved of a feature."""
-        held = self._held.get((account, place))
+        held = self._held.get((account, feature_index))
         return 0 if held is None else sum(one.amount for one in held.values() if one.expires_ns > now_ns)
 
-    def of(self, account: int, place: int) -> dict[bytes, Held]:
+    def of(self, account: int, feature_index: int) -> dict[bytes, Reservation]:
         """Return an account's reservations of a feature by key, including expired ones."""
-        return self._held.get((account, place), {})
+        return self._held.get((account, feature_index), {})
 
-    def find(self, account: int, place: int, key: bytes, now_ns: int) -> Held | None:
+    def find(self, account: int, feature_index: int, key: bytes, now_ns: int) -> Reservation | None:
         """Return a reservation; None if it doesn't exist or has expired."""
-        found = self._held.get((account, place), {}).get(key)
+        found = self._held.get((account, feature_index), {}).get(key)
         return found if found is not None and found.expires_ns > now_ns else None
 
-    def put(self, offset: int, account: int, place: int, key: bytes, held: Held | None) -> None:
+    def put(
+        self, offset: int, account: int, feature_index: int, key: bytes, held: Reservation | None
+    ) -> None:
         """Store a reservation for the record at `offset`, or remove it if `held` is None."""
-        self._undo_log.append((offset, account, place, key, self._held.get((account, place), {}).get(key)))
-        self._set(account, place, key, held)
+        self._undo_log.append(
+            (offset, account, feature_index, key, self._held.get((account, feature_index), {}).get(key))
+        )
+        self._set(account, feature_index, key, held)
 
-    def _set(self, account: int, place: int, key: bytes, held: Held | None) -> None:
-        of_account = self._held.setdefault((account, place), {})
+    def _set(self, account: int, feature_index: int, key: bytes, held: Reservation | None) -> None:
+        of_account = self._held.setdefault((account, feature_index), {})
         self._count += (held is not None) - (key in of_account)
         if held is not None:
             of_account[key] = held
         else:
             of_account.pop(key, None)
             if not of_account:
-                del self._held[account, place]
+                del self._held[account, feature_index]
 
     def commit(self, end_offset: int, append_ns: int) -> None:
         """Trim the undo log below `end_offset`, and occasionally drop expired reservations."""
@@ -112,42 +116,42 @@ class Reservations:
             self._undo_log.popleft()
         if self._count >= self._sweep_at:
             for entry in self._entries():
-                if entry.held.kept_ns <= append_ns:
-                    self._set(entry.account, entry.place, entry.key, None)
+                if entry.held.retained_until_ns <= append_ns:
+                    self._set(entry.account, entry.feature_index, entry.key, None)
             self._sweep_at = max(2 * self._count, _SWEEP_RESERVATIONS_MIN)
 
-    def roll_back(self, applied: int) -> None:
+    def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
-        while self._undo_log and self._undo_log[-1][0] >= applied:
+        while self._undo_log and self._undo_log[-1][0] >= folded_offset:
             self._set(*self._undo_log.pop()[1:])
 
     def _entries(self) -> list[ReservationRow]:
         return [
-            ReservationRow(account, place, key, held)
-            for (account, place), of_account in self._held.items()
+            ReservationRow(account, feature_index, key, held)
+            for (account, feature_index), of_account in self._held.items()
             for key, held in of_account.items()
         ]
 
-    def encode(self, applied: int, last_ns: int) -> bytes:
+    def encode(self, folded_offset: int, last_ns: int) -> bytes:
         """Serialise the reservations as of the folded offset; b"" if there are none.
 
         `last_ns` is the append time of the last folded record.
         """
-        known: dict[tuple[int, int, bytes], Held | None] = {
+        known: dict[tuple[int, int, bytes], Reservation | None] = {
             entry[:3]: entry.held for entry in self._entries()
         }
-        for offset, account, place, key, before in reversed(self._undo_log):
-            if offset >= applied:
-                known[account, place, key] = before
+        for offset, account, feature_index, key, before in reversed(self._undo_log):
+            if offset >= folded_offset:
+                known[account, feature_index, key] = before
         listed = sorted(
             (*name, *(held if held.made_ns else held[:3] if held.properties else held[:2]))
             for name, held in known.items()
-            if held is not None and held.kept_ns > last_ns
+            if held is not None and held.retained_until_ns > last_ns
         )
         return msgspec.msgpack.encode(listed) if listed else b""
 
     def load(self, data: bytes) -> None:
         """Load the output of `encode`. Raises msgspec.DecodeError for other bytes."""
         for one in msgspec.msgpack.decode(data, type=list[_Stored]) if data else ():
-            account, place, key, *held = msgspec.structs.astuple(one)
-            self._set(account, place, key, Held(*held))
+            account, feature_index, key, *held = msgspec.structs.astuple(one)
+            self._set(account, feature_index, key, Reservation(*held))

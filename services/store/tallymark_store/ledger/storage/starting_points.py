@@ -15,20 +15,20 @@ import msgspec
 from tallymark_protocol.arithmetic import int128
 from tallymark_store.ledger.rules.rollover import Carried
 
-Wide = int | bytes  # a 128-bit number, as bytes only if it doesn't fit in 64 bits
+PackedInt128 = int | bytes  # a 128-bit number, as bytes only if it doesn't fit in 64 bits
 # The fields of a `WindowCounter`, in their order.
-SavedCounter = tuple[int, int, Wide, Wide, int | None, bool, Carried, Wide]
+SavedCounter = tuple[int, int, PackedInt128, PackedInt128, int | None, bool, Carried, PackedInt128]
 
 _SUMMARY_OVERHEAD: Final = 130  # bytes of the Python objects around an encoded summary
 
 
-def packed(number: int) -> Wide:
+def pack_int128(number: int) -> PackedInt128:
     """Return a 128-bit number in a form that MessagePack can encode."""
     return number if -(2**63) <= number < 2**63 else int128.to_bytes(number)
 
 
-def unpacked(number: Wide) -> int:
-    """Return the number that `packed` has encoded."""
+def unpack_int128(number: PackedInt128) -> int:
+    """Return the number that `pack_int128` has encoded."""
     return number if isinstance(number, int) else int128.from_bytes(number)
 
 
@@ -95,13 +95,13 @@ class ShedSummaries:
         # records.
         self._undo_log: deque[tuple[int, int, int, bytes | None, list[int]]] = deque()
         stored = msgspec.msgpack.decode(encoded, type=dict[int, dict[int, bytes]]) if encoded else {}
-        for place, summaries in stored.items():
+        for feature_index, summaries in stored.items():
             for account, summary in summaries.items():
-                self._set(account, place, summary)
+                self._set(account, feature_index, summary)
 
-    def of(self, account: int, place: int) -> ShedSummary:
+    def of(self, account: int, feature_index: int) -> ShedSummary:
         """Return the summary of a chain."""
-        found = self._by_feature[place].get(account) if place in self._by_feature else None
+        found = self._by_feature[feature_index].get(account) if feature_index in self._by_feature else None
         return NOTHING_SHED if found is None else decode_summary(found)
 
     def with_loads(self, sources: Collection[int]) -> Iterator[tuple[int, int]]:
@@ -111,17 +111,17 @@ class ShedSummaries:
                 yield chain
 
     def put(
-        self, offset: int, account: int, place: int, summary: bytes, records: list[tuple[int, bytes]]
+        self, offset: int, account: int, feature_index: int, summary: bytes, records: list[tuple[int, bytes]]
     ) -> None:
         """Store a chain's summary and its new month records, for the log record at `offset`."""
-        former = self._by_feature.get(place, {}).get(account)
-        self._set(account, place, summary)
-        self._undo_log.append((offset, account, place, former, [month for month, _ in records]))
+        former = self._by_feature.get(feature_index, {}).get(account)
+        self._set(account, feature_index, summary)
+        self._undo_log.append((offset, account, feature_index, former, [month for month, _ in records]))
         for month, record in records:
             self.unfolded.setdefault((month, account), []).append(record)
 
-    def _set(self, account: int, place: int, encoded: bytes | None) -> None:
-        summaries = self._by_feature.setdefault(place, {})
+    def _set(self, account: int, feature_index: int, encoded: bytes | None) -> None:
+        summaries = self._by_feature.setdefault(feature_index, {})
         if (former := summaries.get(account)) is not None:
             self.memory_bytes -= len(former) + _SUMMARY_OVERHEAD
         if encoded is None:
@@ -131,7 +131,7 @@ class ShedSummaries:
         self.memory_bytes += len(encoded) + _SUMMARY_OVERHEAD
         self.latest_ns = max(self.latest_ns, summary.point.time_ns)
         if summary.loads:
-            self._with_loads.add((account, place))
+            self._with_loads.add((account, feature_index))
             self._loads.update(load.source for load in summary.loads)
 
     def commit(self, end_offset: int) -> None:
@@ -140,11 +140,11 @@ class ShedSummaries:
             _, account, _, _, months = self._undo_log.popleft()
             self._forget_unfolded(account, months, 0)
 
-    def roll_back(self, applied: int) -> None:
+    def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
-        while self._undo_log and self._undo_log[-1][0] >= applied:
-            _, account, place, former, months = self._undo_log.pop()
-            self._set(account, place, former)
+        while self._undo_log and self._undo_log[-1][0] >= folded_offset:
+            _, account, feature_index, former, months = self._undo_log.pop()
+            self._set(account, feature_index, former)
             self._forget_unfolded(account, months, -1)
 
     def _forget_unfolded(self, account: int, months: list[int], position: int) -> None:
@@ -153,20 +153,27 @@ class ShedSummaries:
             if not self.unfolded[month, account]:
                 del self.unfolded[month, account]
 
-    def encode(self, applied: int, keeps: Callable[[int], bool] | None = None) -> bytes:
-        """Serialise the summaries as of the folded offset; b"" if there are none. `keeps` filters accounts."""
-        by_feature = {place: dict(summaries) for place, summaries in sorted(self._by_feature.items())}
-        for offset, account, place, former, _ in reversed(self._undo_log):
-            if offset < applied:
+    def encode(self, folded_offset: int, keeps: Callable[[int], bool] | None = None) -> bytes:
+        """Serialise the summaries as of the folded offset; b"" if there are none.
+
+        `keeps` filters accounts.
+        """
+        by_feature = {
+            feature_index: dict(summaries) for feature_index, summaries in sorted(self._by_feature.items())
+        }
+        for offset, account, feature_index, former, _ in reversed(self._undo_log):
+            if offset < folded_offset:
                 break
             if former is None:
-                del by_feature[place][account]
+                del by_feature[feature_index][account]
             else:
-                by_feature[place][account] = former
+                by_feature[feature_index][account] = former
         if keeps is not None:
             by_feature = {
-                place: {account: one for account, one in summaries.items() if keeps(account)}
-                for place, summaries in by_feature.items()
+                feature_index: {account: one for account, one in summaries.items() if keeps(account)}
+                for feature_index, summaries in by_feature.items()
             }
-        by_feature = {place: summaries for place, summaries in by_feature.items() if summaries}
+        by_feature = {
+            feature_index: summaries for feature_index, summaries in by_feature.items() if summaries
+        }
         return msgspec.msgpack.encode(by_feature) if by_feature else b""

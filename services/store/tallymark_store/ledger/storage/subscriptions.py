@@ -15,7 +15,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.facts import Cancellation, Fact
 from tallymark_store.ledger.rules.phases import (
-    EARLIER_FIELDS,
+    LEGACY_FIELDS,
     Phase,
     PlanVersion,
     Timeline,
@@ -165,19 +165,19 @@ class Subscriptions:
         if self._undo_log and self._undo_log[0][0] < end_offset:
             del self._undo_log[: bisect_right(self._undo_log, end_offset - 1, key=lambda one: one[0])]
 
-    def roll_back(self, applied: int) -> None:
+    def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
-        self._undo(self._timelines, self._facts, applied)
+        self._undo(self._timelines, self._facts, folded_offset)
         self._decoded.clear()
-        for account in {account for offset, account, _, _ in self._undo_log if offset >= applied}:
+        for account in {account for offset, account, _, _ in self._undo_log if offset >= folded_offset}:
             self._note_end(account, self.of(account))
-        self._undo_log = [one for one in self._undo_log if one[0] < applied]
+        self._undo_log = [one for one in self._undo_log if one[0] < folded_offset]
         del self.accounts[len(self._timelines) :]
-        self.plans = {key: one for key, one in self.plans.items() if one.offset < applied}
+        self.plans = {key: one for key, one in self.plans.items() if one.offset < folded_offset}
 
-    def _undo(self, timelines: dict[int, bytes], facts: dict[int, bytes], applied: int) -> None:
+    def _undo(self, timelines: dict[int, bytes], facts: dict[int, bytes], folded_offset: int) -> None:
         for offset, account, former, former_facts in reversed(self._undo_log):
-            if offset < applied:
+            if offset < folded_offset:
                 break
             if former is None:
                 del timelines[account]
@@ -188,33 +188,33 @@ class Subscriptions:
             else:
                 facts[account] = former_facts
 
-    def encode(self, applied: int, keeps: Callable[[int], bool] | None = None) -> bytes:
+    def encode(self, folded_offset: int, keeps: Callable[[int], bool] | None = None) -> bytes:
         """Serialise the subscriptions as of the folded offset; b"" if there are none.
 
         `keeps` filters accounts.
         """
         timelines, facts = dict(self._timelines), dict(self._facts)
-        self._undo(timelines, facts, applied)
+        self._undo(timelines, facts, folded_offset)
         if keeps is not None:
             timelines = {account: one for account, one in timelines.items() if keeps(account)}
             facts = {account: one for account, one in facts.items() if account in timelines}
         if not timelines:
             return b""
-        plans = [(one.offset, one.record) for one in self.plans.values() if one.offset < applied]
+        plans = [(one.offset, one.record) for one in self.plans.values() if one.offset < folded_offset]
         if not facts:
-            return _encode((plans, _as_earlier(timelines)))
+            return _encode((plans, _as_legacy(timelines)))
         tables = (
             {account: msgspec.Raw(one) for account, one in table.items()} for table in (timelines, facts)
         )
         return _encode((plans, *tables))
 
 
-def _as_earlier(timelines: dict[int, bytes]) -> object:
+def _as_legacy(timelines: dict[int, bytes]) -> object:
     """Return timelines as a release without facts encodes them, so that digests agree during an upgrade."""
     astuple = msgspec.structs.astuple
     return {
         account: {
-            group: [astuple(one)[:EARLIER_FIELDS] for one in phases]
+            group: [astuple(one)[:LEGACY_FIELDS] for one in phases]
             for group, phases in _decode_timelines(own).items()
         }
         for account, own in timelines.items()

@@ -59,7 +59,7 @@ WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *SIDE_ROW.descr])
 # A side row in a checkpoint, which omits the side rows that are all zeros.
 SAVED_SIDE_ROW: Final = np.dtype([("row", "<i8"), *SIDE_ROW.descr])
 # The same without the fields for recounts, which is how releases before rules version 12 saved it.
-EARLIER_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])
+LEGACY_SIDE_ROW: Final = np.dtype(SAVED_SIDE_ROW.descr[:-5])
 MONTH: Final = np.dtype(
     [
         ("account", "<u8"),
@@ -91,10 +91,10 @@ PENDING_EVENT: Final = np.dtype(
 )
 
 # The "offset" of a row whose plan grant was withdrawn. The chain's next plan grant reuses the row.
-UNUSED: Final = -(2**62)
+UNUSED_OFFSET: Final = -(2**62)
 # The field of a month with the overage under a hard limit. If the feature isn't recounted, the field has the
 # usage that one-time grants covered.
-HARD: Final = "prepaid"
+HARD_OVERAGE: Final = "prepaid"
 
 _SIDE_ROW_FIELDS: Final = list(SIDE_ROW.names or ())
 _OF_SIDE_ROW: Final = frozenset(_SIDE_ROW_FIELDS)
@@ -102,12 +102,12 @@ _ROWS_RESERVED: Final = 1 << 26
 _LIST_ROWS_RESERVED: Final = 1 << 20
 _LISTED_KEPT: Final = 1 << 16  # an undo log or queue with more capacity frees its memory once it is empty
 _FIRST_CAPACITY: Final = 1_024
-# The free rows that `ready` guarantees in each undo log and in the queue of pending events. That is enough
-# for one step of the core, except on a long chain.
+# The free rows that `with_capacity` guarantees in each undo log and in the queue of pending events. That is
+# enough for one step of the core, except on a long chain.
 _SPARE_ROWS: Final = 64
 
 
-def number_of(words: Any) -> int:
+def read_int128(words: Any) -> int:
     """Return the value of a 128-bit field, which numpy holds as two words."""
     return int128.from_words(*words.tolist())
 
@@ -262,23 +262,23 @@ class Tables:
             yield row
             row = int(following[row]) - 1
 
-    def chain(self, account: int, place: int) -> Iterator[int]:
+    def chain(self, account: int, feature_index: int) -> Iterator[int]:
         """Yield the row numbers of an account's grants of a feature. The first row has the alert state."""
-        row = core.first_grant(self.native, account, place)
+        row = core.first_grant(self.native, account, feature_index)
         while row >= 0:
             yield row
             row = int(self._grants.array[row]["next"]) - 1
 
     # ------------------------------------------------------------ for the core
 
-    def use(self, **others: Any) -> None:
+    def set_fields(self, **others: Any) -> None:
         """Set fields of the core's `tm_ledger` that other objects own, such as the features or the rates."""
         self._extra_fields |= others
         self._native = None
 
     @property
     def native(self) -> Structure:
-        """The core's `tm_ledger`. Use `ready` for a call that adds rows."""
+        """The core's `tm_ledger`. Use `with_capacity` for a call that adds rows."""
         if self._native is None:
             changes, month_changes, usage_changes, pending_events = self._lists.values()
             arrays = {
@@ -300,12 +300,12 @@ class Tables:
             )
         return self._native
 
-    def ready(self) -> Structure:
+    def with_capacity(self) -> Structure:
         """Return the core's `tm_ledger`, with capacity for a few more rows in each table."""
         self._ensure_capacity()
         return self.native
 
-    def enlarge(self) -> None:
+    def grow(self) -> None:
         """Add capacity after the core has stopped for lack of it."""
         if not self._ensure_capacity():
             self._double_list(
@@ -349,19 +349,19 @@ class Tables:
 
     def save_grant(self, offset: int, row: int) -> Grant:
         """Save a grant in the undo log, and return it for the record at `offset` to change."""
-        core.save_grant(self.ready(), offset, row)
+        core.save_grant(self.with_capacity(), offset, row)
         if self.tranches.rows:
             self.tranches.forget(self._grants.array["account"].item(row))
         return self.grant(row)
 
     def save_month(self, offset: int, row: int) -> Row:
         """Save a month in the undo log, and return it for the record at `offset` to change."""
-        core.save_month(self.ready(), offset, row)
+        core.save_month(self.with_capacity(), offset, row)
         return self._months.array[row]
 
     def save_usage(self, offset: int, row: int) -> Row:
         """Save a usage row in the undo log, and return it for the record at `offset` to change."""
-        core.save_usage(self.ready(), offset, row)
+        core.save_usage(self.with_capacity(), offset, row)
         return self._usages.array[row]
 
     def add_pending_event(self, fields: tuple[int, ...]) -> None:
@@ -373,9 +373,9 @@ class Tables:
     def drop(self, offset: int, *, months: Iterable[int], usages: Iterable[int]) -> None:
         """Remove some months and usage rows. The last rows of each table move into the gaps."""
         for row in sorted(months, reverse=True):
-            core.drop_month(self.ready(), offset, row)
+            core.drop_month(self.with_capacity(), offset, row)
         for row in sorted(usages, reverse=True):
-            core.drop_usage(self.ready(), offset, row)
+            core.drop_usage(self.with_capacity(), offset, row)
 
     def made_stale(self, offset: int) -> Rows:
         """Return the first grant of each stale chain that the uncommitted records from `offset` on changed."""
@@ -390,7 +390,7 @@ class Tables:
         """Flag some chains as needing a recount. `firsts` has the row of each chain's first grant."""
         done = 0
         while done < len(firsts):
-            done = core.make_stale(self.ready(), firsts, done, len(firsts), offset)
+            done = core.make_stale(self.with_capacity(), firsts, done, len(firsts), offset)
 
     # ------------------------------------------------------------ commit and rollback
 
@@ -422,30 +422,36 @@ class Tables:
         self.counters[counter] = len(rest)
         return True
 
-    def roll_back(self, applied: int) -> None:
+    def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""
-        core.roll_back_grants(self.native, applied)
+        core.roll_back_grants(self.native, folded_offset)
         self.tranches.forget_all()
-        self.counters[LedgerCounters.MONTHS] = core.earlier_months(self.native, applied, self._months.array)
-        self.counters[LedgerCounters.USAGES] = core.earlier_usages(self.native, applied, self._usages.array)
+        self.counters[LedgerCounters.MONTHS] = core.earlier_months(
+            self.native, folded_offset, self._months.array
+        )
+        self.counters[LedgerCounters.USAGES] = core.earlier_usages(
+            self.native, folded_offset, self._usages.array
+        )
         self.counters[LedgerCounters.HAS_STALE] = 1
         for counter in (
             LedgerCounters.MONTH_CHANGES,
             LedgerCounters.USAGE_CHANGES,
             LedgerCounters.PENDING_EVENTS,
         ):
-            self.counters[counter] = self._count_below(counter, applied)
+            self.counters[counter] = self._count_below(counter, folded_offset)
 
     # ------------------------------------------------------------ checkpoints
 
-    def earlier_grants(self, applied: int) -> Rows:
+    def folded_grants(self, folded_offset: int) -> Rows:
         """Return a copy of the grants as of the folded offset."""
         copy = self.grants.copy()
-        return copy[: core.earlier_grants(self.native, applied, copy)]
+        return copy[: core.earlier_grants(self.native, folded_offset, copy)]
 
-    def earlier_side_rows(self, applied: int) -> Rows:
+    def folded_side_rows(self, folded_offset: int) -> Rows:
         """Return the nonzero side rows as of the folded offset, as SAVED_SIDE_ROW."""
-        changes = self._entries(LedgerCounters.CHANGES)[self._count_below(LedgerCounters.CHANGES, applied) :]
+        changes = self._entries(LedgerCounters.CHANGES)[
+            self._count_below(LedgerCounters.CHANGES, folded_offset) :
+        ]
         are_set = _are_nonzero(self._side_rows.array[: self.counters[LedgerCounters.SIDE_ROWS] + 1])
         if not len(changes) and not are_set.any():
             return np.zeros(0, SAVED_SIDE_ROW)
@@ -461,15 +467,15 @@ class Tables:
         found["row"], found[_SIDE_ROW_FIELDS] = rows, side_rows
         return found.compress(_are_nonzero(side_rows))
 
-    def earlier_months(self, applied: int) -> Rows:
+    def folded_months(self, folded_offset: int) -> Rows:
         """Return a copy of the months as of the folded offset."""
         copy = self._copy_with_spare_rows(self.months, LedgerCounters.MONTH_CHANGES)
-        return copy[: core.earlier_months(self.native, applied, copy)]
+        return copy[: core.earlier_months(self.native, folded_offset, copy)]
 
-    def earlier_usages(self, applied: int) -> Rows:
+    def folded_usages(self, folded_offset: int) -> Rows:
         """Return a copy of the usage rows as of the folded offset."""
         copy = self._copy_with_spare_rows(self.usages, LedgerCounters.USAGE_CHANGES)
-        return copy[: core.earlier_usages(self.native, applied, copy)]
+        return copy[: core.earlier_usages(self.native, folded_offset, copy)]
 
     def _copy_with_spare_rows(self, rows: Rows, changes: int) -> Rows:
         """Return a copy of a table, with spare rows for those that a rollback would restore."""
@@ -487,7 +493,7 @@ class Tables:
         feature_count: int,
     ) -> None:
         """Load the rows of a checkpoint. Raises ValueError if they are inconsistent."""
-        if side_rows.dtype == EARLIER_SIDE_ROW:
+        if side_rows.dtype == LEGACY_SIDE_ROW:
             side_rows = with_fields(side_rows, SAVED_SIDE_ROW)
         if [rows.dtype for rows in (grants, side_rows, months, usages, pending_events)] != [
             GRANT,
@@ -521,7 +527,7 @@ class Tables:
         self.counters[LedgerCounters.HAS_STALE] = 1
         self._native, row = None, 0
         while row < len(grants):
-            row = core.index_grants(self.ready(), row)
+            row = core.index_grants(self.with_capacity(), row)
         for row in side_rows["row"][self._side_row_index.array[side_rows["row"]] == 0].tolist():
             core.allocate_side_row(self.native, row)
         self._side_rows.array[self._side_row_index.array[side_rows["row"]]] = side_rows[_SIDE_ROW_FIELDS]

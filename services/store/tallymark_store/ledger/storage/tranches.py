@@ -44,7 +44,10 @@ class Tranches:
         }
 
     def put(self, account: int, row: int, tranches: Sequence[Tranche], seniority: int) -> bool:
-        """Store the tranches of the grant in `row`. Return whether the arrays in `native` were reallocated."""
+        """Store the tranches of the grant in `row`.
+
+        Return whether the arrays in `native` were reallocated.
+        """
         has_moved = row >= len(self._starts) or self._count + len(tranches) > len(self._tranches)
         if has_moved:
             self._reallocate(row, len(tranches))

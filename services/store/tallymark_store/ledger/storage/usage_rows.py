@@ -17,11 +17,18 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.plan_rows import PlanRows
 from tallymark_store.ledger.grants.windows import PlanState, Window, Windows
 from tallymark_store.ledger.notes import SealedMonth
-from tallymark_store.ledger.records import AccountRecount, GrantUse, MonthUse, RowUse, Shedding, WindowUse
-from tallymark_store.ledger.recount.account_grants import DEFAULT
+from tallymark_store.ledger.records import (
+    AccountRecount,
+    RecountedGrant,
+    RecountedMonth,
+    RecountedRow,
+    RecountedWindow,
+    Shedding,
+)
+from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET
 from tallymark_store.ledger.storage.starting_points import decode_summary
-from tallymark_store.ledger.storage.tables import HARD, IS_WITHHELD, Rows, Tables, number_of
-from tallymark_store.ledger.updates.suspended_alerts import resume_marks
+from tallymark_store.ledger.storage.tables import HARD_OVERAGE, IS_WITHHELD, Rows, Tables, read_int128
+from tallymark_store.ledger.updates.suspended_alerts import resume_alerts
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -49,7 +56,7 @@ class UsageRow(NamedTuple):
         )
 
 
-FREE: Final = UsageRow(0, 0, -1, 0, 0)
+FREE_ROW: Final = UsageRow(0, 0, -1, 0, 0)
 
 
 def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
@@ -61,8 +68,10 @@ def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
 def read_usage_row(usages: Rows, row: int) -> UsageRow:
     """Decode one row of the table of usage rows."""
     _, start_ns, end_ns, last_ns, cost, over, _, source, _, is_withheld = usages[row].item()
-    posted = number_of(over)
-    return UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), posted, posted if is_withheld else 0)
+    reported = read_int128(over)
+    return UsageRow(
+        start_ns, end_ns, last_ns, source, read_int128(cost), reported, reported if is_withheld else 0
+    )
 
 
 def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
@@ -72,31 +81,35 @@ def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
     stored[IS_WITHHELD] = bool(usage.withheld)
 
 
-def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int, append_ns: int) -> None:
+def apply_recount(
+    ledger: Ledger, feature_index: int, recount: AccountRecount, offset: int, append_ns: int
+) -> None:
     """Replace an account's rows with the results of its recount.
 
     Raises RemoteProtocolError if the recount names a grant or a row that the account lacks.
     """
     tables, account = ledger.tables, recount.account
     rows = {
-        DEFAULT if tables.grants[row]["every"] == EVERY_DEFAULT else int(tables.grants[row]["offset"]): row
-        for row in tables.chain(account, place)
+        DEFAULT_OFFSET
+        if tables.grants[row]["every"] == EVERY_DEFAULT
+        else int(tables.grants[row]["offset"]): row
+        for row in tables.chain(account, feature_index)
     }
-    if not rows or any(use.grant not in rows and use.grant != DEFAULT for use in recount.grants):
+    if not rows or any(use.grant not in rows and use.grant != DEFAULT_OFFSET for use in recount.grants):
         raise RemoteProtocolError(f"the recount at offset {offset} names a grant that isn't in the log")
-    first = next(tables.chain(account, place))
+    first = next(tables.chain(account, feature_index))
     if recount.grants:
         windows, writer = (
-            ledger.windows(account, place),
-            PlanRows(tables, ledger.notes, account, place, offset),
+            ledger.windows(account, feature_index),
+            PlanRows(tables, ledger.notes, account, feature_index, offset),
         )
         for use in recount.grants:
             row = (
                 rows[use.grant]
                 if use.grant in rows
-                else core.add_default(tables.ready(), account, place, offset)
+                else core.add_default(tables.with_capacity(), account, feature_index, offset)
             )
-            resume_marks(ledger, row, offset, append_ns)
+            resume_alerts(ledger, row, offset, append_ns)
             writer.write(row, windows, _windows_of(use))
     shed_ns = (
         0 if recount.shedding is None else _apply_shedding(ledger, first, recount, recount.shedding, offset)
@@ -109,7 +122,7 @@ def apply_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: i
     pending_events += [(time_ns, 0, value) for time_ns, value in recount.withheld]
     # the core merges adjacent entries with the same time
     for pending_event in sorted(pending_events, key=itemgetter(0)):
-        core.queue_overage(tables.ready(), offset, account, place, *pending_event)
+        core.queue_overage(tables.with_capacity(), offset, account, feature_index, *pending_event)
     head = tables.save_grant(offset, first)
     head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
     if not recount.is_final:
@@ -120,19 +133,23 @@ def _apply_shedding(
     ledger: Ledger, first: int, recount: AccountRecount, shedding: Shedding, offset: int
 ) -> int:
     """Move a chain's starting point, and drop the rows and notes before it. Return the point's time."""
-    tables, account, place = ledger.tables, recount.account, ledger.tables.grants["feature"].item(first)
+    tables, account, feature_index = (
+        ledger.tables,
+        recount.account,
+        ledger.tables.grants["feature"].item(first),
+    )
     try:
         summary = decode_summary(shedding.summary)
     except msgspec.DecodeError as error:
         raise RemoteProtocolError(f"the recount at offset {offset} has no starting point: {error}") from error
     time_ns, ends = summary.point.time_ns, tables.months["end_ns"]
-    ledger.shed.put(offset, account, place, shedding.summary, shedding.records)
+    ledger.shed.put(offset, account, feature_index, shedding.summary, shedding.records)
     tables.drop(
         offset,
         months=[row for row in tables.month_chain(first) if ends.item(row) <= time_ns],
         usages=list(tables.usage_chain(first))[max(recount.row_count, 0) :],
     )
-    ledger.notes.drop_before(offset, account, place, time_ns)
+    ledger.notes.drop_before(offset, account, feature_index, time_ns)
     for note in shedding.notes:
         ledger.notes.add(msgspec.structs.replace(note, offset=offset))
     if any(load.spans not in ([], [0, TIME_END_NS]) for load in summary.loads):
@@ -143,11 +160,13 @@ def _apply_shedding(
     return time_ns
 
 
-def _apply_rows(tables: Tables, first: int, count: int, changed: list[RowUse], offset: int) -> None:
+def _apply_rows(tables: Tables, first: int, count: int, changed: list[RecountedRow], offset: int) -> None:
     chain = list(tables.usage_chain(first))
     if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
         raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
-    chain[:0] = reversed([core.add_usage(tables.ready(), offset, first) for _ in range(count - len(chain))])
+    chain[:0] = reversed(
+        [core.add_usage(tables.with_capacity(), offset, first) for _ in range(count - len(chain))]
+    )
     for one in changed:
         cost, over = int128.from_bytes(one.cost), int128.from_bytes(one.over)
         _write(
@@ -160,24 +179,24 @@ def _apply_rows(tables: Tables, first: int, count: int, changed: list[RowUse], o
         )
 
 
-def _apply_month(ledger: Ledger, first: int, month: MonthUse, offset: int) -> None:
+def _apply_month(ledger: Ledger, first: int, month: RecountedMonth, offset: int) -> None:
     tables = ledger.tables
     row = core.find_month(tables.native, first, max(month.start_ns, 0))
     if row < 0:
-        row = core.add_month(tables.ready(), offset, first, month.start_ns, month.end_ns)
+        row = core.add_month(tables.with_capacity(), offset, first, month.start_ns, month.end_ns)
     stored = tables.save_month(offset, row)
     if month.keeps_former:
-        included, over = (int128.to_bytes(number_of(stored[name])) for name in ("included", "over"))
+        included, over = (int128.to_bytes(read_int128(stored[name])) for name in ("included", "over"))
         whose = offset, int(stored["account"]), int(stored["feature"])
-        ledger.notes.add(SealedMonth(*whose, month.start_ns, included, over, int(stored[HARD])))
-    stored["end_ns"], stored[HARD] = month.end_ns, month.hard
+        ledger.notes.add(SealedMonth(*whose, month.start_ns, included, over, int(stored[HARD_OVERAGE])))
+    stored["end_ns"], stored[HARD_OVERAGE] = month.end_ns, month.hard
     stored["included"], stored["over"] = (
         int128.to_words(int128.from_bytes(one)) for one in (month.included, month.over)
     )
 
 
-def _windows_of(use: GrantUse) -> Windows:
-    def window(one: WindowUse) -> Window:
+def _windows_of(use: RecountedGrant) -> Windows:
+    def window(one: RecountedWindow) -> Window:
         used, beyond = map(int128.from_bytes, (one.used, one.beyond))
         return Window(Period(one.start_ns, one.end_ns), one.amount, used, beyond)
 

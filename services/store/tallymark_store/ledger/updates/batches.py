@@ -32,26 +32,35 @@ def apply_batch(
 ) -> None:
     """Implement `Ledger.apply`."""
     slots = schemas.metrics_of(data, columns).slots
-    ledger.urgent = {}
-    has_draws, has_voids, has_grants, posts, _ = ledger.payload_uses(schemas, slots)
-    if posts and verdicts is None:
+    ledger.urgent_recounts = {}
+    has_draws, has_voids, has_grants, has_pending_events, _ = ledger.payload_effects(schemas, slots)
+    if has_pending_events and verdicts is None:
         producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
         if producer == PRODUCER:
-            ledger.pending_events.note_posted(base_offset, sequence)
-    gives_back, is_exact = version >= V6_VOID_REFUNDS, version >= V7_EXACT_REFUNDS
-    has_voids &= gives_back
+            ledger.pending_events.note_written(base_offset, sequence)
+    has_v6_rules, has_v7_rules = version >= V6_VOID_REFUNDS, version >= V7_EXACT_REFUNDS
+    has_voids &= has_v6_rules
     if not has_draws and not has_grants and not has_voids:
         return
     ledger.feature_rows.move_to(append_ns)
-    kept = np.zeros(columns[C_EVENTS], np.int64) if has_voids else None
+    already_drawn = np.zeros(columns[C_EVENTS], np.int64) if has_voids else None
     settled = []
-    if kept is not None:
+    if already_drawn is not None:
         # Voids come first, so that an amended event in this record can use what its original frees.
         settled = voids.apply_voids(
-            ledger, data, columns, schemas, slots, verdicts, kept, base_offset, append_ns, is_exact=is_exact
+            ledger,
+            data,
+            columns,
+            schemas,
+            slots,
+            verdicts,
+            already_drawn,
+            base_offset,
+            append_ns,
+            has_v7_rules=has_v7_rules,
         )
     found = (
-        ledger.grant_events(data, columns, slots, verdicts, append_ns, adds=gives_back)
+        ledger.grant_events(data, columns, slots, verdicts, append_ns, adds=has_v6_rules)
         if has_grants
         else None
     )
@@ -68,13 +77,15 @@ def apply_batch(
         while first < len(found.events):
             event = int(found.events[first])
             if has_draws:
-                draws.draw(ledger, data, columns, slots, verdicts, kept, done, event, base_offset, append_ns)
+                draws.draw(
+                    ledger, data, columns, slots, verdicts, already_drawn, done, event, base_offset, append_ns
+                )
                 done = event + 1
             if found.pattern_of[first] < 0:
                 single = read_event(data, columns, event)
-                place = int(found.places[first])
+                feature_index = int(found.feature_indexes[first])
                 grant_changes.apply_single_event(
-                    ledger, single, place, base_offset, append_ns, is_exact=is_exact
+                    ledger, single, feature_index, base_offset, append_ns, has_v7_rules=has_v7_rules
                 )
                 first += 1
                 continue
@@ -83,5 +94,14 @@ def apply_batch(
             first = end
     if has_draws:
         draws.draw(
-            ledger, data, columns, slots, verdicts, kept, done, int(columns[C_EVENTS]), base_offset, append_ns
+            ledger,
+            data,
+            columns,
+            slots,
+            verdicts,
+            already_drawn,
+            done,
+            int(columns[C_EVENTS]),
+            base_offset,
+            append_ns,
         )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_store.ledger.notes import KeptWindow
 from tallymark_store.ledger.records import SetBilling
-from tallymark_store.ledger.recount.account_grants import DEFAULT
+from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET
 from tallymark_store.ledger.updates import draws
 from tallymark_store.ledger.updates.first_billing import move_to_billing
 
@@ -22,27 +22,32 @@ def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int)
     ledger.billings.add(
         offset, account, change.from_ns, change.day, change.zone, change.set_ns, change.clock_ns
     )
-    ledger.urgent = {}
+    ledger.urgent_recounts = {}
     if ledger.features:
-        ledger.tables.use(billings=ledger.billings.native)
+        ledger.tables.set_fields(billings=ledger.billings.native)
         ledger.follow_caps(account, set())
-    for place, record in enumerate(ledger.features):
-        if record.tracking_uids is None or not (rows := list(ledger.tables.chain(account, place))):
+    for feature_index, record in enumerate(ledger.features):
+        if record.tracking_uids is None or not (rows := list(ledger.tables.chain(account, feature_index))):
             continue
         if is_first:
-            move_to_billing(ledger.tables, rows, ledger.windows(account, place), change.from_ns, offset)
-        if place in ledger.versions.beginnings:
+            move_to_billing(
+                ledger.tables, rows, ledger.windows(account, feature_index), change.from_ns, offset
+            )
+        if feature_index in ledger.versions.recount_starts:
             _note_kept_windows(ledger, rows if is_first else [], change.from_ns, offset)
             ledger.make_stale(rows[0], offset)
         if is_first:
-            draws.review(ledger, [account], place, offset, append_ns)
+            draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
 
 
 def _note_kept_windows(ledger: Ledger, rows: Iterable[int], from_ns: int, offset: int) -> None:
     """Add a `KeptWindow` note for each daily or monthly window that runs on past the first billing day."""
     for grant in map(ledger.tables.grant, rows):
-        account, place = int(grant["account"]), int(grant["feature"])
+        account, feature_index = int(grant["account"]), int(grant["feature"])
         start_ns, end_ns = int(grant["window_start"]), int(grant["window_end"])
-        if ledger.windows(account, place).every_of(grant) in {"day", "month"} and start_ns < from_ns < end_ns:
-            made = DEFAULT if grant["every"] == EVERY_DEFAULT else int(grant["offset"])
-            ledger.notes.add(KeptWindow(offset, account, place, made, start_ns, end_ns))
+        if (
+            ledger.windows(account, feature_index).every_of(grant) in {"day", "month"}
+            and start_ns < from_ns < end_ns
+        ):
+            made = DEFAULT_OFFSET if grant["every"] == EVERY_DEFAULT else int(grant["offset"])
+            ledger.notes.add(KeptWindow(offset, account, feature_index, made, start_ns, end_ns))

@@ -20,9 +20,9 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.model import Allowance, Cap
 from tallymark_store.fold.billing.correction_steps import Capped, Step, unpacked
 from tallymark_store.fold.rules import NEVER
-from tallymark_store.ledger.caps.counter import OF_LOAD, ChangedUse
-from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX, HeldCap, ReplacedPhases, caps_of
-from tallymark_store.ledger.features.versions import OWN
+from tallymark_store.ledger.caps.counter import LOAD_OFFSET, CostChange
+from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX, EffectiveCap, ReplacedPhases, caps_of
+from tallymark_store.ledger.features.versions import OWN_EVENTS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phase_at
 from tallymark_store.ledger.storage.tables import Rows
@@ -32,38 +32,44 @@ if TYPE_CHECKING:
 
 # Stands for any cap on the whole billing month. Such a count starts from the month's usage, so it also
 # includes loads, and events from before the cap was set.
-_BILLING_MONTH_CAP: Final = HeldCap(Cap("month", None, "month"), "feature")
+_BILLING_MONTH_CAP: Final = EffectiveCap(Cap("month", None, "month"), "feature")
 # The fields of a phase that can affect its caps.
 _cap_inputs: Final = attrgetter("plan", "version", "overrides", "trial_starts_ns", "anchor_ns")
 
 
-def correct_counts(ledger: Ledger, changes: Iterable[ChangedUse], offset: int, append_ns: int) -> None:
+def correct_counts(ledger: Ledger, changes: Iterable[CostChange], offset: int, append_ns: int) -> None:
     """Apply changes in the costs of stored events to the running counts, for the record at `offset`."""
     caps = ledger.caps
     if caps is None:
         return
-    known: list[HeldCap] | None = None
-    rule, place = 0, -1
+    known: list[EffectiveCap] | None = None
+    rule, feature_index = 0, -1
     for change in changes:
         # before rules version 13, the current caps decide which counts change
-        if caps.is_exact:
+        if caps.has_v13_rules:
             held = _caps_when_stored(ledger, change)
             if not any(one.month for one in held):
                 held.append(_BILLING_MONTH_CAP)
         else:
             held = (
-                caps.held_by(change.account, change.place, append_ns) if change.place in caps.places else []
+                caps.effective_caps(change.account, change.feature_index, append_ns)
+                if change.feature_index in caps.feature_indexes
+                else []
             )
-        if (held, change.place) != (known, place):
-            known, place, rule = held, change.place, caps.first_rule_of(change.place, held)
+        if (held, change.feature_index) != (known, feature_index):
+            known, feature_index, rule = (
+                held,
+                change.feature_index,
+                caps.first_rule_of(change.feature_index, held),
+            )
         caps.correct(rule, change, offset, append_ns)
 
 
-def _caps_when_stored(ledger: Ledger, change: ChangedUse) -> list[HeldCap]:
-    uid, log = ledger.features[change.place].uid, ledger.feature_log
+def _caps_when_stored(ledger: Ledger, change: CostChange) -> list[EffectiveCap]:
+    uid, log = ledger.features[change.feature_index].uid, ledger.feature_log
     earlier = reversed(range(bisect_left(log, change.offset, key=lambda entry: entry[0])))
     record = next((log[at][1] for at in earlier if log[at][1].uid == uid), None)
-    if record is None or change.offset == OF_LOAD:
+    if record is None or change.offset == LOAD_OFFSET:
         return []
     own = ledger.account_caps.at(change.account, uid, change.offset)
     account, subscriptions = change.account, ledger.subscriptions
@@ -99,7 +105,7 @@ def _may_differ_in_caps(ledger: Ledger, old: Phase, new: Phase) -> bool:
     return any(one.caps for one in allowances)
 
 
-def changes_in(ledger: Ledger, step: Step) -> Iterator[ChangedUse]:
+def changes_in(ledger: Ledger, step: Step) -> Iterator[CostChange]:
     """Yield the changes in cost that a correction step makes for caps. Raises RemoteProtocolError."""
     try:
         sets = [property_set(one.items()) for one in step.cap_properties]
@@ -108,27 +114,32 @@ def changes_in(ledger: Ledger, step: Step) -> Iterator[ChangedUse]:
     for account, uid, source, cost, time_ns, stored_ns, offset, number in unpacked(
         step.capped, Capped.WORDS
     ).tolist():
-        is_counted = source == OWN or source in ledger.sources.applied
-        if is_counted and (place := ledger.place_of(uid)) >= 0 and 0 <= number < len(sets):
-            event = offset if source == OWN else OF_LOAD
+        is_counted = source == OWN_EVENTS or source in ledger.loads.applied
+        if is_counted and (feature_index := ledger.feature_index_of(uid)) >= 0 and 0 <= number < len(sets):
+            event = offset if source == OWN_EVENTS else LOAD_OFFSET
             properties = sets[number]
-            yield ChangedUse(
-                account & limits.ACCOUNT_ID_MAX, place, cost, time_ns, stored_ns, event, properties
+            yield CostChange(
+                account & limits.ACCOUNT_ID_MAX, feature_index, cost, time_ns, stored_ns, event, properties
             )
 
 
-def take_out_loads(ledger: Ledger, usages: Rows, offset: int, now_ns: int) -> None:
+def subtract_reverted_loads(ledger: Ledger, usages: Rows, offset: int, now_ns: int) -> None:
     """Subtract the usage rows of reverted loads from the counts of the running billing month."""
-    if ledger.caps is None or not ledger.caps.is_exact:
+    if ledger.caps is None or not ledger.caps.has_v13_rules:
         return
     ledger.move_to(now_ns)
     recent = usages[usages["last_ns"] > np.int64(now_ns - WINDOW_NS_MAX)]
     rows = zip(*(recent[name].tolist() for name in ("account", "feature", "cost", "last_ns")), strict=True)
     changes = (
-        ChangedUse(
-            account, place, -min(int128.from_words(*cost), limits.VALUE_MAX), last_ns, last_ns, OF_LOAD
+        CostChange(
+            account,
+            feature_index,
+            -min(int128.from_words(*cost), limits.VALUE_MAX),
+            last_ns,
+            last_ns,
+            LOAD_OFFSET,
         )
-        for account, place, cost, last_ns in rows
+        for account, feature_index, cost, last_ns in rows
     )
     correct_counts(ledger, changes, offset, now_ns)
 
@@ -138,7 +149,7 @@ def capped_properties(ledger: Ledger, accounts: Iterable[int]) -> set[str] | Non
 
     Return None if corrections change no counts: there is no cap, or the log is before rules version 13.
     """
-    if ledger.caps is None or not ledger.caps.is_exact:
+    if ledger.caps is None or not ledger.caps.has_v13_rules:
         return None
     caps = [cap for _, record in ledger.feature_log for cap in record.feature.caps]
     allowances: list[Allowance] = [record.plan.allowance for _, record in ledger.feature_log if record.plan]

@@ -20,7 +20,7 @@ from tallymark_store.ledger.grants.windows import Inherited
 from tallymark_store.ledger.recount.grant_order import serve_tranches
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
-from tallymark_store.ledger.updates.suspended_alerts import resume_marks
+from tallymark_store.ledger.updates.suspended_alerts import resume_alerts
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -32,7 +32,7 @@ def draw(
     columns: Ints,
     slots: Ints,
     verdicts: Bytes | None,
-    kept: Ints | None,
+    already_drawn: Ints | None,
     first: int,
     last: int,
     base_offset: int,
@@ -43,7 +43,16 @@ def draw(
     try:
         while (
             first := core.draw_events(
-                data, columns, verdicts, first, last, base_offset, append_ns, slots, kept, tables.native
+                data,
+                columns,
+                verdicts,
+                first,
+                last,
+                base_offset,
+                append_ns,
+                slots,
+                already_drawn,
+                tables.native,
             )
         ) < last:
             _serve_need(ledger, base_offset, append_ns)
@@ -54,14 +63,14 @@ def draw(
 
 def add_cost(ledger: Ledger, account: int, charge: Charge, offset: int, append_ns: int) -> None:
     """Add a cost, which may be negative, to an account's usage rows, and make its recount urgent."""
-    place, source, time_ns, cost, precedes_feature = charge
-    if precedes_feature and not 0 < ledger.measured_ns(account, place) <= max(time_ns, 1):
+    feature_index, source, time_ns, cost, precedes_feature = charge
+    if precedes_feature and not 0 < ledger.measured_ns(account, feature_index) <= max(time_ns, 1):
         return
-    if (account, place) not in ledger.urgent:
-        review(ledger, [account], place, offset, append_ns)
-    use = account, place, source, cost, time_ns, offset, append_ns
+    if (account, feature_index) not in ledger.urgent_recounts:
+        check_alerts(ledger, [account], feature_index, offset, append_ns)
+    use = account, feature_index, source, cost, time_ns, offset, append_ns
     complete(ledger, lambda: core.add_cost(ledger.tables.native, *use), offset, append_ns)
-    ledger.urgent[account, place] = None
+    ledger.urgent_recounts[account, feature_index] = None
 
 
 def complete(ledger: Ledger, step: Callable[[], bool], offset: int, append_ns: int) -> None:
@@ -74,20 +83,26 @@ def complete(ledger: Ledger, step: Callable[[], bool], offset: int, append_ns: i
             ledger.outlines.forget()
 
 
-def review(
-    ledger: Ledger, accounts: npt.ArrayLike, place: int, offset: int, append_ns: int, *, arms: bool = True
+def check_alerts(
+    ledger: Ledger,
+    accounts: npt.ArrayLike,
+    feature_index: int,
+    offset: int,
+    append_ns: int,
+    *,
+    rearms: bool = True,
 ) -> None:
     """Queue an alert for each threshold of a feature that some accounts have reached.
 
-    With `arms`, a threshold that an account is no longer past can fire again.
+    With `rearms`, a threshold that an account is no longer past can fire again.
     """
-    record = ledger.features[place]
+    record = ledger.features[feature_index]
     if record.deleted or not record.feature.has_marks:
         return
     numbers, done = np.asarray(accounts, np.uint64), 0
     while (
         done := core.check_alerts(
-            ledger.tables.native, numbers, done, len(numbers), place, offset, append_ns, arms
+            ledger.tables.native, numbers, done, len(numbers), feature_index, offset, append_ns, rearms
         )
     ) < len(numbers):
         _serve_need(ledger, offset, append_ns)
@@ -101,7 +116,7 @@ def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
     source = counters.item(LedgerCounters.NEED_SOURCE)
     counters[LedgerCounters.NEED] = counters[LedgerCounters.NEED_SOURCE] = -1
     if row < 0:
-        tables.enlarge()
+        tables.grow()
     elif counters.item(LedgerCounters.NEEDS_TRANCHES):
         counters[LedgerCounters.NEEDS_TRANCHES] = 0
         serve_tranches(ledger, row, time_ns)
@@ -113,7 +128,7 @@ def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
         month = ledger.month_of(
             int(tables.grants[row]["account"]), int(tables.grants[row]["feature"]), time_ns
         )
-        core.add_month(tables.ready(), offset, row, month.start_ns, month.end_ns)
+        core.add_month(tables.with_capacity(), offset, row, month.start_ns, month.end_ns)
 
 
 def renew(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
@@ -122,17 +137,17 @@ def renew(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
     If the feature tracks usage, an expired grant advances only to its last window.
     """
     grant = ledger.tables.grant(row)
-    account, place = int(grant["account"]), int(grant["feature"])
+    account, feature_index = int(grant["account"]), int(grant["feature"])
 
-    def kept(plan: PlanGrant) -> Inherited:
+    def inherited(plan: PlanGrant) -> Inherited:
         # Finding the inherited usage takes a replay, which may differ between releases. Every replica must
         # apply a record alike, so the leader recounts and logs the result.
-        if ledger.may_inherit(account, place, plan):
-            ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
-        return resume_marks(ledger, row, offset, append_ns)
+        if ledger.may_inherit(account, feature_index, plan):
+            ledger.make_stale(core.first_grant(ledger.tables.native, account, feature_index), offset)
+        return resume_alerts(ledger, row, offset, append_ns)
 
-    windows = ledger.windows(account, place, kept)
-    renewed = windows.renewed if ledger.features[place].tracking_uids is None else windows.latest
-    PlanRows(ledger.tables, ledger.notes, account, place, offset).write(
+    windows = ledger.windows(account, feature_index, inherited)
+    renewed = windows.renewed if ledger.features[feature_index].tracking_uids is None else windows.latest
+    PlanRows(ledger.tables, ledger.notes, account, feature_index, offset).write(
         row, windows, renewed(grant, append_ns)
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.ledger.grants.windows import GrantWindows, Windows
-from tallymark_store.ledger.storage.tables import HARD, Tables
+from tallymark_store.ledger.storage.tables import HARD_OVERAGE, Tables
 
 
 def move_to_billing(
@@ -38,7 +38,7 @@ def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
             month = tables.save_month(offset, row)
             month["end_ns"] = from_ns
             if month["start_ns"] >= from_ns:
-                for name in ("start_ns", "end_ns", "included", "over", HARD):
+                for name in ("start_ns", "end_ns", "included", "over", HARD_OVERAGE):
                     month[name] = 0
         row = int(tables.months[row]["next"]) - 1
 

@@ -17,7 +17,7 @@ from tallymark_store.ledger.notes import FormerTerms, Moved, Revised, revised_am
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.ledger.updates import draws
-from tallymark_store.ledger.updates.settlements import held_by
+from tallymark_store.ledger.updates.settlements import reservation_of
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -37,14 +37,14 @@ def make_grants(
     append_ns: int,
 ) -> None:
     """Create the grants of the events `[first, end)` of `found`."""
-    places, events = found.places[first:end], found.events[first:end]
+    feature_indexes, events = found.feature_indexes[first:end], found.events[first:end]
     reviewed = {
-        place: account_numbers(data, columns)[events[places == place]]
-        for place in sorted(set(places.tolist()))
-        if ledger.features[place].feature.has_marks
+        feature_index: account_numbers(data, columns)[events[feature_indexes == feature_index]]
+        for feature_index in sorted(set(feature_indexes.tolist()))
+        if ledger.features[feature_index].feature.has_marks
     }
-    for place, accounts in reviewed.items():
-        draws.review(ledger, accounts, place, offset, append_ns)
+    for feature_index, accounts in reviewed.items():
+        draws.check_alerts(ledger, accounts, feature_index, offset, append_ns)
     patterns = found.patterns[found.pattern_of[first:end]] if ledger.shed.latest_ns else None
     while first < end:
         first = core.make_grants(
@@ -56,19 +56,19 @@ def make_grants(
             end,
             found.patterns,
             offset,
-            ledger.tables.ready(),
+            ledger.tables.with_capacity(),
         )
     if patterns is not None and (is_old := patterns["starts_ns"] < ledger.shed.latest_ns).any():
         _recount_shed_usage(
             ledger, account_numbers(data, columns)[events[is_old]].tolist(), patterns[is_old], offset
         )
-    for place, accounts in reviewed.items():
-        draws.review(ledger, accounts, place, offset, append_ns)
+    for feature_index, accounts in reviewed.items():
+        draws.check_alerts(ledger, accounts, feature_index, offset, append_ns)
     # A caller who tops up an account expects the new balance at once, even right after a late event's
     # recount.
     if ledger.tables.counters.item(LedgerCounters.HAS_STALE) and len(events) <= _URGENT_GRANTS_MAX:
-        chains = zip(account_numbers(data, columns)[events].tolist(), places.tolist(), strict=True)
-        ledger.urgent |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
+        chains = zip(account_numbers(data, columns)[events].tolist(), feature_indexes.tolist(), strict=True)
+        ledger.urgent_recounts |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
 
 
 def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, offset: int) -> None:
@@ -77,38 +77,38 @@ def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, off
     The core does the same for the usage rows that are in the tables.
     """
     firsts = [
-        core.first_grant(ledger.tables.native, account, place)
-        for account, (place, starts_ns) in zip(
+        core.first_grant(ledger.tables.native, account, feature_index)
+        for account, (feature_index, starts_ns) in zip(
             accounts, patterns[["feature", "starts_ns"]].tolist(), strict=True
         )
-        if max(starts_ns, 0) <= ledger.shed.of(account, place).last_ns
+        if max(starts_ns, 0) <= ledger.shed.of(account, feature_index).last_ns
     ]
     ledger.tables.make_stale(offset, np.array(firsts, np.int64))
 
 
 def apply_single_event(
-    ledger: Ledger, event: SingleEvent, place: int, offset: int, append_ns: int, *, is_exact: bool
+    ledger: Ledger, event: SingleEvent, feature_index: int, offset: int, append_ns: int, *, has_v7_rules: bool
 ) -> None:
     """Apply an event that changes a grant, or that begins or ends a reservation."""
-    record, properties = ledger.features[place], parse_properties(event.properties)
+    record, properties = ledger.features[feature_index], parse_properties(event.properties)
     if ended := ended_by(properties):
         key = key_of(event.account, record.uid, ended).tobytes()
-        ledger.reservations.put(offset, event.account, place, key, None)
+        ledger.reservations.put(offset, event.account, feature_index, key, None)
     elif hold := hold_of(properties):
         key = key_of(event.account, record.uid, event.id).tobytes()
-        held = held_by(ledger, hold, event.account, place, offset, append_ns)
-        ledger.reservations.put(offset, event.account, place, key, held)
+        held = reservation_of(ledger, hold, event.account, feature_index, offset, append_ns)
+        ledger.reservations.put(offset, event.account, feature_index, key, held)
     elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
-        row = ledger.find(event.account, place, key_of(event.account, record.uid, terms.changes))
+        row = ledger.find(event.account, feature_index, key_of(event.account, record.uid, terms.changes))
         if row >= 0:
-            draws.review(ledger, [event.account], place, offset, append_ns)
+            draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
             if terms.revised:
                 _revise_grant(ledger, row, terms.revised, offset)
             else:
-                _change_grant(ledger, row, terms, offset, append_ns, is_exact=is_exact)
+                _change_grant(ledger, row, terms, offset, append_ns, has_v7_rules=has_v7_rules)
                 if terms.amount == 0 and is_of_join(event.id) and append_ns >= ledger.terms_ns:
                     _note_move(ledger, row, offset)
-            draws.review(ledger, [event.account], place, offset, append_ns)
+            draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
 
 
 def has_moved(ledger: Ledger, row: int) -> bool:
@@ -120,12 +120,12 @@ def has_moved(ledger: Ledger, row: int) -> bool:
 
 def _note_move(ledger: Ledger, row: int, offset: int) -> None:
     grant = ledger.tables.grants[row]
-    if (place := int(grant["feature"])) in ledger.versions.beginnings:
-        ledger.notes.add(Moved(offset, int(grant["account"]), place, int(grant["offset"])))
+    if (feature_index := int(grant["feature"])) in ledger.versions.recount_starts:
+        ledger.notes.add(Moved(offset, int(grant["account"]), feature_index, int(grant["offset"])))
 
 
 def _change_grant(
-    ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int, *, is_exact: bool
+    ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int, *, has_v7_rules: bool
 ) -> None:
     if append_ns >= ledger.tables.grants[row]["window_end"]:
         draws.renew(ledger, row, offset, append_ns)
@@ -139,35 +139,35 @@ def _change_grant(
         # From rules version 7 on, a grant can't expire in the past. Events have drawn on it until now, and
         # voiding one of them must refund this grant and no other.
         was_until_ns = min(int(grant["expires_ns"]), append_ns)
-        grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if is_exact else terms.expires_ns
+        grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if has_v7_rules else terms.expires_ns
 
 
 def _revise_grant(ledger: Ledger, row: int, difference: int, offset: int) -> None:
     """Retroactively change a grant's original amount, for the time until its amount was first changed."""
     grant = ledger.tables.save_grant(offset, row)
-    account, place, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
-    former = [one for one in ledger.notes.former_terms(account, place) if one.grant == made]
+    account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
+    former = [one for one in ledger.notes.former_terms(account, feature_index) if one.grant == made]
     # A move by a join ends that time too, even if revisions had already made the amount 0, as the move does.
-    moves = [one.offset for one in ledger.notes.of(account, place, Moved) if one.grant == made]
+    moves = [one.offset for one in ledger.notes.of(account, feature_index, Moved) if one.grant == made]
     before_move = (one for one in former if not moves or one.offset <= moves[0])
     same = list(takewhile(lambda one: one.amount == former[0].amount, before_move))
     if same:
-        ledger.notes.add(Revised(offset, account, place, made, same[-1].until_ns, difference))
+        ledger.notes.add(Revised(offset, account, feature_index, made, same[-1].until_ns, difference))
     if not moves and len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
         grant["amount"] = revised_amount(int(grant["amount"]), difference)
-    if place in ledger.versions.beginnings:
-        ledger.make_stale(core.first_grant(ledger.tables.native, account, place), offset)
+    if feature_index in ledger.versions.recount_starts:
+        ledger.make_stale(core.first_grant(ledger.tables.native, account, feature_index), offset)
 
 
 def _note_former_terms(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
     """Save the terms of a grant that is about to change in a `FormerTerms` note, for recounts."""
     grant = ledger.tables.grant(row)
-    account, place = int(grant["account"]), int(grant["feature"])
-    if place not in ledger.versions.beginnings:
+    account, feature_index = int(grant["account"]), int(grant["feature"])
+    if feature_index not in ledger.versions.recount_starts:
         return
     terms = (int(grant[name]) for name in ("amount", "overage_max", "expires_ns"))
-    ledger.notes.add(FormerTerms(offset, account, place, int(grant["offset"]), append_ns, *terms))
-    first = core.first_grant(ledger.tables.native, account, place)
+    ledger.notes.add(FormerTerms(offset, account, feature_index, int(grant["offset"]), append_ns, *terms))
+    first = core.first_grant(ledger.tables.native, account, feature_index)
     ledger.tables.save_grant(offset, first)["changed_ns"] = append_ns
     if core.has_usage_from(ledger.tables.native, first, append_ns):  # usage earlier in this same record
         ledger.make_stale(first, offset)

@@ -22,21 +22,21 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billing.correction_steps import Charges, Ints, Step, Use, unpacked
-from tallymark_store.ledger.storage.tables import number_of
-from tallymark_store.ledger.updates.legacy_refunds import Cost, Voided, is_forgotten
+from tallymark_store.ledger.storage.tables import read_int128
+from tallymark_store.ledger.updates.legacy_refunds import Cost, VoidedEvent, is_forgotten
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
 
 
-class CorrectedUses(NamedTuple):
+class LegacyCorrection(NamedTuple):
     """Applies the record of a correction step to a ledger."""
 
     ledger: Ledger
     offset: int
     append_ns: int
-    give_back: Callable[[Voided, Cost], object]
-    draw: Callable[[Voided, Cost], None]
+    refund: Callable[[VoidedEvent, Cost], object]
+    draw: Callable[[VoidedEvent, Cost], None]
 
     def apply(self, step: Step) -> Charges:
         """Refund and charge the grants. Return the changes to `Step.refunded`."""
@@ -44,7 +44,7 @@ class CorrectedUses(NamedTuple):
         before = refunded.copy()
         for event, cost in self._grouped(unpacked(step.given_back, Use.WORDS)):
             key, charged = self._month_key(event, cost), self._charged(event, cost)
-            self.give_back(event, cost)
+            self.refund(event, cost)
             if self._is_forgotten(event, cost):
                 refunded[key] += charged - self._charged(event, cost)
         for event, cost in self._grouped(unpacked(step.used_again, Use.WORDS)):
@@ -63,9 +63,8 @@ class CorrectedUses(NamedTuple):
             if amount
         ]
 
-    def _grouped(self, uses: Ints) -> Iterator[tuple[Voided, Cost]]:
-        """Group the events that are refunded or charged alike. Yield one event of each group, with its total
-        cost.
+    def _grouped(self, uses: Ints) -> Iterator[tuple[VoidedEvent, Cost]]:
+        """Group the events that are treated alike. Yield one event of each group, with the total cost.
 
         The rows of one account and feature must be adjacent.
         """
@@ -73,10 +72,10 @@ class CorrectedUses(NamedTuple):
         for rows in np.split(uses, np.flatnonzero(changes) + 1) if len(uses) else ():
             account, uid, tracks_usage = rows[0, : Use.OFFSET].tolist()
             account &= limits.ACCOUNT_ID_MAX
-            if (place := self.ledger.place_of(uid)) < 0:
+            if (feature_index := self.ledger.feature_index_of(uid)) < 0:
                 continue
             times = np.minimum(rows[:, Use.TIME], rows[:, Use.STORED]).clip(0)
-            instants, offsets = self._group_bounds(account, place, times)
+            instants, offsets = self._group_bounds(account, feature_index, times)
             keys = (
                 instants.searchsorted(times, side="right"),
                 instants.searchsorted(rows[:, Use.STORED], side="right"),
@@ -87,13 +86,18 @@ class CorrectedUses(NamedTuple):
             firsts = np.flatnonzero(np.diff(kinds[order], prepend=-1))
             costs = np.add.reduceat(rows[order, Use.COST].astype(object), firsts)
             for row, cost in zip(rows[order[firsts]].tolist(), costs.tolist(), strict=True):
-                event = Voided(account, -1, 0, row[Use.OFFSET], row[Use.STORED], max(row[Use.TIME], 0), {})
+                event = VoidedEvent(
+                    account, -1, 0, row[Use.OFFSET], row[Use.STORED], max(row[Use.TIME], 0), {}
+                )
                 yield event, Cost(uid, min(cost, limits.VALUE_MAX), bool(tracks_usage))
 
-    def _group_bounds(self, account: int, place: int, times: Ints) -> tuple[Ints, Ints]:
+    def _group_bounds(self, account: int, feature_index: int, times: Ints) -> tuple[Ints, Ints]:
         """Return the sorted instants and offsets that separate an account's events into such groups."""
         ledger, instants, offsets = self.ledger, [], []
-        windows, rows = ledger.windows(account, place), list(ledger.tables.chain(account, place))
+        windows, rows = (
+            ledger.windows(account, feature_index),
+            list(ledger.tables.chain(account, feature_index)),
+        )
         for grant in map(ledger.tables.grant, rows):
             instants += [
                 int(grant[name]) for name in ("starts_ns", "expires_ns", "window_start", "window_end")
@@ -101,25 +105,25 @@ class CorrectedUses(NamedTuple):
             instants += [window.period.start_ns for window in windows.latest(grant, self.append_ns) if window]
             offsets.append(int(grant["offset"]) + 1)
         while len(times):
-            month = ledger.month_of(account, place, int(times.min()))
+            month = ledger.month_of(account, feature_index, int(times.min()))
             instants.append(month.end_ns)
             if rows and (row := core.find_month(ledger.tables.native, rows[0], int(times.min()))) >= 0:
                 offsets += [int(ledger.tables.months[row][name]) for name in ("bare_start", "bare_end")]
             times = times[times >= month.end_ns]
         return sorted_distinct(np.array(instants, np.int64)), sorted_distinct(np.array(offsets, np.int64))
 
-    def _rows(self, event: Voided, cost: Cost) -> list[int]:
-        return list(self.ledger.tables.chain(event.account, self.ledger.place_of(cost.uid)))
+    def _rows(self, event: VoidedEvent, cost: Cost) -> list[int]:
+        return list(self.ledger.tables.chain(event.account, self.ledger.feature_index_of(cost.uid)))
 
-    def _is_forgotten(self, event: Voided, cost: Cost) -> bool:
-        windows = self.ledger.windows(event.account, self.ledger.place_of(cost.uid))
+    def _is_forgotten(self, event: VoidedEvent, cost: Cost) -> bool:
+        windows = self.ledger.windows(event.account, self.ledger.feature_index_of(cost.uid))
         return cost.tracks_usage and is_forgotten(
             self.ledger.tables, self._rows(event, cost), windows, event, self.append_ns
         )
 
-    def _has_same_windows_now(self, event: Voided, cost: Cost) -> bool:
+    def _has_same_windows_now(self, event: VoidedEvent, cost: Cost) -> bool:
         """Return whether an event from before usage tracking would still draw on the same windows now."""
-        if self.ledger.features[self.ledger.place_of(cost.uid)].tracking_uids is not None:
+        if self.ledger.features[self.ledger.feature_index_of(cost.uid)].tracking_uids is not None:
             return False
         grants = self.ledger.tables.grants[self._rows(event, cost)]
         grants = grants[(grants["starts_ns"] <= event.stored_ns) & (event.stored_ns < grants["expires_ns"])]
@@ -128,26 +132,26 @@ class CorrectedUses(NamedTuple):
             ((grants["window_start"] <= event.stored_ns) & (self.append_ns < ends)).all()
         )
 
-    def _month_key(self, event: Voided, cost: Cost) -> tuple[int, int, int]:
+    def _month_key(self, event: VoidedEvent, cost: Cost) -> tuple[int, int, int]:
         month = self.ledger.month_of(
-            event.account, self.ledger.place_of(cost.uid), min(event.time_ns, event.stored_ns)
+            event.account, self.ledger.feature_index_of(cost.uid), min(event.time_ns, event.stored_ns)
         )
         return event.account, cost.uid, month.start_ns
 
-    def _month_row(self, event: Voided, cost: Cost) -> int:
+    def _month_row(self, event: VoidedEvent, cost: Cost) -> int:
         rows, time_ns = self._rows(event, cost), min(event.time_ns, event.stored_ns)
         return (
             core.find_month(self.ledger.tables.native, rows[0], time_ns) if rows and cost.tracks_usage else -1
         )
 
-    def _charged(self, event: Voided, cost: Cost) -> int:
+    def _charged(self, event: VoidedEvent, cost: Cost) -> int:
         """Return the overage of an event's month, plus the usage that one-time grants covered in it."""
         row = self._month_row(event, cost)
         months = self.ledger.tables.months
-        return 0 if row < 0 else number_of(months[row]["over"]) + int(months[row]["prepaid"])
+        return 0 if row < 0 else read_int128(months[row]["over"]) + int(months[row]["prepaid"])
 
-    def _add_included(self, event: Voided, cost: Cost) -> None:
+    def _add_included(self, event: VoidedEvent, cost: Cost) -> None:
         """Add a cost to the included usage of an event's month, without drawing on a grant."""
         if (row := self._month_row(event, cost)) >= 0:
             month = self.ledger.tables.save_month(self.offset, row)
-            month["included"] = int128.to_words(number_of(month["included"]) + cost.amount)
+            month["included"] = int128.to_words(read_int128(month["included"]) + cost.amount)

@@ -30,10 +30,10 @@ from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.ledger.features.draw_tables import event_cost
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Windows
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
-from tallymark_store.ledger.storage.tables import Rows, Tables, number_of
+from tallymark_store.ledger.storage.tables import Rows, Tables, read_int128
 
 
-class Voided(NamedTuple):
+class VoidedEvent(NamedTuple):
     """An event that was voided."""
 
     account: int
@@ -57,7 +57,7 @@ class Cost(NamedTuple):
 
 def voided_events(
     data: Bytes, columns: Ints, slots: Ints, verdicts: Bytes | None, owners: Mapping[int, int]
-) -> list[Voided]:
+) -> list[VoidedEvent]:
     """Return the events that a payload's accepted events void.
 
     `owners` maps each slot that holds voided events to the slot of the metric that they are subtracted from.
@@ -76,7 +76,7 @@ def voided_events(
         if place is not None:
             stored_ns = place.stored_ns if place.stored_ns >= 0 else time_ns
             found.append(
-                Voided(
+                VoidedEvent(
                     copy.account,
                     int(owner_of[event]),
                     copy.value,
@@ -100,7 +100,9 @@ def _amends(data: Bytes, columns: Ints, verdicts: Bytes | None, event: int, void
     )
 
 
-def cost_of(voided: Voided, log: Iterable[tuple[int, FeatureRecord]], schemas: SchemaTable) -> Cost | None:
+def cost_of(
+    voided: VoidedEvent, log: Iterable[tuple[int, FeatureRecord]], schemas: SchemaTable
+) -> Cost | None:
     """Return what a voided event cost; None if its metric drew on no feature when it was stored.
 
     `log` has each FEATURE record with its offset.
@@ -134,8 +136,15 @@ def cost_at(
     return None
 
 
-def give_back(
-    tables: Tables, rows: list[int], voided: Voided, cost: int, offset: int, append_ns: int, *, is_exact: bool
+def refund(
+    tables: Tables,
+    rows: list[int],
+    voided: VoidedEvent,
+    cost: int,
+    offset: int,
+    append_ns: int,
+    *,
+    has_v7_rules: bool,
 ) -> None:
     """Refund an event of a feature without usage tracking: first overage, then grants in reverse draw order.
 
@@ -164,34 +173,34 @@ def give_back(
     ]
     known.sort(key=lambda row: (ends_ns(row), grants[row]["starts_ns"], grants[row]["offset"]))
     running = [row for row in known if append_ns < ends_ns(row)]
-    for field, some in (("beyond", known if is_exact else running), ("used", running[::-1])):
+    for field, some in (("beyond", known if has_v7_rules else running), ("used", running[::-1])):
         for row in some:
-            had = number_of(grants[row][field])
+            had = read_int128(grants[row][field])
             if part := min(cost, had):
                 tables.save_grant(offset, row)[field] = int128.to_words(had - part)
                 cost -= part
 
 
-class Amended(NamedTuple):
+class AmendedEvent(NamedTuple):
     """The time and the cost of the event that replaces a voided event."""
 
     time_ns: int
     cost: int
 
 
-def give_back_tracked(
+def refund_tracked(
     tables: Tables,
     rows: list[int],
     windows: GrantWindows,
-    voided: Voided,
+    voided: VoidedEvent,
     cost: int,
     offset: int,
     append_ns: int,
-    amended: Amended | None,
+    amended: AmendedEvent | None,
 ) -> int:
     """Refund an event of a feature with usage tracking: first its month's overage, then its grants.
 
-    The change of the overage is queued as a pending event. Most arguments are those of `give_back`.
+    The change of the overage is queued as a pending event. Most arguments are those of `refund`.
 
     Returns:
         The part of the cost that stays drawn for the `amended` event. If both events fall in the same
@@ -203,8 +212,8 @@ def give_back_tracked(
     if month_row < 0:
         return 0
     month = tables.save_month(offset, month_row)
-    included, over = number_of(month["included"]), number_of(month["over"])
-    cost, kept = min(cost, limits.VALUE_MAX, included + over), 0
+    included, over = read_int128(month["included"]), read_int128(month["over"])
+    cost, already_drawn = min(cost, limits.VALUE_MAX, included + over), 0
 
     def windows_at(at_ns: int) -> _RefundWindows:
         return _RefundWindows(
@@ -214,8 +223,8 @@ def give_back_tracked(
     refunded = windows_at(time_ns)
     is_in_month = amended is not None and month["start_ns"] <= amended.time_ns < month["end_ns"]
     if amended is not None and is_in_month and windows_at(amended.time_ns).windows == refunded.windows:
-        kept = min(cost, max(amended.cost, 0))
-        cost -= kept
+        already_drawn = min(cost, max(amended.cost, 0))
+        cost -= already_drawn
     # The windows tell whether there was overage at the event's time. If the rows no longer have those
     # windows, or no grant was in force, the month's overage has to do.
     is_known = refunded.are_remembered and not month["bare_start"] <= voided.offset < month["bare_end"]
@@ -229,12 +238,14 @@ def give_back_tracked(
     )
     if less_over:
         core.queue_overage(
-            tables.ready(), offset, voided.account, int(month["feature"]), time_ns, -less_over, 0
+            tables.with_capacity(), offset, voided.account, int(month["feature"]), time_ns, -less_over, 0
         )
-    return kept
+    return already_drawn
 
 
-def is_forgotten(tables: Tables, rows: list[int], windows: GrantWindows, voided: Voided, now_ns: int) -> bool:
+def is_forgotten(
+    tables: Tables, rows: list[int], windows: GrantWindows, voided: VoidedEvent, now_ns: int
+) -> bool:
     """Return whether the row of a grant that an event may have drawn on no longer has the event's window."""
     time_ns = min(voided.time_ns, voided.stored_ns)
     refunded = _RefundWindows(
@@ -304,7 +315,10 @@ class _RefundWindows:
             amount -= part
 
     def lower_use(self, amount: int, prepaid: int) -> int:
-        """Refund `amount`, of which one-time grants get at most `prepaid`. Return what is left of `prepaid`."""
+        """Refund `amount`, of which one-time grants get at most `prepaid`.
+
+        Return what is left of `prepaid`.
+        """
         for row, window in reversed(self._found.items()):
             comes_once = self._windows.every_of(self._tables.grants[row]) is None
             part = min(amount, window.used, prepaid if comes_once else amount)

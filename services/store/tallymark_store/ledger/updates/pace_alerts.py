@@ -19,7 +19,7 @@ from tallymark_store.ledger.storage.tables import Tables
 _NOTICE_NS: Final = 14 * DAY_NS
 
 
-def is_due(notes: Notes, place: int, alert: PaceAlert, now_ns: int) -> bool:
+def is_due(notes: Notes, feature_index: int, alert: PaceAlert, now_ns: int) -> bool:
     """Return whether a pace alert should be raised.
 
     An account that runs out within its window gets one alert for each window. An account that runs out later
@@ -30,15 +30,17 @@ def is_due(notes: Notes, place: int, alert: PaceAlert, now_ns: int) -> bool:
         return False
     return all(
         last.time_ns < alert.start_ns if is_in_window else last.granted < alert.granted
-        for last in notes.of(alert.account, place, PaceAlerted)
+        for last in notes.of(alert.account, feature_index, PaceAlerted)
     )
 
 
 def apply_alerts(
-    tables: Tables, notes: Notes, place: int, alerts: list[PaceAlert], offset: int, append_ns: int
+    tables: Tables, notes: Notes, feature_index: int, alerts: list[PaceAlert], offset: int, append_ns: int
 ) -> None:
     """Apply the alerts of the record at an offset."""
     for one in alerts:
-        notes.replace_alerted(PaceAlerted(offset, one.account, place, append_ns, one.granted))
+        notes.replace_alerted(PaceAlerted(offset, one.account, feature_index, append_ns, one.granted))
         amounts = one.used, one.included, one.left, one.start_ns, one.end_ns
-        tables.add_pending_event((offset, one.account, append_ns, one.runs_out_ns, place, PACE, *amounts))
+        tables.add_pending_event(
+            (offset, one.account, append_ns, one.runs_out_ns, feature_index, PACE, *amounts)
+        )

@@ -18,7 +18,7 @@ from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.reserved_usage import ended_windows
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
-from tallymark_store.ledger.storage.reservations import Held
+from tallymark_store.ledger.storage.reservations import Reservation
 from tallymark_store.ledger.updates import draws
 
 if TYPE_CHECKING:
@@ -31,16 +31,18 @@ class Settlement(NamedTuple):
     first: int  # the position of the marker event that precedes them
     end: int  # the position of the event after them, which ends the reservation
     account: int
-    place: int
-    held: Held
+    feature_index: int
+    held: Reservation
 
 
-def held_by(ledger: Ledger, hold: Hold, account: int, place: int, offset: int, append_ns: int) -> Held:
+def reservation_of(
+    ledger: Ledger, hold: Hold, account: int, feature_index: int, offset: int, append_ns: int
+) -> Reservation:
     """Return the reservation that an event with a `Hold` creates."""
-    held = Held(hold.amount, append_ns + hold.for_ns, property_set(hold.properties.items()))
-    if append_ns < ledger.terms_ns or place not in ledger.versions.beginnings:
+    held = Reservation(hold.amount, append_ns + hold.for_ns, property_set(hold.properties.items()))
+    if append_ns < ledger.terms_ns or feature_index not in ledger.versions.recount_starts:
         return held
-    _, next_ns = _last_and_next_change(ledger, account, place, offset, append_ns)
+    _, next_ns = _last_and_next_change(ledger, account, feature_index, offset, append_ns)
     return held._replace(made_ns=append_ns, outlasts_ns=next_ns if next_ns < held.expires_ns else 0)
 
 
@@ -50,14 +52,14 @@ def settlements_in(
     """Yield the settlements in a payload whose reservations the ledger still remembers."""
     first = -1
     for at in np.flatnonzero(found.pattern_of < 0).tolist():
-        position, place = int(found.events[at]), int(found.places[at])
+        position, feature_index = int(found.events[at]), int(found.feature_indexes[at])
         event = read_event(data, columns, position)
         properties = parse_properties(event.properties)
         if first >= 0 and (ended := ended_by(properties)):
-            key = key_of(event.account, ledger.features[place].uid, ended).tobytes()
-            held = ledger.reservations.of(event.account, place).get(key)
-            if held is not None and (not held.made_ns or append_ns < held.kept_ns):
-                yield Settlement(first, position, event.account, place, held)
+            key = key_of(event.account, ledger.features[feature_index].uid, ended).tobytes()
+            held = ledger.reservations.of(event.account, feature_index).get(key)
+            if held is not None and (not held.made_ns or append_ns < held.retained_until_ns):
+                yield Settlement(first, position, event.account, feature_index, held)
         first = position if "used" in properties else -1
 
 
@@ -75,10 +77,10 @@ def note_if_ended(
 
     The settlement's events must not be drawn yet. The recount that follows uses the note (`reserved_usage`).
     """
-    first, end, account, place, held = settlement
-    if not held.made_ns or place not in ledger.versions.beginnings:
+    first, end, account, feature_index, held = settlement
+    if not held.made_ns or feature_index not in ledger.versions.recount_starts:
         return
-    changed_ns, _ = _last_and_next_change(ledger, account, place, offset, append_ns)
+    changed_ns, _ = _last_and_next_change(ledger, account, feature_index, offset, append_ns)
     if changed_ns <= held.made_ns:
         return
     sent_ns = read_time(data, columns, first + 1)
@@ -87,24 +89,26 @@ def note_if_ended(
         return
     tables = ledger.tables
     cost = core.cost_of_events(
-        data, columns, verdicts, first, end, append_ns, slots, account, place, tables.native
+        data, columns, verdicts, first, end, append_ns, slots, account, feature_index, tables.native
     )
     amount = min(held.amount, cost)
-    if amount and ended_windows(AccountGrants(ledger, account, place), held.made_ns, used_ns):
-        ledger.notes.add(Settled(offset, account, place, held.made_ns, used_ns, amount))
-        row = core.first_grant(tables.native, account, place)
+    if amount and ended_windows(AccountGrants(ledger, account, feature_index), held.made_ns, used_ns):
+        ledger.notes.add(Settled(offset, account, feature_index, held.made_ns, used_ns, amount))
+        row = core.first_grant(tables.native, account, feature_index)
         head = tables.save_grant(offset, row)
         # The current interval now begins after the settled usage.
         head["changed_ns"] = max(int(head["changed_ns"]), used_ns + 1)
         ledger.make_stale(row, offset)
 
 
-def _last_and_next_change(ledger: Ledger, account: int, place: int, offset: int, append_ns: int) -> list[int]:
+def _last_and_next_change(
+    ledger: Ledger, account: int, feature_index: int, offset: int, append_ns: int
+) -> list[int]:
     """Return when an account's grants or windows last changed, and when they will next change."""
     found = np.zeros(2, np.int64)
     draws.complete(
         ledger,
-        lambda: core.find_changes(ledger.tables.native, account, place, offset, append_ns, found),
+        lambda: core.find_changes(ledger.tables.native, account, feature_index, offset, append_ns, found),
         offset,
         append_ns,
     )

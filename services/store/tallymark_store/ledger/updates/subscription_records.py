@@ -14,7 +14,7 @@ from tallymark_store.ledger.rules.phases import Phase, phases_from
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, features_of, grants_of_group
 from tallymark_store.ledger.updates import billing_records, draws
 from tallymark_store.ledger.updates.cap_corrections import note_backdated
-from tallymark_store.ledger.updates.suspended_alerts import suspend_marks
+from tallymark_store.ledger.updates.suspended_alerts import suspend_alerts
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int, append_ns: int) -> None:
     """Apply the `SubscriptionChanges` record at `offset`."""
-    ledger.urgent = {}
+    ledger.urgent_recounts = {}
     if record.billing is not None:
         billing_records.set_billing(ledger, record.billing, offset, append_ns)
     if record.plan is not None:
@@ -46,38 +46,40 @@ def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int
         uids = sorted(
             {uid for phase in phases for one in phase.subscriptions() for uid in features_of(one, plans)}
         )
-        places = [
-            place for place in map(ledger.place_of, uids) if place >= 0 and not ledger.features[place].deleted
+        feature_indexes = [
+            feature_index
+            for feature_index in map(ledger.feature_index_of, uids)
+            if feature_index >= 0 and not ledger.features[feature_index].deleted
         ]
-        for place in places:
-            if (account, place) not in checked or append_ns < ledger.terms_ns:
-                draws.review(ledger, [account], place, offset, append_ns)
-                checked[account, place] = False
+        for feature_index in feature_indexes:
+            if (account, feature_index) not in checked or append_ns < ledger.terms_ns:
+                draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
+                checked[account, feature_index] = False
         ledger.subscriptions.change(change, offset)
         note_backdated(ledger, change, before, offset, append_ns)
         ledger.follow_caps(account, ledger.subscriptions.capped)
         after = ledger.subscriptions.of(account)[group]
-        for place in places:
+        for feature_index in feature_indexes:
             old, new = (
-                grants_of_group(group, one, plans, ledger.features[place].uid, ledger.terms_ns)
+                grants_of_group(group, one, plans, ledger.features[feature_index].uid, ledger.terms_ns)
                 for one in (before, after)
             )
             if old != new:
-                suspend_marks(ledger, account, place, old, new, offset, append_ns)
-                _update_plan_rows(ledger, change, place, old, new, offset, append_ns)
+                suspend_alerts(ledger, account, feature_index, old, new, offset, append_ns)
+                _update_plan_rows(ledger, change, feature_index, old, new, offset, append_ns)
                 if append_ns < ledger.terms_ns:
-                    draws.review(ledger, [account], place, offset, append_ns)
+                    draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
                 else:
-                    checked[account, place] = True
-    for (account, place), has_changed in checked.items():
+                    checked[account, feature_index] = True
+    for (account, feature_index), has_changed in checked.items():
         if has_changed:
-            draws.review(ledger, [account], place, offset, append_ns)
+            draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
 
 
 def _update_plan_rows(
     ledger: Ledger,
     change: TimelineChange,
-    place: int,
+    feature_index: int,
     old: list[PlanGrant],
     new: list[PlanGrant],
     offset: int,
@@ -88,9 +90,9 @@ def _update_plan_rows(
     A recount follows if the change is backdated, or if it changes more than steps and the account has usage.
     """
     account, tables = change.account, ledger.tables
-    PlanRows(tables, ledger.notes, account, place, offset).follow(
-        old, new, change.from_ns, GrantWindows(ledger.features[place])
+    PlanRows(tables, ledger.notes, account, feature_index, offset).follow(
+        old, new, change.from_ns, GrantWindows(ledger.features[feature_index])
     )
-    is_backdated = change.from_ns < append_ns and place in ledger.versions.beginnings
-    if is_backdated or (not same_rows(old, new) and ledger.has_usage(account, place)):
-        ledger.make_stale(core.first_grant(tables.native, account, place), offset)
+    is_backdated = change.from_ns < append_ns and feature_index in ledger.versions.recount_starts
+    if is_backdated or (not same_rows(old, new) and ledger.has_usage(account, feature_index)):
+        ledger.make_stale(core.first_grant(tables.native, account, feature_index), offset)

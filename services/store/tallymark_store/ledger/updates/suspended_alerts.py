@@ -15,7 +15,7 @@ from tallymark_store.ledger.grants.plan_rows import keeps_row
 from tallymark_store.ledger.grants.windows import Inherited
 from tallymark_store.ledger.notes import Suspended
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
-from tallymark_store.ledger.storage.tables import number_of
+from tallymark_store.ledger.storage.tables import read_int128
 
 if TYPE_CHECKING:
     from tallymark_store.ledger.state import Ledger
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 _SAVED_FIELDS: Final = ("percent", "percent_high", "left", "left_low")
 
 
-def suspend_marks(
+def suspend_alerts(
     ledger: Ledger,
     account: int,
-    place: int,
+    feature_index: int,
     old: Sequence[PlanGrant],
     new: Sequence[PlanGrant],
     offset: int,
@@ -37,7 +37,7 @@ def suspend_marks(
 
     The alerts must have just been checked under the `old` grants.
     """
-    if append_ns < ledger.terms_ns or not ledger.features[place].feature.has_marks:
+    if append_ns < ledger.terms_ns or not ledger.features[feature_index].feature.has_marks:
         return
     in_force = {one.key: one for one in old if one.starts_ns <= append_ns < one.expires_ns}
     for grant in new:
@@ -45,24 +45,26 @@ def suspend_marks(
             continue
         if grant.expires_ns <= append_ns:
             if grant.is_suspended:
-                _save_alert_state(ledger, account, place, grant.key, offset)
-        elif not keeps_row(former, grant) and ledger.has_usage(account, place):
+                _save_alert_state(ledger, account, feature_index, grant.key, offset)
+        elif not keeps_row(former, grant) and ledger.has_usage(account, feature_index):
             if former.step_at(append_ns)[2] == grant.step_at(append_ns)[2]:
                 # The new row shows no usage until the recount. That must not look like a top-up, which rearms
                 # thresholds.
-                book = ledger.tables.save_grant(offset, next(ledger.tables.chain(account, place)))
-                book["percent"], book["left"] = 0, limits.VALUE_MAX
+                alert_state = ledger.tables.save_grant(
+                    offset, next(ledger.tables.chain(account, feature_index))
+                )
+                alert_state["percent"], alert_state["left"] = 0, limits.VALUE_MAX
             if grant.resumes:
-                _save_alert_state(ledger, account, place, grant.resumes, offset)
+                _save_alert_state(ledger, account, feature_index, grant.resumes, offset)
 
 
-def _save_alert_state(ledger: Ledger, account: int, place: int, key: int, offset: int) -> None:
-    book = ledger.tables.side_row(next(ledger.tables.chain(account, place)))
-    percent, percent_high, left, left_low = (int(book[name]) for name in _SAVED_FIELDS)
-    ledger.notes.add(Suspended(offset, account, place, key, (percent, percent_high, left, left_low)))
+def _save_alert_state(ledger: Ledger, account: int, feature_index: int, key: int, offset: int) -> None:
+    alert_state = ledger.tables.side_row(next(ledger.tables.chain(account, feature_index)))
+    percent, percent_high, left, left_low = (int(alert_state[name]) for name in _SAVED_FIELDS)
+    ledger.notes.add(Suspended(offset, account, feature_index, key, (percent, percent_high, left, left_low)))
 
 
-def resume_marks(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inherited:
+def resume_alerts(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inherited:
     """Restore the alert state if a row is about to get its first window, which continues a suspended one.
 
     Return the usage and the rollover in the suspended grant's row, which serve until the recount. A scheduled
@@ -70,25 +72,28 @@ def resume_marks(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inher
     """
     tables = ledger.tables
     grant = tables.grants[row]
-    account, place = int(grant["account"]), int(grant["feature"])
+    account, feature_index = int(grant["account"]), int(grant["feature"])
     is_first = grant["every"] & EVERY_PLAN and grant["window_start"] == grant["window_end"]
-    if not is_first or not ledger.features[place].feature.has_marks:
+    if not is_first or not ledger.features[feature_index].feature.has_marks:
         return Inherited()
-    plan, chain = ledger.plan_grants(account, place)[int(grant["offset"])], list(tables.chain(account, place))
+    plan, chain = (
+        ledger.plan_grants(account, feature_index)[int(grant["offset"])],
+        list(tables.chain(account, feature_index)),
+    )
     if not plan.resumes:
         return Inherited()
     suspended = next(tables.grants[one] for one in chain if tables.grants[one]["offset"] == plan.resumes)
-    window = ledger.windows(account, place).plan_window(plan, plan.starts_ns)
+    window = ledger.windows(account, feature_index).plan_window(plan, plan.starts_ns)
     is_same_window = window.start_ns < suspended["expires_ns"] <= suspended["window_end"]
     if not is_same_window or window.end_ns <= append_ns:
         return Inherited()
-    notes = [one for one in ledger.notes.of(account, place, Suspended) if one.grant == plan.resumes]
-    book = tables.save_grant(offset, chain[0])
+    notes = [one for one in ledger.notes.of(account, feature_index, Suspended) if one.grant == plan.resumes]
+    alert_state = tables.save_grant(offset, chain[0])
     if notes:
-        book["period_start"] = plan.starts_ns
-        for name, value in zip(_SAVED_FIELDS, notes[-1].book, strict=True):
-            book[name] = value
+        alert_state["period_start"] = plan.starts_ns
+        for name, value in zip(_SAVED_FIELDS, notes[-1].alert_state, strict=True):
+            alert_state[name] = value
     else:
-        book["marks"] = 0
-    carried = ledger.notes.carried(account, place, plan.resumes)
-    return Inherited(number_of(suspended["used"]), number_of(suspended["beyond"]), carried)
+        alert_state["marks"] = 0
+    carried = ledger.notes.carried(account, feature_index, plan.resumes)
+    return Inherited(read_int128(suspended["used"]), read_int128(suspended["beyond"]), carried)

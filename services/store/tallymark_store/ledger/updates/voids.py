@@ -13,20 +13,20 @@ from tallymark_protocol.chunks.single_events import metric_numbers, read_event, 
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.billing.correction_steps import Charged, Charges, Step, unpacked
 from tallymark_store.fold.reads.cell_stats import aggregation
-from tallymark_store.ledger.caps.counter import ChangedUse
+from tallymark_store.ledger.caps.counter import CostChange
 from tallymark_store.ledger.features.draw_tables import event_cost
-from tallymark_store.ledger.features.versions import OWN, Charge, Usage
+from tallymark_store.ledger.features.versions import OWN_EVENTS, Charge, Usage
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.updates import draws
 from tallymark_store.ledger.updates.cap_corrections import changes_in, correct_counts
-from tallymark_store.ledger.updates.legacy_corrections import CorrectedUses
+from tallymark_store.ledger.updates.legacy_corrections import LegacyCorrection
 from tallymark_store.ledger.updates.legacy_refunds import (
-    Amended,
+    AmendedEvent,
     Cost,
-    Voided,
+    VoidedEvent,
     cost_of,
-    give_back,
-    give_back_tracked,
+    refund,
+    refund_tracked,
     voided_events,
 )
 
@@ -41,16 +41,17 @@ def apply_voids(
     schemas: SchemaTable,
     slots: Ints,
     verdicts: Bytes | None,
-    kept: Ints,
+    already_drawn: Ints,
     base_offset: int,
     append_ns: int,
     *,
-    is_exact: bool,
+    has_v7_rules: bool,
 ) -> list[tuple[int, int, bytes]]:
     """Refund the events that a batch voids.
 
-    For each amended event, `kept` receives the part of its cost that stays drawn from the original. Return
-    the amended events that caps count by a reservation's properties, in the form that `Caps.count` takes.
+    For each amended event, `already_drawn` receives the part of its cost that stays drawn from the original.
+    Return the amended events that caps count by a reservation's properties, in the form that `Caps.count`
+    takes.
     """
     settled = []
     for voided in voided_events(data, columns, slots, verdicts, ledger.metrics.voids):
@@ -60,46 +61,48 @@ def apply_voids(
             continue
         amended = _amended(ledger, voided, data, columns, slots, append_ns)
         cost = cost_of(voided, ledger.feature_log, schemas)
-        stays = _give_back(ledger, voided, cost, amended, base_offset, append_ns, is_exact=is_exact)
+        stays = _refund(ledger, voided, cost, amended, base_offset, append_ns, has_v7_rules=has_v7_rules)
         if stays:
-            kept[voided.amended] = stays
+            already_drawn[voided.amended] = stays
     return settled
 
 
 def apply_correction(ledger: Ledger, step: Step, offset: int, append_ns: int) -> Charges:
     """Apply the correction step at `offset`. Return the changes to `Step.refunded`."""
-    ledger.urgent = {}
+    ledger.urgent_recounts = {}
     if not step.given_back and not step.used_again and not step.charged and not step.capped:
         return []
     ledger.feature_rows.move_to(append_ns)
     correct_counts(ledger, changes_in(ledger, step), offset, append_ns)
     for account, uid, source, time_ns, precedes, cost in unpacked(step.charged, Charged.WORDS).tolist():
-        if (place := ledger.place_of(uid)) in ledger.versions.beginnings and 0 <= time_ns <= append_ns:
-            charge = Charge(place, source, time_ns, cost, bool(precedes))
+        if (
+            feature_index := ledger.feature_index_of(uid)
+        ) in ledger.versions.recount_starts and 0 <= time_ns <= append_ns:
+            charge = Charge(feature_index, source, time_ns, cost, bool(precedes))
             draws.add_cost(ledger, account & limits.ACCOUNT_ID_MAX, charge, offset, append_ns)
 
-    def give_back(event: Voided, cost: Cost) -> None:
-        _give_back(ledger, event, cost, None, offset, append_ns, is_exact=True)
+    def refund(event: VoidedEvent, cost: Cost) -> None:
+        _refund(ledger, event, cost, None, offset, append_ns, has_v7_rules=True)
 
-    def draw(event: Voided, cost: Cost) -> None:
-        place = ledger.place_of(cost.uid)
+    def draw(event: VoidedEvent, cost: Cost) -> None:
+        feature_index = ledger.feature_index_of(cost.uid)
         use = (
             event.account,
-            place,
+            feature_index,
             cost.amount,
             min(event.time_ns, event.stored_ns),
             event.offset,
             offset,
             append_ns,
         )
-        if cost.amount > 0 and not ledger.features[place].deleted:
+        if cost.amount > 0 and not ledger.features[feature_index].deleted:
             draws.complete(ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns)
 
-    return CorrectedUses(ledger, offset, append_ns, give_back, draw).apply(step)
+    return LegacyCorrection(ledger, offset, append_ns, refund, draw).apply(step)
 
 
 def _subtract_from_usage_rows(
-    ledger: Ledger, voided: Voided, schemas: SchemaTable, offset: int, append_ns: int
+    ledger: Ledger, voided: VoidedEvent, schemas: SchemaTable, offset: int, append_ns: int
 ) -> bool:
     """Subtract a voided event's cost from the usage rows and from the counts of caps.
 
@@ -107,20 +110,24 @@ def _subtract_from_usage_rows(
     """
     value = voided.value if aggregation(schemas, voided.slot).has_values else 1
     uid, times = int(schemas.uids[voided.slot]), (voided.time_ns, voided.stored_ns)
-    charge = ledger.versions.charge_of(Usage(uid, OWN, voided.offset, *times, value, voided.properties))
+    charge = ledger.versions.charge_of(
+        Usage(uid, OWN_EVENTS, voided.offset, *times, value, voided.properties)
+    )
     if charge is not None:
         if ledger.caps is not None:
             properties = property_set({**voided.properties, **voided.reserved}.items())
-            change = ChangedUse(voided.account, charge.place, -charge.cost, *times, voided.offset, properties)
+            change = CostChange(
+                voided.account, charge.feature_index, -charge.cost, *times, voided.offset, properties
+            )
             correct_counts(ledger, [change], offset, append_ns)
         draws.add_cost(ledger, voided.account, charge._replace(cost=-charge.cost), offset, append_ns)
     earlier = cost_of(voided, ledger.feature_log, schemas)
-    return earlier is None or earlier.uid in ledger.beginnings
+    return earlier is None or earlier.uid in ledger.recount_starts
 
 
 def _amended(
-    ledger: Ledger, voided: Voided, data: Bytes, columns: Ints, slots: Ints, append_ns: int
-) -> Amended | None:
+    ledger: Ledger, voided: VoidedEvent, data: Bytes, columns: Ints, slots: Ints, append_ns: int
+) -> AmendedEvent | None:
     """Return the event of a payload that replaces a voided event, if it has the same account and metric."""
     drawing = ledger.metrics.drawing.get(voided.slot)
     if (
@@ -132,36 +139,36 @@ def _amended(
     event, time_ns = read_event(data, columns, voided.amended), read_time(data, columns, voided.amended)
     cost = event_cost(drawing.draw, event.value, parse_properties(event.properties), counts=drawing.counts)
     return (
-        Amended(append_ns if time_ns == TIME_ABSENT else min(time_ns, append_ns), cost)
+        AmendedEvent(append_ns if time_ns == TIME_ABSENT else min(time_ns, append_ns), cost)
         if event.account == voided.account
         else None
     )
 
 
-def _give_back(
+def _refund(
     ledger: Ledger,
-    voided: Voided,
+    voided: VoidedEvent,
     cost: Cost | None,
-    amended: Amended | None,
+    amended: AmendedEvent | None,
     offset: int,
     append_ns: int,
     *,
-    is_exact: bool,
+    has_v7_rules: bool,
 ) -> int:
     """Refund a voided event. Return the part of its cost that stays drawn for the amended event."""
-    place = -1 if cost is None else ledger.place_of(cost.uid)
-    if cost is None or place < 0:
+    feature_index = -1 if cost is None else ledger.feature_index_of(cost.uid)
+    if cost is None or feature_index < 0:
         return 0
-    if amended is not None and ledger.metrics.drawing[voided.slot].place != place:
+    if amended is not None and ledger.metrics.drawing[voided.slot].feature_index != feature_index:
         amended = None  # the metric draws on another feature by now
-    account, kept = voided.account, 0
-    draws.review(ledger, [account], place, offset, append_ns)
-    rows = list(ledger.tables.chain(account, place))
+    account, already_drawn = voided.account, 0
+    draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
+    rows = list(ledger.tables.chain(account, feature_index))
     if cost.tracks_usage:
-        kept = give_back_tracked(
+        already_drawn = refund_tracked(
             ledger.tables,
             rows,
-            ledger.windows(account, place),
+            ledger.windows(account, feature_index),
             voided,
             cost.amount,
             offset,
@@ -169,6 +176,6 @@ def _give_back(
             amended,
         )
     else:
-        give_back(ledger.tables, rows, voided, cost.amount, offset, append_ns, is_exact=is_exact)
-    draws.review(ledger, [account], place, offset, append_ns, arms=False)
-    return kept
+        refund(ledger.tables, rows, voided, cost.amount, offset, append_ns, has_v7_rules=has_v7_rules)
+    draws.check_alerts(ledger, [account], feature_index, offset, append_ns, rearms=False)
+    return already_drawn
