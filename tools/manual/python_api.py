@@ -63,7 +63,12 @@ def _class(name: str, kind: type) -> Iterator[str]:
         yield table(("member", "meaning"), [(f"`{one.name}`", one.comment) for one in fields])
         return
     rows = [
-        (f"`{one.name}`", f"`{one.annotation}`", one.value and f"`{one.value}`", one.comment)
+        (
+            f"`{one.name}`",
+            f"`{one.annotation.replace('ScaledInt', 'int')}`",
+            one.value and f"`{one.value}`",
+            one.comment,
+        )
         for one in fields
     ]
     rows += [

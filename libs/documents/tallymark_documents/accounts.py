@@ -9,9 +9,9 @@ import msgspec
 from tallymark import Billing, Join
 from tallymark.cluster.erasures import Erasure as Found
 from tallymark_documents import values
-from tallymark_documents.periods import interval
-from tallymark_documents.usage import Interval
-from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import Interval, Timestamp, interval
+from tallymark_protocol.periods.instants import rfc3339
 
 
 class BillingDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,7 +58,7 @@ class JoinOut(msgspec.Struct, frozen=True, kw_only=True):
     into: str
     into_id: str
     is_joined: bool  # False if the accounts were separated again.
-    changed_at: str
+    changed_at: Timestamp
     # The credits moved, per feature. Null: the request was interrupted and must be retried.
     credits: dict[str, str] | None
 
@@ -70,12 +70,5 @@ def join_out(found: Join, decimals: Mapping[str, int | None]) -> JoinOut:
         for feature, amount in (found.credits or {}).items()
         if feature in decimals
     }
-    return JoinOut(
-        account=found.account,
-        account_id=str(found.account_id),
-        into=found.into,
-        into_id=str(found.into_id),
-        is_joined=found.is_joined,
-        changed_at=rfc3339(to_ns(found.changed_at)),
-        credits=None if found.credits is None else moved,
-    )
+    numbers = {"account_id": str(found.account_id), "into_id": str(found.into_id)}
+    return convert(JoinOut, found, credits=None if found.credits is None else moved, **numbers)

@@ -6,22 +6,21 @@ from typing import Any
 
 import msgspec
 
-from tallymark import Adjustment, TotalChange
-from tallymark_documents import values
-from tallymark_documents.periods import interval
-from tallymark_documents.plan_lines import PlanLine, plan_line
-from tallymark_documents.usage import Interval
+from tallymark import Adjustment
+from tallymark_documents.fields.conversion import Document, convert
+from tallymark_documents.fields.kinds import Interval, MetricCode, TextOrNull, Timestamp, Units
+from tallymark_documents.plan_lines import PlanLine
 
 
 class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
     """An account's total for one billing period, before and after a correction."""
 
     account: str
-    metric: str
+    metric: MetricCode
     period: Interval
-    before: str | None
-    after: str | None
-    difference: str
+    before: Units | None
+    after: Units | None
+    difference: Units
     events: int  # The change in the number of events.
     is_sealed: bool  # True: the line is closed or sealed, so the change is an adjustment.
 
@@ -32,32 +31,17 @@ class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
     id: str
     correction: str
     is_revert: bool
-    created_at: str | None
+    created_at: Timestamp | None
     settled_by: str | None  # `bill`, `sender`, `credit_note` or `invoice`; null while the adjustment is open.
-    reference: str | None
+    reference: TextOrNull
     # The differences of the bill's plan lines: of a feature, or for the metric `tallymark.plans` of
     # quantities.
     plans: list[PlanLine]
 
 
-def change_fields(change: TotalChange, decimals: int | None) -> dict[str, Any]:
-    """Return the fields of `ChangeOut`."""
-    totals = {"before": change.before, "after": change.after, "difference": change.difference}
-    return (
-        {name: values.shown_amount(total, decimals) for name, total in totals.items()}
-        | {"account": change.account, "metric": change.metric_code, "period": interval(change.period)}
-        | {"events": change.events, "is_sealed": change.is_sealed}
-    )
-
-
-def adjustment_fields(one: Adjustment, decimals: int | None) -> dict[str, Any]:
-    """Return the fields of `AdjustmentOut`."""
-    return change_fields(one.change, decimals) | {
-        "id": one.id,
-        "correction": one.correction,
-        "is_revert": one.is_revert,
-        "created_at": values.shown_instant(one.created_at),
-        "settled_by": one.settled_by,
-        "reference": one.reference or None,
-        "plans": [*map(plan_line, one.plans)],
-    }
+def adjustment_document(
+    kind: type[Document], found: Adjustment, decimals: int | None, **given: Any
+) -> Document:
+    """Return an adjustment as an `AdjustmentOut` or its subclass. `given` is as in `convert`."""
+    change = msgspec.structs.asdict(convert(ChangeOut, found.change, decimals))
+    return convert(kind, found, decimals, **change, **given)

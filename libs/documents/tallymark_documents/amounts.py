@@ -8,9 +8,12 @@ from msgspec import Meta
 
 from tallymark import InvalidRequestError
 from tallymark_documents import values
+from tallymark_documents.fields.kinds import IN_UNITS
 
 AMOUNT = Meta(
-    description="In units. Null: unlimited.", extra_json_schema={"type": ["number", "string", "null"]}
+    description="In units. Null: unlimited.",
+    extra_json_schema={"type": ["number", "string", "null"]},
+    extra=IN_UNITS.extra,
 )
 UnitName = Annotated[str | None, Meta(description="What the feature's amounts are shown in, such as USD.")]
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from tallymark_protocol.messages import Capacity, ResourceUse
+from tallymark_documents.fields.conversion import convert
+from tallymark_protocol.messages import Capacity
 
 
 class ResourceOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,13 +29,4 @@ class CapacityOut(msgspec.Struct, frozen=True, kw_only=True):
 
 def capacity_document(capacity: Capacity) -> CapacityOut:
     """Return the document of a store's report."""
-    return CapacityOut(
-        memory=_resource(capacity.memory),
-        disk=_resource(capacity.disk),
-        is_refusing=capacity.is_refusing,
-        warnings=capacity.warnings,
-    )
-
-
-def _resource(use: ResourceUse) -> ResourceOut:
-    return ResourceOut(**msgspec.structs.asdict(use))
+    return convert(CapacityOut, capacity)

@@ -8,9 +8,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from tallymark import Cap, CapState, CapUsage
-from tallymark_documents import values
+from tallymark import Cap, CapState
 from tallymark_documents.amounts import AMOUNT, amount_of
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import Timestamp, Units
 from tallymark_protocol.messages import CapSource
 
 
@@ -36,11 +37,11 @@ class CapUsageDocument(msgspec.Struct, frozen=True, kw_only=True):
     """What is used of a cap in its running window."""
 
     value: str | None  # Null: the whole account, or the events without the dimension.
-    amount: str | None
-    used: str
-    held: str
-    left: str | None
-    resets_at: str | None  # Null: no window is open.
+    amount: Units | None
+    used: Units
+    held: Units
+    left: Units | None
+    resets_at: Timestamp | None  # Null: no window is open.
 
 
 class CapStateDocument(CapUsageDocument, frozen=True, kw_only=True):
@@ -49,7 +50,7 @@ class CapStateDocument(CapUsageDocument, frozen=True, kw_only=True):
     feature: str
     cap: CapDocument
     source: CapSource
-    expires_at: str | None
+    expires_at: Timestamp | None
     values: list[CapUsageDocument]  # For a cap with `per`: the values with the most usage first.
     value_count: int
 
@@ -72,40 +73,6 @@ def caps_of(documents: Sequence[CapDocument] | UnsetType, decimals: int | None) 
     return [cap_of(one, decimals) for one in documents or ()]
 
 
-def cap_document(cap: Cap, decimals: int | None) -> CapDocument:
-    """Return a cap for JSON."""
-    amounts = {value: values.shown_amount(amount, decimals) for value, amount in cap.amounts.items()}
-    return CapDocument(
-        **{
-            **msgspec.structs.asdict(cap),
-            "name": cap.name or UNSET,
-            "amount": values.shown_amount(cap.amount, decimals),
-            "amounts": amounts,
-        }
-    )
-
-
-def cap_documents(caps: Sequence[Cap], decimals: int | None) -> list[CapDocument] | UnsetType:
-    """Return caps for an optional field."""
-    return [cap_document(cap, decimals) for cap in caps] or UNSET
-
-
 def cap_state_document(state: CapState, decimals: int | None) -> CapStateDocument:
     """Return a cap with its usage for JSON."""
-    return CapStateDocument(
-        **_usage_fields(state, decimals),
-        feature=state.feature,
-        cap=cap_document(state.cap, decimals),
-        source=state.source,
-        expires_at=values.shown_instant(state.expires_at),
-        values=[CapUsageDocument(**_usage_fields(one, decimals)) for one in state.values],
-        value_count=state.value_count,
-    )
-
-
-def _usage_fields(usage: CapUsage, decimals: int | None) -> dict[str, Any]:
-    amounts = {
-        name: values.shown_amount(getattr(usage, name), decimals)
-        for name in ("amount", "used", "held", "left")
-    }
-    return {"value": usage.value, **amounts, "resets_at": values.shown_instant(usage.resets_at)}
+    return convert(CapStateDocument, state, decimals)

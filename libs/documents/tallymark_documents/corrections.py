@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -16,13 +16,21 @@ from tallymark import (
     Voided,
 )
 from tallymark_documents import values
-from tallymark_documents.adjustments import ChangeOut, change_fields
+from tallymark_documents.adjustments import ChangeOut
 from tallymark_documents.entitlements import RefusalDocuments
 from tallymark_documents.events import event_out
-from tallymark_documents.periods import interval
-from tallymark_documents.usage import EventOut, Interval
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import (
+    Count,
+    Interval,
+    MetricCode,
+    Timestamp,
+    Total,
+    interval,
+    read_from,
+)
+from tallymark_documents.usage import EventOut
 from tallymark_protocol.messages import CorrectionTerms
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 
 class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +43,8 @@ class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
     change_count: int
     examples: list[EventOut]
     firsts: list[EventOut]  # With `repeats`: for each example, the earlier event that it duplicates.
-    until: dict[int, int]  # For each partition, the offset below which events are covered.
+    # For each partition, the offset below which events are covered.
+    until: Annotated[dict[int, int], read_from("terms.until")]
     is_new: bool  # False if an earlier request already did all the work.
     # Accounts that are joined into the selected account. Their events aren't covered.
     joined: list[str] | msgspec.UnsetType = msgspec.UNSET
@@ -52,8 +61,8 @@ class CorrectionOut(msgspec.Struct, frozen=True, kw_only=True):
     period: Interval
     reason: str
     author: str
-    created_at: str | None
-    reverted_at: str | None
+    created_at: Timestamp | None
+    reverted_at: Timestamp | None
 
 
 def selected_range(terms: CorrectionTerms) -> Interval:
@@ -63,37 +72,21 @@ def selected_range(terms: CorrectionTerms) -> Interval:
 
 def correction_out(one: Correction) -> CorrectionOut:
     """Return the document of a correction."""
-    return CorrectionOut(
-        name=one.name,
-        kind="void" if one.terms.amendment is None else "amend",
-        state=one.state,
-        of_all_accounts=one.terms.choice.account_id is None,
-        events=one.events,
-        period=interval(one.period),
-        reason=one.reason,
-        author=one.author,
-        created_at=values.shown_instant(one.created_at),
-        reverted_at=values.shown_instant(one.reverted_at),
-    )
+    kind = "void" if one.terms.amendment is None else "amend"
+    return convert(CorrectionOut, one, kind=kind, of_all_accounts=one.terms.choice.account_id is None)
 
 
 def effect_out(
     effect: CorrectionEffect, decimals: Mapping[str, int | None], total_decimals: Mapping[str, int | None]
 ) -> EffectOut:
     """Return the document of a correction's effect, given the decimals of each metric's values and totals."""
-    return EffectOut(
+    return convert(
+        EffectOut,
+        effect,
         period=selected_range(effect.terms),
-        events=effect.events,
-        out_already=effect.out_already,
-        changes=[
-            ChangeOut(**change_fields(one, total_decimals.get(one.metric_code))) for one in effect.changes
-        ],
-        change_count=effect.change_count,
+        changes=[convert(ChangeOut, one, total_decimals.get(one.metric_code)) for one in effect.changes],
         examples=[event_out(event, decimals) for event in effect.examples],
         firsts=[event_out(event, decimals) for event in effect.firsts],
-        until=effect.terms.until,
-        is_new=effect.is_new,
-        joined=effect.joined or msgspec.UNSET,
     )
 
 
@@ -112,8 +105,8 @@ class LineOut(msgspec.Struct, frozen=True, kw_only=True):
 
     kind: Literal["events", "load", "voided"]
     load: str | msgspec.UnsetType = msgspec.UNSET
-    total: str | None
-    count: int
+    total: Total
+    count: Count
     account: str | msgspec.UnsetType = msgspec.UNSET  # a joined account, to which the events were sent
 
 
@@ -121,14 +114,15 @@ class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
     """What a total is made of."""
 
     account: str
-    metric: str
+    metric: MetricCode
     period: Interval
-    total: str | None
-    count: int
+    total: Total
+    count: Count
     lines: list[LineOut]
-    duplicates: int  # Duplicate events, which count once.
+    duplicates: Annotated[int, read_from("refused.duplicates")]  # Duplicate events, which count once.
     rejected: dict[str, int]  # Events that were refused, by reason.
-    refused_since: str | None  # Refused events up to this time aren't known; null: all are known.
+    # Refused events up to this time aren't known; null: all are known.
+    refused_since: Annotated[Timestamp | None, read_from("refused.since")]
     # The account's refusals for the feature that the metric draws on.
     refusals: RefusalDocuments | msgspec.UnsetType = msgspec.UNSET
     # The total on the closed bill. Later changes are adjustments.
@@ -137,35 +131,16 @@ class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
 
 def voided_out(found: Voided, schema: MetricSchema) -> VoidedOut:
     """Return the document of a voided event."""
-    return VoidedOut(
-        event=event_out(found.event, {schema.code: schema.places}),
-        reason=found.reason,
-        is_new=found.is_new,
-        kept_by=list(found.kept_by) or msgspec.UNSET,
-    )
+    return convert(VoidedOut, found, event=event_out(found.event, {schema.code: schema.places}))
 
 
 def explanation_out(found: Explanation, account: str) -> ExplanationOut:
     """Return the document of an explanation, without the refusals of the metric's feature."""
-    refused = found.refused
-    return ExplanationOut(
+    return convert(
+        ExplanationOut,
+        found,
         account=account,
-        metric=found.metric_code,
-        period=interval(found.period),
-        total=values.text_of(found.value.total),
-        count=found.value.count,
-        lines=[
-            LineOut(
-                kind=line.kind,  # type: ignore[arg-type]
-                load=line.load or msgspec.UNSET,
-                total=values.text_of(line.value.total),
-                count=line.value.count,
-                account=line.account or msgspec.UNSET,
-            )
-            for line in found.lines
-        ],
-        duplicates=refused.duplicates,
-        rejected={reason.name.lower(): count for reason, count in refused.rejected.items()},
-        refused_since=None if refused.since is None else rfc3339(to_ns(refused.since)),
+        rejected={reason.name.lower(): count for reason, count in found.refused.rejected.items()},
+        refusals=msgspec.UNSET,
         closed=msgspec.UNSET if found.closed is None else values.text_of(found.closed.total),
     )

@@ -9,28 +9,32 @@ from msgspec import Meta
 
 from tallymark import (
     Entitlement,
-    Estimate,
     FeatureUsage,
     Refusals,
     Taken,
 )
 from tallymark_documents import values
 from tallymark_documents.amounts import UnitName
-from tallymark_documents.periods import interval
-from tallymark_documents.usage import Interval
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import Interval, Timestamp, Units, converted_by
 from tallymark_protocol.model import Limit
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 _SLOW_PACE: Final = 100  # stored values a day
+
+
+def _pace(per_day: float, decimals: int | None) -> str:
+    # A slow pace gets two more decimals, so that three events a week aren't 0 a day.
+    more = 2 if per_day < _SLOW_PACE else 0
+    return values.shown(round(per_day * 10**more), (decimals or 0) + more)
 
 
 class EstimateDocument(msgspec.Struct, frozen=True, kw_only=True):
     """What happens if an account goes on at its recent pace."""
 
-    per_day: str  # The average usage on the last complete days.
-    runs_out_at: str | None  # Null: the grants last, are unlimited, or have run out already.
-    month_total: str  # The usage, with overage, at which the account's billing month will end.
-    month_ends_at: str
+    per_day: Annotated[Units, converted_by(_pace)]  # The average usage on the last complete days.
+    runs_out_at: Timestamp | None  # Null: the grants last, are unlimited, or have run out already.
+    month_total: Units  # The usage, with overage, at which the account's billing month will end.
+    month_ends_at: Timestamp
     days: int  # How many days the pace rests on.
     has_run_out: bool  # Whether nothing is left, or takes are refused with less than a day's usage left.
 
@@ -41,20 +45,20 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     account: str
     feature: str
     allowed: bool
-    left: str | None
-    used: str
-    held: str  # The amount held by reservations, which `left` excludes.
-    overage: str  # Usage that no grant covered.
-    resets_at: str | None  # When an allowance next resets or starts; null: never.
-    as_of: str
+    left: Units | None
+    used: Units
+    held: Units  # The amount held by reservations, which `left` excludes.
+    overage: Units  # Usage that no grant covered.
+    resets_at: Timestamp | None  # When an allowance next resets or starts; null: never.
+    as_of: Timestamp
     limit: Limit
-    max_overage: str | None
-    rolled_over: str  # The amount that earlier months have carried into this month.
+    max_overage: Units | None
+    rolled_over: Units  # The amount that earlier months have carried into this month.
     unit: UnitName
     name: str  # The feature's name for display; empty if it has none.
     is_switch: bool  # Whether no metric draws on the feature.
-    amount: str | None  # What the active grants give in their windows; null: unlimited.
-    total_used: str  # `used` plus `overage`: what a bill calls used.
+    amount: Units | None  # What the active grants give in their windows; null: unlimited.
+    total_used: Units  # `used` plus `overage`: what a bill calls used.
     estimate: EstimateDocument | None  # Null while there is too little recent usage to go by.
 
 
@@ -62,68 +66,36 @@ def entitlement_document(
     account: str, feature: str, found: Entitlement, decimals: int | None, unit: str | None
 ) -> EntitlementDocument:
     """Return an entitlement as documents have it."""
-    return EntitlementDocument(
-        account=account,
-        feature=feature,
-        allowed=found.allowed,
-        left=values.shown_amount(found.left, decimals),
-        used=values.shown(found.used, decimals),
-        held=values.shown(found.held, decimals),
-        overage=values.shown(found.overage, decimals),
-        resets_at=values.shown_instant(found.resets_at),
-        as_of=rfc3339(to_ns(found.as_of)),
-        limit=found.limit,
-        max_overage=values.shown_amount(found.max_overage, decimals),
-        rolled_over=values.shown(found.rolled_over, decimals),
-        unit=unit,
-        name=found.name,
-        is_switch=found.is_switch,
-        amount=values.shown_amount(found.amount, decimals),
-        total_used=values.shown(found.total_used, decimals),
-        estimate=None if found.estimate is None else _estimate_document(found.estimate, decimals),
-    )
-
-
-def _estimate_document(found: Estimate, decimals: int | None) -> EstimateDocument:
-    # A slow pace gets two more decimals, so that three events a week aren't 0 a day.
-    more = 2 if found.per_day < _SLOW_PACE else 0
-    return EstimateDocument(
-        per_day=values.shown(round(found.per_day * 10**more), (decimals or 0) + more),
-        runs_out_at=values.shown_instant(found.runs_out_at),
-        month_total=values.shown(found.month_total, decimals),
-        month_ends_at=rfc3339(to_ns(found.month_ends_at)),
-        days=found.days,
-        has_run_out=found.has_run_out,
-    )
+    return convert(EntitlementDocument, found, decimals, account=account, feature=feature, unit=unit)
 
 
 class MonthDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An account's usage of a feature in one billing month. `included` and `over` add up to `used`."""
 
     period: Interval
-    used: str
-    included: str  # The usage that grants covered.
-    over: str
+    used: Units
+    included: Units  # The usage that grants covered.
+    over: Units
 
 
 class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A take or reservation that was refused because too little was left."""
 
-    at: str
-    amount: str
-    left: str
-    over: str
+    at: Timestamp
+    amount: Units
+    left: Units
+    over: Units
     is_reservation: bool
     cap: str | None  # The code of the cap that refused it.
-    cap_left: str | None  # What was left of that cap, if it refused for lack of room.
+    cap_left: Units | None  # What was left of that cap, if that was too little.
     cap_value: str | None  # The member, or other value, for which that cap counts.
 
 
 class RefusalDayDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The refusals of one UTC day that have the same cause."""
 
-    first_at: str
-    last_at: str
+    first_at: Timestamp
+    last_at: Timestamp
     count: int
     cap: str | None  # The cap that refused them. Null: the balance was too low.
     cap_value: str | None  # The member, or other value, of the last one.
@@ -134,51 +106,24 @@ class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
 
     feature: str
     count: int
-    since: str  # Refusals before this time aren't known.
+    since: Timestamp  # Refusals before this time aren't known.
     last: list[RefusalDocument]
     days: list[RefusalDayDocument]  # The latest counts, the newest first.
 
 
 def month_document(month: FeatureUsage, decimals: int | None) -> MonthDocument:
     """Return the document of a billing month."""
-    used, included, over = (
-        values.shown(amount, decimals) for amount in (month.used, month.included, month.over)
-    )
-    return MonthDocument(period=interval(month.period), used=used, included=included, over=over)
+    return convert(MonthDocument, month, decimals)
 
 
 def refusals_document(found: Refusals, decimals: int | None) -> RefusalDocuments:
     """Return the document of an account's refusals."""
-    last = [
-        RefusalDocument(
-            at=rfc3339(to_ns(one.at)),
-            amount=values.shown(one.amount, decimals),
-            left=values.shown(one.left, decimals),
-            over=values.shown(one.over, decimals),
-            is_reservation=one.is_reservation,
-            cap=one.cap,
-            cap_value=one.cap_value,
-            cap_left=values.shown_amount(one.cap_left, decimals),
-        )
-        for one in found.last
-    ]
-    days = [
-        RefusalDayDocument(
-            first_at=rfc3339(to_ns(one.first_at)),
-            last_at=rfc3339(to_ns(one.last_at)),
-            count=one.count,
-            cap=one.cap,
-            cap_value=one.cap_value,
-        )
-        for one in found.days
-    ]
-    return RefusalDocuments(
-        feature=found.feature, count=found.count, since=rfc3339(to_ns(found.since)), last=last, days=days
-    )
+    return convert(RefusalDocuments, found, decimals)
 
 
 _LEFT = Annotated[
-    str | None, Meta(description="The balance after this request, whatever the caps allow. Null: unlimited.")
+    Units | None,
+    Meta(description="The balance after this request, whatever the caps allow. Null: unlimited."),
 ]
 
 
@@ -186,13 +131,13 @@ _CAP = Annotated[str | None, Meta(description="The code of the cap that refused 
 
 
 _CAP_LEFT = Annotated[
-    str | None, Meta(description="What is left of that cap in its window, if it refused for lack of room.")
+    Units | None, Meta(description="What is left of that cap in its window, if that was too little.")
 ]
 
 
 _RETRY_AFTER = Annotated[
     int | None,
-    Meta(description="After how many seconds a refused request may find room. Null: waiting won't help."),
+    Meta(description="After how many seconds a refused request may be allowed. Null: waiting won't help."),
 ]
 
 
@@ -201,9 +146,9 @@ class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: bool
     left: _LEFT
-    resets_at: str | None  # When an allowance next resets or starts; null: never.
+    resets_at: Timestamp | None  # When an allowance next resets or starts; null: never.
     reason: str | None  # `limit_reached`, or `no_feature` if the metric doesn't draw on a feature.
-    over: str  # The account's overage in the current window, after this request.
+    over: Units  # The account's overage in the current window, after this request.
     cap: _CAP
     cap_left: _CAP_LEFT
     message: str  # Why the request was refused, as a sentence.
@@ -215,7 +160,7 @@ class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: bool
     left: _LEFT
-    expires_at: str | None
+    expires_at: Timestamp | None
     cap: _CAP = None
     cap_left: _CAP_LEFT = None
     message: str = ""
@@ -223,7 +168,7 @@ class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def take_answer(found: Taken, decimals: int | None) -> TakeAnswer:
-    """Return the document of a take."""
+    """Return the document of a take. This runs for each take, so it doesn't use `convert`."""
     return TakeAnswer(
         allowed=found.allowed,
         left=values.shown_amount(found.left, decimals),

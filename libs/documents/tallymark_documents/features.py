@@ -8,9 +8,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from tallymark import Draw, Feature, Unit
-from tallymark_documents import values
 from tallymark_documents.amounts import AMOUNT, amount_of
-from tallymark_documents.caps import CapDocument, cap_documents, caps_of
+from tallymark_documents.caps import CapDocument, caps_of
+from tallymark_documents.fields.conversion import convert
 from tallymark_documents.plans import AllowanceDocument, allowance_document, allowance_of
 
 
@@ -75,7 +75,7 @@ def feature_of(document: FeatureDocument, decimals: int | None) -> Feature:
         time_zone=document.time_zone,
         description=document.description,
         alert_at_percent=document.alert_at_percent or [],
-        alert_below=[amount_of(mark, decimals) or 0 for mark in document.alert_below or []],
+        alert_below=[amount_of(amount, decimals) or 0 for amount in document.alert_below or []],
         caps=caps_of(document.caps, decimals),
         unit=unit_of(document),
         name=document.name or "",
@@ -85,16 +85,10 @@ def feature_of(document: FeatureDocument, decimals: int | None) -> Feature:
 
 def feature_document(feature: Feature, decimals: int | None) -> FeatureDocument:
     """Return a feature for JSON."""
-    return FeatureDocument(
-        code=feature.code,
+    return convert(
+        FeatureDocument,
+        feature,
+        decimals,
         draws=[_as(DrawDocument, draw) for draw in feature.draws],
         default=None if feature.default is None else allowance_document(feature.default, decimals),
-        time_zone=feature.time_zone,
-        description=feature.description,
-        alert_at_percent=feature.alert_at_percent or UNSET,
-        alert_below=[values.shown(mark, decimals) for mark in feature.alert_below] or UNSET,
-        caps=cap_documents(feature.caps, decimals),
-        unit=UnitDocument(feature.unit.name, feature.unit.decimals) if feature.unit else UNSET,
-        name=feature.name or UNSET,
-        alert_on_pace=feature.alert_on_pace or UNSET,
     )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from tallymark import Key
-from tallymark_documents import values
-from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import Timestamp, read_from
 
 
 class KeyOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -15,9 +17,9 @@ class KeyOut(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     allow: list[str]
     accounts: list[str]
-    metrics: list[str]
-    created_at: str
-    expires_at: str | None
+    metrics: Annotated[list[str], read_from("metric_codes")]
+    created_at: Timestamp
+    expires_at: Timestamp | None
     secret: str | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -39,12 +41,4 @@ class TokenOut(msgspec.Struct, frozen=True):
 
 def key_out(key: Key) -> KeyOut:
     """Return the document of a key."""
-    return KeyOut(
-        name=key.name,
-        allow=key.allow,
-        accounts=key.accounts,
-        metrics=key.metric_codes,
-        created_at=rfc3339(to_ns(key.created_at)),
-        expires_at=values.shown_instant(key.expires_at),
-        secret=key.secret or msgspec.UNSET,
-    )
+    return convert(KeyOut, key)

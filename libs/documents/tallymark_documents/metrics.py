@@ -17,7 +17,8 @@ from tallymark import (
     UniqueType,
 )
 from tallymark_documents import values
-from tallymark_documents.usage import Dimension, Metric, PeriodName, Source, Threshold
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.usage import Metric, PeriodName, Threshold
 
 _PERIODS: Final[dict[PeriodName, PeriodType]] = {
     "30-days": PeriodType.FIXED_30_DAYS,
@@ -80,38 +81,13 @@ def _threshold(given: Any, decimals: int | None) -> int:
 
 def document_of(schema: MetricSchema) -> Metric:
     """Return a schema as a document."""
-    names: Any = {"aggregation": schema.aggregation.name, "unique_type": schema.unique_type.name.lower()}
-    return Metric(
-        code=schema.code,
-        name=schema.name or msgspec.UNSET,
-        decimals=schema.decimals,
-        dimensions=[Dimension(item.key, list(item.values)) for item in schema.filters],
-        thresholds=[
-            Threshold(
-                item.code,
-                values.shown(item.value, schema.places),
-                item.recurring,
-                item.retired or msgspec.UNSET,
-            )
-            for item in schema.thresholds
-        ],
+    return convert(
+        Metric,
+        schema,
+        aggregation=schema.aggregation.name,
+        unique_type=schema.unique_type.name.lower(),
         period=_PERIOD_NAMES[schema.period_type],
-        billing_cycle_day=schema.billing_cycle_day,
-        time_zone=schema.time_zone,
-        grace_seconds=schema.grace_seconds,
-        retain_raw_days=schema.retain_raw_days,
-        description=schema.description,
-        source=None
-        if schema.source is None
-        else Source(
-            schema.source.type,
-            schema.source.value,
-            schema.source.dimensions,
-            schema.source.metric,
-            schema.source.account or msgspec.UNSET,
-            schema.source.where or msgspec.UNSET,
-        ),
-        time_unit=schema.time_unit or msgspec.UNSET,
-        ends_with_period=schema.ends_with_period or msgspec.UNSET,
-        **names,
+        thresholds=[
+            convert(Threshold, one, value=values.shown(one.value, schema.places)) for one in schema.thresholds
+        ],
     )

@@ -7,7 +7,8 @@ from typing import Literal
 import msgspec
 
 from tallymark import Operation
-from tallymark_documents import values
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import TextOrNull, Timestamp
 
 
 class OperationOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -16,24 +17,19 @@ class OperationOut(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     kind: str  # Such as `correct`, `grant` or `key_create`.
     state: Literal["running", "done", "failed"]
-    requested_at: str | None
-    finished_at: str | None
-    key: str | None  # The name of the caller's key; null if the caller sent none.
+    requested_at: Timestamp | None
+    finished_at: Timestamp | None
+    key: TextOrNull  # The name of the caller's key; null if the caller sent none.
     accounts: list[str]  # Empty if no particular account is affected.
     metrics: list[str]
     subject: str  # Such as the name of a correction, a load or a key.
     reason: str
-    error: str | None  # Why the operation failed.
+    error: TextOrNull  # Why the operation failed.
     done: int  # The completed units of work, out of `total`.
     total: int
-    waits_for: str | None  # Why a running operation makes no progress.
+    waits_for: TextOrNull  # Why a running operation makes no progress.
 
 
 def operation_out(found: Operation) -> OperationOut:
     """Return an entry as documents have it."""
-    shown = {
-        "requested_at": values.shown_instant(found.requested_at),
-        "finished_at": values.shown_instant(found.finished_at),
-        **{field: getattr(found, field) or None for field in ("key", "error", "waits_for")},
-    }
-    return OperationOut(**msgspec.structs.asdict(found) | shown)
+    return convert(OperationOut, found)

@@ -11,9 +11,8 @@ from msgspec import Meta
 
 from tallymark import InvalidRequestError, Period, local_period
 from tallymark.answers.results import PeriodLike
-from tallymark_documents.usage import Interval
 from tallymark_protocol.periods.boundaries import date_in_month
-from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.periods.names import PERIOD_NAMES, PeriodKind, PeriodSpec, clock_ns_of, named_period
 from tallymark_protocol.periods.zones import TIME_END_NS
 
@@ -73,12 +72,6 @@ def period_of(params: RangeParams, latest: dt.date | None = None) -> PeriodLike:
             "2026-11"
         )
     return named
-
-
-def interval(period: Period) -> Interval:
-    """Return a period as documents have it."""
-    end = None if period.end_ns >= TIME_END_NS else rfc3339(period.end_ns)
-    return Interval(rfc3339(period.start_ns), end)
 
 
 def month_ending_in(year: int, month: int, day: int) -> PeriodSpec:

@@ -11,20 +11,19 @@ from msgspec import UNSET, Meta, UnsetType
 from tallymark import Allowance, InvalidRequestError, Migration, NotFoundError, Plan, Rollover, Subscription
 from tallymark_documents import values
 from tallymark_documents.amounts import AMOUNT, amount_of
-from tallymark_documents.caps import CapDocument, cap_documents, caps_of
+from tallymark_documents.caps import CapDocument, caps_of
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import Timestamp
 from tallymark_protocol.messages import SubscriptionState
 from tallymark_protocol.model import Every, Limit, PlanKind, Term
-from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 Decimals = Mapping[str, int | None]  # of the amounts of each feature, by code
 
 LIMIT = Meta(
-    description="When nothing is left, a hard limit (the default) refuses further usage, and a soft limit allows it as overage."
+    description="When nothing is left, a hard limit (the default) refuses further usage, and a soft limit "
+    "allows it as overage."
 )
-MAX_OVERAGE = Meta(
-    description="The maximum overage of a soft limit per window, in units. Null: no maximum.",
-    extra_json_schema=AMOUNT.extra_json_schema,
-)
+MAX_OVERAGE = Meta(description="The maximum overage of a soft limit per window, in units. Null: no maximum.")
 
 
 class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -33,14 +32,13 @@ class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     amount: Annotated[Any, AMOUNT]
     every: Every | None = "month"
     limit: Annotated[Limit, LIMIT] | UnsetType = UNSET
-    max_overage: Annotated[Any, MAX_OVERAGE] | UnsetType = UNSET
+    max_overage: Annotated[Any, AMOUNT, MAX_OVERAGE] | UnsetType = UNSET
 
 
 class RolloverDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Carries what a month leaves into the following months."""
 
-    # The cap on all that is carried, in units. Null: no cap.
-    max: Annotated[Any, Meta(extra_json_schema=AMOUNT.extra_json_schema)] = None
+    max: Annotated[Any, AMOUNT] = None  # The cap on all that is carried, in units. Null: no cap.
     months: int | None = None  # For how many months a carried amount lasts. Null: for ever.
 
 
@@ -73,7 +71,7 @@ class PlanDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 class ScheduledChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The next change of a subscription."""
 
-    at: str
+    at: Timestamp
     plan: str | None  # Null: the subscription ends, or is paused.
     version: int | None
     quantity: int | None
@@ -89,14 +87,14 @@ class SubscriptionDocument(msgspec.Struct, frozen=True, kw_only=True):
     state: SubscriptionState
     quantity: int
     overrides: dict[str, PlanAllowanceDocument]
-    started_at: str
-    trial_ends_at: str | None
-    ends_at: str | None  # When the account leaves the plan; null: that isn't scheduled.
+    started_at: Timestamp
+    trial_ends_at: Timestamp | None
+    ends_at: Timestamp | None  # When the account leaves the plan; null: that isn't scheduled.
     next: ScheduledChangeDocument | None
     source: str  # Who manages the subscription, such as `stripe`.
-    anchor: str | None  # From when the terms count; null: they follow the billing months.
+    anchor: Timestamp | None  # From when the terms count; null: they follow the billing months.
     term: Term
-    term_ends_at: str | None  # The end of the running term or trial; null: none is running.
+    term_ends_at: Timestamp | None  # The end of the running term or trial; null: none is running.
 
 
 class AllowanceChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,18 +133,10 @@ def allowance_of(document: AllowanceDocument, decimals: int | None) -> Allowance
 
 def allowance_document(allowance: Allowance, decimals: int | None) -> PlanAllowanceDocument:
     """Return an allowance for JSON, without the fields that don't apply."""
-    is_soft, rollover = allowance.limit == "soft", allowance.rollover
-    return PlanAllowanceDocument(
-        values.shown_amount(allowance.amount, decimals),
-        allowance.every,
-        "soft" if is_soft else UNSET,
-        values.shown_amount(allowance.max_overage, decimals) if is_soft else UNSET,
-        allowance.per_seat or UNSET,
-        UNSET
-        if rollover is None
-        else RolloverDocument(values.shown_amount(rollover.max, decimals), rollover.months),
-        cap_documents(allowance.caps, decimals),
-    )
+    if allowance.limit != "soft":
+        return convert(PlanAllowanceDocument, allowance, decimals, limit=UNSET, max_overage=UNSET)
+    most = values.shown_amount(allowance.max_overage, decimals)
+    return convert(PlanAllowanceDocument, allowance, decimals, max_overage=most)
 
 
 def allowances_of(documents: Mapping[str, PlanAllowanceDocument], decimals: Decimals) -> dict[str, Allowance]:
@@ -197,28 +187,12 @@ def with_cap_names(document: PlanDocument, current: Plan) -> PlanDocument:
 
 def plan_document(plan: Plan, decimals: Decimals) -> PlanDocument:
     """Return a plan for JSON."""
-    return PlanDocument(
-        **{**msgspec.structs.asdict(plan), "features": _allowance_documents(plan.features, decimals)}
-    )
+    return convert(PlanDocument, plan, features=_allowance_documents(plan.features, decimals))
 
 
 def subscription_document(found: Subscription, decimals: Decimals) -> SubscriptionDocument:
     """Return a subscription for JSON."""
-    change, same = found.next, ("account", "plan", "version", "kind", "state", "quantity", "source", "term")
-    return SubscriptionDocument(
-        **{field: getattr(found, field) for field in same},
-        overrides=_allowance_documents(found.overrides, decimals),
-        started_at=rfc3339(to_ns(found.started_at)),
-        trial_ends_at=values.shown_instant(found.trial_ends_at),
-        ends_at=values.shown_instant(found.ends_at),
-        anchor=values.shown_instant(found.anchor),
-        term_ends_at=values.shown_instant(found.term_ends_at),
-        next=None
-        if change is None
-        else ScheduledChangeDocument(
-            at=rfc3339(to_ns(change.at)), plan=change.plan, version=change.version, quantity=change.quantity
-        ),
-    )
+    return convert(SubscriptionDocument, found, overrides=_allowance_documents(found.overrides, decimals))
 
 
 def migration_document(found: Migration, decimals: Decimals) -> MigrationDocument:
@@ -232,5 +206,4 @@ def migration_document(found: Migration, decimals: Decimals) -> MigrationDocumen
         )
         for one in found.changes
     ]
-    same = ("plan", "version", "accounts", "at_once", "scheduled")
-    return MigrationDocument(**{field: getattr(found, field) for field in same}, changes=changes)
+    return convert(MigrationDocument, found, changes=changes)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
-from tallymark import Backlog, Sender
-from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark import Sender
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import MetricCode, Timestamp, converted_by, read_from
+from tallymark_protocol.periods.instants import rfc3339
+
+_Amount = Annotated[str, converted_by(lambda amount, _: f"{amount:f}")]
+_FROM_NS = converted_by(lambda time_ns, _: rfc3339(time_ns))
 
 
 class BacklogOut(msgspec.Struct, frozen=True):
     """Usage that wasn't reported or invoiced, in the metric's units."""
 
-    amount: str
+    amount: _Amount
     accounts: int
     examples: list[str]
 
@@ -21,9 +28,9 @@ class UnclearOut(msgspec.Struct, frozen=True, kw_only=True):
 
     identifier: str
     account: str
-    start: str
-    end: str
-    amount: str
+    start: Annotated[str, read_from("period.start_ns"), _FROM_NS]
+    end: Annotated[str, read_from("period.end_ns"), _FROM_NS]
+    amount: _Amount
 
 
 class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,69 +39,31 @@ class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     kind: str
     url: str
-    metric: str
+    metric: MetricCode
     event_name: str
     name: str
     accounts: list[str]
-    start: str
-    created_at: str
+    start: Timestamp
+    created_at: Timestamp
     in_units: bool
     report_time: str  # which second of an hour its reports carry: "end" or "start"
     paused: str  # Why nothing is sent; empty while the sender runs.
     last_error: str
-    checked_at: str | None
+    checked_at: Timestamp | None
     behind: BacklogOut
-    without_customer: BacklogOut
+    without_customer: Annotated[BacklogOut, read_from("unknown")]
     refused: BacklogOut
-    too_old: BacklogOut
-    shared_customer: BacklogOut
+    too_old: Annotated[BacklogOut, read_from("expired")]
+    shared_customer: Annotated[BacklogOut, read_from("shared")]
     withheld: BacklogOut  # overage under a hard limit or in a trial
     uninvoiced: BacklogOut  # reported, and on no invoice of Stripe
-    uninvoiced_metric: str  # The metric that has that usage by account, time and reason.
+    # The metric that has that usage by account, time and reason.
+    uninvoiced_metric: Annotated[str, read_from("uninvoiced_code")]
     unclear: list[UnclearOut]
     unclear_count: int
     notes: list[str]  # warnings that don't stop the reports
 
 
-def _backlog(found: Backlog) -> BacklogOut:
-    return BacklogOut(f"{found.amount:f}", found.accounts, found.examples)
-
-
 def sender_out(sender: Sender) -> SenderOut:
     """Return the document of a sender."""
-    return SenderOut(
-        id=sender.id,
-        kind=sender.kind,
-        url=sender.url,
-        metric=sender.metric_code,
-        event_name=sender.event_name,
-        name=sender.name,
-        accounts=sender.accounts,
-        start=rfc3339(to_ns(sender.start)),
-        created_at=rfc3339(to_ns(sender.created_at)),
-        report_time=sender.report_time,
-        in_units=sender.in_units,
-        paused=sender.paused,
-        last_error=sender.last_error,
-        checked_at=None if sender.checked_at is None else rfc3339(to_ns(sender.checked_at)),
-        behind=_backlog(sender.behind),
-        without_customer=_backlog(sender.unknown),
-        refused=_backlog(sender.refused),
-        too_old=_backlog(sender.expired),
-        shared_customer=_backlog(sender.shared),
-        withheld=_backlog(sender.withheld),
-        uninvoiced=_backlog(sender.uninvoiced),
-        uninvoiced_metric=sender.uninvoiced_code,
-        unclear=[
-            UnclearOut(
-                identifier=one.identifier,
-                account=one.account,
-                start=rfc3339(one.period.start_ns),
-                end=rfc3339(one.period.end_ns),
-                amount=f"{one.amount:f}",
-            )
-            for one in sender.unclear
-        ],
-        unclear_count=sender.unclear_count,
-        notes=sender.notes,
-    )
+    return convert(SenderOut, sender)

@@ -9,7 +9,7 @@ import msgspec
 import tallymark
 from tallymark import MetricSchema, Totals
 from tallymark_documents import values
-from tallymark_documents.periods import interval
+from tallymark_documents.fields.kinds import interval
 from tallymark_documents.usage import Usage, UsageRow
 
 

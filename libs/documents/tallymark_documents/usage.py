@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from tallymark_documents.fields.kinds import Interval, MetricCode, Timestamp, Units, read_from
 from tallymark_protocol.arithmetic.aggregations import AggregationName
 from tallymark_protocol.model import TimeUnit
 
@@ -92,7 +93,7 @@ class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     name: str | msgspec.UnsetType = msgspec.UNSET  # For display.
     aggregation: AggregationName = "count"
     decimals: int | None = None
-    dimensions: list[Dimension] = []
+    dimensions: Annotated[list[Dimension], read_from("filters")] = []
     thresholds: list[Threshold] = []
     period: PeriodName = "30-days"
     billing_cycle_day: int = 1
@@ -114,22 +115,16 @@ class Metrics(msgspec.Struct, frozen=True):
     metrics: list[Metric]
 
 
-class Interval(msgspec.Struct, frozen=True):
-    """A time range from `start` (inclusive) to `end` (exclusive). A null `end` means no end."""
-
-    start: str
-    end: str | None
-
-
 _AMOUNT: TypeAlias = (
     Annotated[
-        str, Meta(description="For a metric over time: the level in units at the end of the period, or now.")
+        Units,
+        Meta(description="For a metric over time: the level in units at the end of the period, or now."),
     ]
     | msgspec.UnsetType
 )
 _AVERAGE: TypeAlias = (
     Annotated[
-        str, Meta(description="For a metric over time: the average level in units over the elapsed period.")
+        Units, Meta(description="For a metric over time: the average level in units over the elapsed period.")
     ]
     | msgspec.UnsetType
 )
@@ -138,7 +133,7 @@ _AVERAGE: TypeAlias = (
 class UsageRow(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The usage of an account, of a group of dimension values, or of an hour, a day or a month."""
 
-    total: str | None  # In units, as text. Null for `max`, `min`, `latest` and `average` without events.
+    total: Units | None  # In units, as text. Null for `max`, `min`, `latest` and `average` without events.
     count: int  # The number of events.
     amount: _AMOUNT = msgspec.UNSET
     average: _AVERAGE = msgspec.UNSET
@@ -154,14 +149,14 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     metric: str
     account: str | msgspec.UnsetType = msgspec.UNSET
     period: Interval | msgspec.UnsetType = msgspec.UNSET
-    total: str | msgspec.UnsetType | None = msgspec.UNSET
+    total: Units | msgspec.UnsetType | None = msgspec.UNSET
     # With `whole`: the total's decimal places. With 2, 1400 means 14.00.
     decimals: int | msgspec.UnsetType = msgspec.UNSET
     count: int | msgspec.UnsetType = msgspec.UNSET
     amount: _AMOUNT = msgspec.UNSET
     average: _AVERAGE = msgspec.UNSET
     accounts: int | msgspec.UnsetType = msgspec.UNSET  # How many accounts have usage.
-    last_event_at: str | msgspec.UnsetType | None = msgspec.UNSET
+    last_event_at: Timestamp | msgspec.UnsetType | None = msgspec.UNSET
     # Bit i: threshold i was reached in this billing period.
     alert_flags: int | msgspec.UnsetType = msgspec.UNSET
     rows: list[UsageRow] | msgspec.UnsetType = msgspec.UNSET
@@ -186,9 +181,9 @@ class EventOut(msgspec.Struct, frozen=True, kw_only=True):
 
     account: str
     metric: str
-    value: str
-    time: str
-    stored_at: str
+    value: Units
+    time: Timestamp
+    stored_at: Timestamp
     id: str | None
     properties: dict[str, str]
     operation: str
@@ -212,21 +207,22 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     account: str
-    metric: str
-    threshold: str
-    threshold_value: str
-    value: str  # the total after the event that crossed the threshold
+    metric: MetricCode
+    threshold: Annotated[str, read_from("threshold_code")]
+    threshold_value: Units
+    # the total after the event that crossed the threshold
+    value: Annotated[Units, read_from("value_at_cross")]
     period: Interval
-    triggered_at: str
+    triggered_at: Timestamp
     # Only in a feature's alert, with `used`, `included` and `left`.
     feature: str | msgspec.UnsetType = msgspec.UNSET
-    used: str | msgspec.UnsetType = msgspec.UNSET
-    included: str | msgspec.UnsetType | None = msgspec.UNSET
-    left: str | msgspec.UnsetType | None = msgspec.UNSET
+    used: Units | msgspec.UnsetType = msgspec.UNSET
+    included: Units | msgspec.UnsetType | None = msgspec.UNSET
+    left: Units | msgspec.UnsetType | None = msgspec.UNSET
     cap: str | msgspec.UnsetType = msgspec.UNSET  # Only in a cap's alert, whose amounts are the cap's.
     cap_value: str | msgspec.UnsetType | None = msgspec.UNSET
     # Only with the threshold `pace`: when the grants will be used up.
-    runs_out_at: str | msgspec.UnsetType = msgspec.UNSET
+    runs_out_at: Timestamp | msgspec.UnsetType = msgspec.UNSET
 
 
 class Alerts(msgspec.Struct, frozen=True):

@@ -1,4 +1,7 @@
-"""The result types for bills and their lines, and their conversion from wire messages."""
+"""The result types for bills and their lines, and their conversion from wire messages.
+
+The JSON documents of bills get these fields and their comments (`tallymark_documents.fields.mirrors`).
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,8 @@ from typing import Literal
 import msgspec
 
 from tallymark.answers.corrections import Adjustment, adjustment_of
-from tallymark.answers.feature_lines import FeatureLine, PlanLine, plan_line_of
-from tallymark.answers.feature_usage import FeatureUsage
+from tallymark.answers.feature_lines import FeatureLine, PlanLine, feature_line_of, plan_line_of
+from tallymark.answers.feature_usage import FeatureUsage, ScaledInt
 from tallymark.answers.results import AccountTotal, BreakdownRow, Other, Totals, group_of, totals_of, wide
 from tallymark_protocol import messages
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
@@ -31,7 +34,7 @@ class UsageLine(msgspec.Struct, frozen=True, kw_only=True):
     value: Totals  # the totals for that range
     # The totals by the `group_by` dimensions; None if the metric has none of them, or the groups are unknown.
     groups: list[BreakdownRow] | None
-    accounts: list[AccountTotal]  # each joined account's share; empty if no join affects the line
+    accounts: list[AccountTotal]  # each joined account's part; empty if no join affects the line
 
     @property
     def total(self) -> int | Decimal | None:
@@ -47,8 +50,8 @@ class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
 
     feature: str  # the feature's code; "" if a metric's line is adjusted
     decimals: int  # the number of decimal places in `change` and `included`
-    included: int  # the change in the usage that the feature's grants covered
-    over_hard_limit: int  # the change in the overage that arose under a hard limit
+    included: ScaledInt  # the change in the usage that the feature's grants covered
+    over_hard_limit: ScaledInt  # the change in the overage that arose under a hard limit
     # The difference, in units, for each combination of the metric's dimension values; None if unknown.
     groups: list[tuple[dict[str, str | Other | None], Decimal]] | None
 
@@ -179,12 +182,9 @@ def _usage_line(line: messages.UsageLine, source: LineSource) -> UsageLine:
 
 
 def _feature_line(bill: messages.BillInfo, line: messages.FeatureLine, source: LineSource) -> FeatureLine:
-    return FeatureLine(
-        **msgspec.structs.asdict(feature_usage_of(bill, line, source.code)),
-        over_hard_limit=line.hard,
-        decimals=source.decimals or 0,
-        accounts=[feature_usage_of(one, one, source.code) for one in line.shares or ()],
-    )
+    period = Period(line.start_ns, line.end_ns)
+    accounts = [feature_usage_of(one, one, source.code) for one in line.shares or ()]
+    return feature_line_of(line, source, bill.account_id, name_of(bill), period, accounts)
 
 
 def _adjustment_line(line: messages.AdjustmentLine, sources: Mapping[int, LineSource]) -> AdjustmentLine:

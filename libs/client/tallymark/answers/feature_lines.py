@@ -1,4 +1,7 @@
-"""The result types for the lines of features and plans, which bills and adjustments have."""
+"""The result types for the lines of features and plans, which bills and adjustments have.
+
+The JSON documents of bills get these fields and their comments (`tallymark_documents.fields.mirrors`).
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from tallymark.answers.feature_usage import FeatureUsage
+from tallymark.answers.feature_usage import FeatureUsage, ScaledInt
 from tallymark.answers.results import wide
 from tallymark_protocol import messages
 from tallymark_protocol.model import Term
@@ -19,11 +22,10 @@ class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
     Amounts are scaled integers, as in `grant`: units times 10^`decimals`.
     """
 
-    # The part of `over` that arose under a hard limit or in a trial, which the customer did not agree to pay
-    # for.
-    over_hard_limit: int
+    # The part of `over` that arose under a hard limit or in a trial. The customer did not agree to pay for it.
+    over_hard_limit: ScaledInt
     decimals: int  # the number of decimal places in the amounts
-    accounts: list[FeatureUsage]  # each joined account's share; empty if no join affects the line
+    accounts: list[FeatureUsage]  # each joined account's part; empty if no join affects the line
 
 
 class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,14 +35,38 @@ class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     period: Period  # the part of the bill's period
     quantity: int  # in an adjustment, the difference
+    term: Term = "month"  # what one payment covers
     is_trial: bool
     is_default: bool  # the account had no subscription, so the default plan held
+    account_id: int = 0  # the number of `account`
+    account: str = ""  # the account that had the plan: the bill's account, or a joined account
     # The usage that the plan's own allowance covered in `period`, and the overage; in an adjustment, the
     # differences.
     features: list[FeatureLine] = []
-    account_id: int = 0  # the account that had the plan: the bill's account, or a joined account
-    account: str = ""  # its name, or its number as text
-    term: Term = "month"  # what one payment covers
+
+
+def feature_line_of(
+    line: messages.FeatureLine,
+    source: messages.LineSource,
+    account_id: int,
+    account: str,
+    period: Period,
+    accounts: list[FeatureUsage],
+) -> FeatureLine:
+    """Read a feature's line of a bill or of a plan line."""
+    included, over = wide(line.included), wide(line.over)
+    return FeatureLine(
+        account_id=account_id,
+        account=account,
+        feature=source.code,
+        period=period,
+        used=included + over,
+        included=included,
+        over=over,
+        over_hard_limit=line.hard,
+        decimals=source.decimals or 0,
+        accounts=accounts,
+    )
 
 
 def plan_line_of(
@@ -54,18 +80,7 @@ def plan_line_of(
     )
     name, period = name or str(number), Period(line.start_ns, line.end_ns)
     features = [
-        FeatureLine(
-            account_id=number,
-            account=name,
-            feature=sources[one.uid].code,
-            period=period,
-            used=wide(one.included) + wide(one.over),
-            included=wide(one.included),
-            over=wide(one.over),
-            over_hard_limit=one.hard,
-            decimals=sources[one.uid].decimals or 0,
-            accounts=[],
-        )
+        feature_line_of(one, sources[one.uid], number, name, period, [])
         for one in line.features or ()
         if one.uid in sources
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from typing import Annotated
 
 import msgspec
 
@@ -10,6 +11,8 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.messages import BillingResult, RefusalsResult
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import from_ns
+
+ScaledInt = Annotated[int, "scaled"]  # units times 10^decimals; JSON documents have the units
 
 
 class Billing(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,9 +34,9 @@ class FeatureUsage(msgspec.Struct, frozen=True, kw_only=True):
     account: str  # the account's name, or its number as text
     feature: str
     period: Period  # the billing month
-    used: int  # `included` plus `over`
-    included: int  # the usage that grants and the default allowance covered
-    over: int  # the overage
+    used: ScaledInt  # `included` plus `over`
+    included: ScaledInt  # the usage that grants and allowances covered
+    over: ScaledInt  # the overage
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True):

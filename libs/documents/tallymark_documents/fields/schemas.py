@@ -29,7 +29,7 @@ def schema_components(kinds: Sequence[Any], ref_template: str) -> tuple[Sequence
     for kind in _structs_in(kinds):
         fields = components[kind.__name__]["properties"]
         for name, json_name in zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True):
-            if comment := comment_of(kind, name):
+            if comment := _comment_of(kind, name):
                 fields[json_name] = {**fields[json_name], "description": _sentence(comment)}
     return schemas, components
 
@@ -54,11 +54,14 @@ def _structs_in(kinds: Sequence[Any]) -> set[type[msgspec.Struct]]:
     return found
 
 
-def comment_of(kind: type, field: str) -> str:
-    """Return the comment of a field in the class that declares it; "" if there is none."""
+def _comment_of(kind: type, field: str) -> str:
+    """Return a field's comment in the class that declares it, or in the result type that it mirrors."""
     for owner in kind.__mro__:
-        if field in (comments := _comments(owner.__module__).get(owner.__name__, {})):
-            return comments[field]
+        comment = _comments(owner.__module__).get(owner.__name__, {}).get(field)
+        if not comment and (result := vars(owner).get("__mirrors__")) and field in result.__struct_fields__:
+            return _comment_of(result, field)
+        if comment is not None:
+            return comment
     return ""
 
 

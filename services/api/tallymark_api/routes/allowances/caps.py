@@ -16,6 +16,7 @@ from tallymark_api.routes.allowances.subscriptions import AccountParams
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.caps import CapDocument, CapStateDocument, cap_of, cap_state_document
+from tallymark_documents.fields.kinds import Timestamp
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import CAP_VALUES_LISTED_MAX
@@ -40,7 +41,7 @@ class NewCap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     account: Account
     feature: str
     cap: CapDocument
-    expires_at: str | None = None  # When the former cap holds again. Default: never.
+    expires_at: Timestamp | None = None  # When the former cap holds again. Default: never.
     by_customer: Annotated[bool, _BY_CUSTOMER] = False
 
 

@@ -25,9 +25,9 @@ from tallymark_documents import values
 from tallymark_documents.bills import BillDocument, bill_document
 from tallymark_documents.caps import CapStateDocument, cap_state_document
 from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
-from tallymark_documents.periods import interval
+from tallymark_documents.fields.kinds import Interval, interval
 from tallymark_documents.plans import SubscriptionDocument, subscription_document
-from tallymark_documents.usage import Interval, UsageRow
+from tallymark_documents.usage import UsageRow
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError
 from tallymark_protocol.messages import QueryBills
 from tallymark_protocol.metric_kinds import PLANS_CODE

@@ -13,8 +13,9 @@ from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_api.routes.metering.changes import Search
-from tallymark_documents import values
 from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.fields.kinds import Timestamp
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import CUSTOMERS_PAGE_MAX
 from tallymark_protocol.periods.instants import from_ns
@@ -57,7 +58,7 @@ class CustomerDocument(EntitlementDocument, frozen=True, kw_only=True):
     plan_name: str
     share: float | None  # `total_used` divided by `amount`; null if that is unlimited or 0.
     refusals: Annotated[int, Meta(description=f"In the last {REFUSAL_DAYS} days.")]
-    last_refused_at: str | None
+    last_refused_at: Timestamp | None
 
 
 class CustomerDocuments(msgspec.Struct, frozen=True):
@@ -113,14 +114,7 @@ def _customer_document(
 ) -> CustomerDocument:
     unit = context.metrics.unit_name(feature)
     entitlement = entitlement_document(found.account, feature, found.entitlement, decimals, unit)
-    return CustomerDocument(
-        **msgspec.structs.asdict(entitlement),
-        plan=found.plan,
-        plan_name=found.plan_name,
-        share=found.share,
-        refusals=found.refusals,
-        last_refused_at=values.shown_instant(found.last_refused_at),
-    )
+    return convert(CustomerDocument, found, **msgspec.structs.asdict(entitlement))
 
 
 async def least_left(context: ApiContext, call: Call) -> Answer:

@@ -35,7 +35,7 @@ class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     starts_at: str | None = None  # RFC 3339. Default: now.
     expires_at: str | None = None  # RFC 3339. Default: never.
     limit: Annotated[Limit, LIMIT] = "hard"
-    max_overage: Annotated[Any, MAX_OVERAGE] = None
+    max_overage: Annotated[Any, AMOUNT, MAX_OVERAGE] = None
 
 
 class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -47,7 +47,7 @@ class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     amount: Annotated[Any, AMOUNT] | UnsetType = UNSET
     expires_at: str | UnsetType | None = UNSET  # RFC 3339. Null: never.
     limit: Annotated[Limit, LIMIT] | None = None
-    max_overage: Annotated[Any, MAX_OVERAGE] = None
+    max_overage: Annotated[Any, AMOUNT, MAX_OVERAGE] = None
 
 
 class GrantMade(msgspec.Struct, frozen=True):

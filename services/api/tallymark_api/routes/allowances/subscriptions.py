@@ -14,6 +14,7 @@ from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
+from tallymark_documents.fields.kinds import Timestamp
 from tallymark_documents.plans import (
     PlanAllowanceDocument,
     SubscriptionDocument,
@@ -42,9 +43,9 @@ class SubscribeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     # The whole new allowance, a prorated one, or a new term with a full allowance.
     first_month: FirstMonth = "whole"
     trial_days: int | None = None
-    trial_ends_at: str | None = None
+    trial_ends_at: Timestamp | None = None
     after_trial: AfterTrial = "end"  # Whether the account returns to its former plan, or stays.
-    ends_at: str | None = None
+    ends_at: Timestamp | None = None
     version: int | None = None  # Default: a subscriber's version, or the current one.
     # For a first subscription, or a new month. Default: the day on which it starts.
     billing_day: int | None = None
@@ -52,7 +53,7 @@ class SubscribeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     time_zone: str | None = None
     source: str | None = None  # A label for the system that manages the subscription.
     # An instant at which a term begins. Default: unchanged, or the terms follow the billing months.
-    anchor: str | None = None
+    anchor: Timestamp | None = None
     term: Term | None = None  # What one payment covers. Default: it stays if the plan does, or is the plan's.
 
 

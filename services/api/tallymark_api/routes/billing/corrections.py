@@ -13,7 +13,7 @@ from tallymark_api import limits
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route, metric_in_path
 from tallymark_documents import values
-from tallymark_documents.adjustments import AdjustmentOut, adjustment_fields
+from tallymark_documents.adjustments import AdjustmentOut, adjustment_document
 from tallymark_documents.corrections import (
     CorrectionOut,
     EffectOut,
@@ -21,8 +21,8 @@ from tallymark_documents.corrections import (
     effect_out,
     selected_range,
 )
+from tallymark_documents.fields.kinds import Interval
 from tallymark_documents.periods import PeriodParams
-from tallymark_documents.usage import Interval
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import CorrectionTerms
 from tallymark_protocol.rules.access import Right, check_subject
@@ -204,7 +204,7 @@ async def _effect(context: ApiContext, call: Call, effect: CorrectionEffect) -> 
 
 async def _adjustments(context: ApiContext, found: Sequence[Adjustment]) -> AdjustmentsOut:
     return AdjustmentsOut(
-        [AdjustmentOut(**adjustment_fields(one, await _decimals(context, one.change))) for one in found]
+        [adjustment_document(AdjustmentOut, one, await _decimals(context, one.change)) for one in found]
     )
 
 

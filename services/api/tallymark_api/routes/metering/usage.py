@@ -15,7 +15,8 @@ from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import values
-from tallymark_documents.periods import PeriodParams, interval, period_of
+from tallymark_documents.fields.kinds import interval
+from tallymark_documents.periods import PeriodParams, period_of
 from tallymark_documents.totals import usage_document, usage_row
 from tallymark_documents.usage import Usage
 from tallymark_documents.values import shown_group

@@ -195,7 +195,8 @@ class EffectShown(NamedTuple):
         """Return an adjustment for JSON."""
         import msgspec
 
-        from tallymark_documents.plan_lines import plan_line
+        from tallymark_documents.fields.conversion import convert
+        from tallymark_documents.plan_lines import PlanLine
         from tallymark_node import output
         from tallymark_protocol.periods.instants import to_ns
 
@@ -207,7 +208,7 @@ class EffectShown(NamedTuple):
             "created_at": output.iso(to_ns(one.created_at)),
             "settled_by": one.settled_by,
             "reference": one.reference or None,
-            **({"plans": msgspec.to_builtins([*map(plan_line, one.plans)])} if one.plans else {}),
+            **({"plans": msgspec.to_builtins([convert(PlanLine, line) for line in one.plans])} if one.plans else {}),
         }
 
     def _change_json(self, change: TotalChange) -> dict[str, Any]:
