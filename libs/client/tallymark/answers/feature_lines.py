@@ -22,7 +22,8 @@ class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
     Amounts are scaled integers, as in `grant`: units times 10^`decimals`.
     """
 
-    # The part of `over` that arose under a hard limit or in a trial. The customer did not agree to pay for it.
+    # The part of `over` that arose under a hard limit or in a trial. The customer did not agree to pay for
+    # it.
     over_hard_limit: ScaledInt
     decimals: int  # the number of decimal places in the amounts
     accounts: list[FeatureUsage]  # each joined account's part; empty if no join affects the line

@@ -208,7 +208,11 @@ class EffectShown(NamedTuple):
             "created_at": output.iso(to_ns(one.created_at)),
             "settled_by": one.settled_by,
             "reference": one.reference or None,
-            **({"plans": msgspec.to_builtins([convert(PlanLine, line) for line in one.plans])} if one.plans else {}),
+            **(
+                {"plans": msgspec.to_builtins([convert(PlanLine, line) for line in one.plans])}
+                if one.plans
+                else {}
+            ),
         }
 
     def _change_json(self, change: TotalChange) -> dict[str, Any]:
