@@ -38,6 +38,7 @@ class MetricKind(enum.Enum):
         return code.removeprefix(self.value)
 
 
+AUDIT_CODE: Final = MetricKind.PART.code("audit")  # a part of no metric: no total or list of events has it
 OF_FEATURES: Final = frozenset({MetricKind.GRANTS, MetricKind.OVERAGE, MetricKind.ALERTS})
 _BY_PREFIX: Final = {kind.value: kind for kind in MetricKind if kind.value}
 

@@ -50,7 +50,7 @@ from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_documents.problems import ProblemError, headers_of, problem, problem_of
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_protocol.rules.access import Permissions
+from tallymark_protocol.permissions import Permissions
 from tallymark_runtime.admission.connections import Admission
 from tallymark_runtime.auth.access import Guard
 from tallymark_runtime.auth.delegation import CallersRights

@@ -41,7 +41,7 @@ from tallymark_protocol.messages import (
     ModelQuoteGet,
 )
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 from .optional_fields import optional_fields
 
@@ -571,7 +571,9 @@ async def test_no_optional_field_changes_what_a_key_does_not_cover(node, name):
 
 @pytest.mark.ci
 async def test_a_key_for_one_account_switches_no_load_by_a_correction(node):
-    """Neither by reverting an administrator's correction, nor by leaving one for an administrator to revert."""
+    """Neither by reverting an administrator's correction, nor by leaving one for an administrator to
+    revert.
+    """
     key = next(key for key in await created(node) if key.name == "for acme")
     async with (
         AsyncClient(node.address, key=ADMIN) as admin,

@@ -140,7 +140,7 @@ from tallymark_protocol.messages import (
     VoidsOpen,
 )
 from tallymark_protocol.model import Event, MetricSchema
-from tallymark_protocol.rules.access import (
+from tallymark_protocol.permissions import (
     EVERYTHING,
     Permissions,
     Right,
@@ -148,7 +148,6 @@ from tallymark_protocol.rules.access import (
     hide_others,
     ingest_refusals,
 )
-from tallymark_protocol.rules.audit import check_unnamed
 from tallymark_protocol.rules.caps import check_cap_call
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
@@ -312,7 +311,7 @@ class GatewayCalls:
             raise
 
     async def _answer(self, connection: ServerConnection, call: Call) -> Message | None:
-        check_unnamed(call)  # also for callers with all rights
+        call.check_unnamed()  # also for callers with all rights
         if isinstance(call, Entitlement):  # first, because it is the most frequent call
             partition = partition_of(call.account_id, self._partition_count)
             question = StoreEntitlement(partition, call.account_id, call.feature)

@@ -27,7 +27,7 @@ from tallymark_protocol.messages import (
     MetricUpdate,
 )
 from tallymark_protocol.model import Feature, MetricSchema
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.wire.codec import decode_call
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.system.clock import ManualClock

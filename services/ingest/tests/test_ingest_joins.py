@@ -17,7 +17,7 @@ from tallymark_protocol.messages import (
     JoinSettle,
     OpenSinceResult,
 )
-from tallymark_protocol.rules.access import Permissions, Right
+from tallymark_protocol.permissions import Permissions, Right
 from tallymark_runtime.catalogs.joins import JOINING
 from tallymark_runtime.cluster.records import Node, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator

@@ -11,8 +11,8 @@ from tallymark_ingest.audit.log import AuditLog
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.definitions.features import grant_event
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_store.fold import rules
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.record_source import WalSource

@@ -29,8 +29,9 @@ from tallymark_ingest.operations import calls, loads
 from tallymark_protocol import messages
 from tallymark_protocol.errors import ErrorCode, error_from_wire
 from tallymark_protocol.messages import BackfillRequest, OperationStatus, OperationSubmit
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.periods.boundaries import ALL_TIME
-from tallymark_protocol.rules.audit import AUDIT_CODE, AUDIT_SCHEMA, NO_ACCOUNT
+from tallymark_protocol.rules.audit import AUDIT_SCHEMA, NO_ACCOUNT
 from tallymark_runtime.catalogs import operations
 from tallymark_runtime.catalogs.operations import RECORDS
 from tallymark_runtime.coordinator.remote import RemoteCoordinator

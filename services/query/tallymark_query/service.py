@@ -54,7 +54,7 @@ from tallymark_protocol.messages import (
     TotalsResult,
     Welcome,
 )
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.rules.alert_offsets import offset_ahead
 from tallymark_protocol.rules.joins import Joins, is_joinable
 from tallymark_protocol.values.partitions import Move, Partitioning

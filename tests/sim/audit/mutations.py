@@ -31,7 +31,10 @@ def _store_no_entry_for_a_repeated_grant() -> list[Patch]:
 
 
 def _name_each_attempt_anew() -> list[Patch]:
-    return [(audited_changes, "_WITH_ORDER", ())]
+    def entry_name(self: Any, change: Any, _actor: Any) -> str:
+        return audited_changes.new_name(change.kind, self._rng)
+
+    return [(audited_changes.AuditedCoordinator, "_entry_name", entry_name)]
 
 
 def _count_only_answered_migration_steps() -> list[Patch]:

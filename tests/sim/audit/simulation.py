@@ -19,7 +19,6 @@ from tallymark_ingest.audit.log import AuditLog
 from tallymark_ingest.calls import GatewayCalls
 from tallymark_protocol import messages
 from tallymark_query.bills.month_close import Closing
-from tallymark_runtime.server.audited_changes import _change_of
 
 from ..calls.simulation import CallSimulation, Options
 from ..profile import Profile
@@ -60,7 +59,8 @@ class AuditSimulation(CallSimulation):
 
         async def answer_or_die(calls: GatewayCalls, connection: Any, call: Any) -> Any:
             found = await answer(calls, connection, call)
-            if isinstance(call, _OF_LEADERS) or _change_of(call, None) is not None:
+            change = call.audited_change()
+            if isinstance(call, _OF_LEADERS) or (change is not None and change.prefix is not None):
                 await self._may_kill()
             return found
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 from tallymark_alerts.service import AlertsService
-from tallymark_protocol.rules.access import Permissions
+from tallymark_protocol.permissions import Permissions
 from tallymark_runtime.auth.access import Access, Caller, KeyCatalog
 
 from ..mutation import Mutation, Patch

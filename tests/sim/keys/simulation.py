@@ -36,7 +36,7 @@ from tallymark_protocol.messages import (
     QueryTotals,
     TokenResult,
 )
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.values.keys import TokenClaims, digest_of, sign
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_protocol.wire.connection import Connection, Role, State

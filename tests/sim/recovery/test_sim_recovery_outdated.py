@@ -7,16 +7,9 @@ import pytest
 
 from tallymark_protocol.errors import NotAllowedError, UnavailableError
 from tallymark_protocol.messages import ClusterRecover, ClusterStatus
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.values.keys import TokenClaims, digest_of
-from tallymark_runtime.auth.access import (
-    ANYBODY,
-    OUTDATED,
-    Access,
-    Caller,
-    KeyCatalog,
-    KeyRecord,
-)
+from tallymark_runtime.auth.access import ANYBODY, OUTDATED, Access, Caller, KeyCatalog, KeyRecord
 from tallymark_runtime.cluster.records import CLUSTER, Cluster
 from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
 from tallymark_runtime.system.clock import ManualClock

@@ -13,7 +13,7 @@ Frame types and their contents::
     APPEND -> APPENDED   a payload from a gateway to the leader of its partition
     APPEND_TAKES -> TAKES_APPENDED   a payload of chunks from TAKE frames
     APPEND_LOOK_UPS -> LOOK_UPS_APPENDED   a payload of chunks from LOOK_UP frames
-    CALL -> RESULT       one struct of the union `Call`; each call has its own response type
+    CALL -> RESULT       one subclass of `Call`; each call has its own response type
     ERROR                instead of any response: a `WireError`
     PING -> PONG         empty
     REPLICATE            a message between replicas, from store to store; it has no response
@@ -23,6 +23,7 @@ Each topic has a module; this package re-exports all their names.
 """
 
 # ruff: noqa: F403
+from tallymark_protocol.messages import calls
 from tallymark_protocol.messages.accounts import *
 from tallymark_protocol.messages.alerts import *
 from tallymark_protocol.messages.audit import *
@@ -50,3 +51,5 @@ from tallymark_protocol.messages.senders import *
 from tallymark_protocol.messages.single_changes import *
 from tallymark_protocol.messages.totals import *
 from tallymark_protocol.messages.what_if import *
+
+CALLS = tuple(calls.calls_below(calls.Call))  # every type of call

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.errors import WireError
+from tallymark_protocol.errors import NotAllowedError, WireError
 from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.calls import Call, Metrics, NodeCall, Rule
+from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, account_names, check_right
 
 
-class StoreNames(Message, frozen=True, tag="store_names"):
+class StoreNames(NodeCall, frozen=True, tag="store_names"):
     """Ask a partition's leader for the numbers of accounts by name; it must be the home partition of all the names."""
 
     partition: int
@@ -22,7 +24,7 @@ class NamesResult(Message, frozen=True):
     unregistered: list[int] = []  # positions of names that aren't registered, where the call registers none
 
 
-class StoreNameList(Message, frozen=True, tag="store_name_list"):
+class StoreNameList(NodeCall, frozen=True, tag="store_name_list"):
     """Ask a partition's leader for names of accounts, by their bytes."""
 
     partition: int
@@ -37,7 +39,7 @@ class StoreNameList(Message, frozen=True, tag="store_name_list"):
         return Consistency.LEADER
 
 
-class StoreForgetName(Message, frozen=True, tag="store_forget_name"):
+class StoreForgetName(NodeCall, frozen=True, tag="store_forget_name"):
     """Have a partition's leader forget a name.
 
     The answer is an AccountsResult with the account, or with none.
@@ -47,11 +49,21 @@ class StoreForgetName(Message, frozen=True, tag="store_forget_name"):
     name: str
 
 
-class AccountNumbers(Message, frozen=True, tag="account_numbers"):
+class AccountNumbers(Call, frozen=True, tag="account_numbers"):
     """Ask for the numbers of accounts by name."""
 
     names: list[str]
     registers: bool = False  # as in StoreNames
+
+    rule = Rule(*Right, metrics=Metrics.UNCHECKED, for_customers=True)
+
+    def _check_further(self, permissions: Permissions) -> None:
+        if self.registers:
+            check_right(permissions, Right.INGEST, Right.MANAGE, Right.CREDIT)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        if not set(self.names) <= account_names(permissions):
+            raise NotAllowedError(OTHER_ACCOUNTS)
 
 
 class UnansweredNames(Message, frozen=True):
@@ -71,18 +83,22 @@ class AccountNumbersResult(Message, frozen=True):
     memory_full: list[int] = []  # the positions in `refused` whose TOO_MANY_ACCOUNTS stands for MEMORY_FULL
 
 
-class AccountList(Message, frozen=True, tag="account_list"):
+class AccountList(Call, frozen=True, tag="account_list"):
     """Ask for named accounts, by the bytes of their names."""
 
     prefix: str = ""
     after: str = ""  # only names behind this one
     limit: int = 1_000
 
+    rule = Rule(Right.READ)
 
-class AccountForget(Message, frozen=True, tag="account_forget"):
+
+class AccountForget(Call, frozen=True, tag="account_forget"):
     """Forget an account's name. Its usage stays under its number."""
 
     name: str
+
+    rule = Rule(Right.MANAGE)
 
 
 class AccountInfo(Message, frozen=True):

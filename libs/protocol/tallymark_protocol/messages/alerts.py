@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.errors import WireError
+from tallymark_protocol.errors import NotAllowedError, WireError
 from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.calls import Call, Change, KeyPrefix, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.permissions import (
+    Permissions,
+    Right,
+    check_accounts,
+    check_metrics,
+    check_one_account,
+)
 
 
-class StoreAlerts(Message, frozen=True, tag="store_alerts"):
+class StoreAlerts(NodeCall, frozen=True, tag="store_alerts"):
     """Alert records of a partition from a position on, in log order, raised in [start_ns, end_ns).
 
     `account_ids` and `metric_codes` select several accounts and metrics. A code in `metric_codes` stands for
@@ -66,7 +74,7 @@ class AlertsResult(Message, frozen=True):
     end: int = -1  # the position of the next record to be raised; -1 from an older store
 
 
-class StoreTail(Message, frozen=True, tag="store_tail"):
+class StoreTail(NodeCall, frozen=True, tag="store_tail"):
     """Ask a store for new alert records of partitions that it leads.
 
     It answers at the first record, or after the wait. It refuses at once a partition that it doesn't lead.
@@ -96,7 +104,7 @@ class TailResult(Message, frozen=True):
     refused: dict[int, WireError] = {}
 
 
-class QueryAlerts(Message, frozen=True, tag="query_alerts"):
+class QueryAlerts(Call, QueryCall, frozen=True, tag="query_alerts"):
     """Alert records raised in [start_ns, end_ns); `since` maps partition to the position to read from."""
 
     account_id: int | None = None
@@ -108,8 +116,13 @@ class QueryAlerts(Message, frozen=True, tag="query_alerts"):
     end_ns: int = 2**63 - 1
     newest: bool = False  # the last `limit` records, not the first; an older node answers with `more`
 
+    rule = Rule(Right.READ, metrics=Metrics.ONE)
 
-class AlertsFetch(Message, frozen=True, tag="alerts_fetch"):
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_one_account(permissions, self.account_id, self.metric_code, "alerts")
+
+
+class AlertsFetch(Call, frozen=True, tag="alerts_fetch"):
     """Ask for a subscriber's next alerts. The answer comes at the first alert, or after the wait.
 
     The caller keeps the cursor, so any instance can answer: it goes on from `since`.
@@ -121,6 +134,18 @@ class AlertsFetch(Message, frozen=True, tag="alerts_fetch"):
     since: dict[int, int] | None = None
     limit: int = 64
     wait_ms: int = 0
+
+    rule = Rule(Right.READ)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        if not self.account_ids:
+            raise NotAllowedError("the key is bound to accounts: ask for their alerts")
+        check_accounts(permissions, self.account_ids)
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        if not self.metric_codes:
+            raise NotAllowedError("the key is bound to metrics: name them")
+        check_metrics(permissions, self.metric_codes)
 
 
 class AlertsBatch(Message, frozen=True):
@@ -140,7 +165,7 @@ class AlertsBatch(Message, frozen=True):
 # matter.
 
 
-class WebhookCreate(Message, frozen=True, tag="webhook_create"):
+class WebhookCreate(Call, frozen=True, tag="webhook_create"):
     """Have matching alerts posted to a URL, from now on, or from the first one."""
 
     url: str
@@ -151,30 +176,46 @@ class WebhookCreate(Message, frozen=True, tag="webhook_create"):
     from_start: bool = False
     accounts: list[str] = []  # the accounts as the caller named them
 
+    rule = Rule(Right.MANAGE)
 
-class WebhookList(Message, frozen=True, tag="webhook_list"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.WEBHOOKS, metrics=self.metric_codes, accounts=self.account_ids)
+
+
+class WebhookList(Call, frozen=True, tag="webhook_list"):
     """Ask for all webhooks, the oldest first."""
 
+    rule = Rule(Right.MANAGE)
 
-class WebhookDelete(Message, frozen=True, tag="webhook_delete"):
+
+class WebhookDelete(Call, frozen=True, tag="webhook_delete"):
     """Delete a webhook, its pending alerts and its dead letters."""
 
     webhook_id: str
     as_of: int = 0
 
+    rule = Rule(Right.MANAGE)
 
-class WebhookDeadLetters(Message, frozen=True, tag="webhook_dead_letters"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.WEBHOOKS, self.webhook_id)
+
+
+class WebhookDeadLetters(Call, frozen=True, tag="webhook_dead_letters"):
     """Ask for the alerts that could not be delivered to a webhook, the oldest first."""
 
     webhook_id: str
     limit: int = 100
 
+    rule = Rule(Right.MANAGE)
 
-class WebhookRedeliver(Message, frozen=True, tag="webhook_redeliver"):
+
+class WebhookRedeliver(Call, frozen=True, tag="webhook_redeliver"):
     """Try dead letters again as new deliveries."""
 
     webhook_id: str
     alert_ids: list[str] = []  # empty: all
+
+    rule = Rule(Right.MANAGE)
 
 
 class WebhookInfo(Message, frozen=True):

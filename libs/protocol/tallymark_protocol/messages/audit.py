@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from tallymark_protocol.errors import WireError
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, Metrics, Rule
+from tallymark_protocol.permissions import Permissions, Right, check_accounts
 
 
 class AuditEntry(Message, frozen=True):
@@ -26,7 +28,7 @@ class AuditEntry(Message, frozen=True):
     heartbeats: int = 0  # grows about once a second while the operation makes progress
 
 
-class AuditList(Message, frozen=True, tag="audit_list"):
+class AuditList(Call, frozen=True, tag="audit_list"):
     """Ask for a page of the audit log, the newest entry first. The answer is an AuditPage."""
 
     account_id: int | None = None
@@ -34,6 +36,11 @@ class AuditList(Message, frozen=True, tag="audit_list"):
     only_running: bool = False
     before: tuple[int, str] | None = None  # only entries with a lower `requested_ns` and `name`
     limit: int = 100
+
+    rule = Rule(Right.MANAGE, Right.ADMIN, metrics=Metrics.UNCHECKED)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_accounts(permissions, [] if self.account_id is None else [self.account_id])
 
 
 class AuditPage(Message, frozen=True):

@@ -8,11 +8,14 @@ from __future__ import annotations
 import enum
 from typing import Literal
 
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
 from tallymark_protocol.messages.feature_lines import FeatureLine, PlanLine
 from tallymark_protocol.messages.totals import Row, Stats
 from tallymark_protocol.periods.names import PeriodSpec
+from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_shown
 
 BillState = Literal["running", "ended", "closed"]
 
@@ -76,7 +79,7 @@ class Unanswered(Message, frozen=True):
     reason: str
 
 
-class QueryBills(Message, frozen=True, tag="query_bills"):
+class QueryBills(Call, QueryCall, frozen=True, tag="query_bills"):
     """Ask for the bills whose last instants lie in a period. The answer is a BillsPage."""
 
     period: PeriodSpec
@@ -91,6 +94,16 @@ class QueryBills(Message, frozen=True, tag="query_bills"):
     limit: int = 2_000  # of accounts
     covered: list[str] | None = None  # the only metrics that the caller may read; a key narrows them further
 
+    rule = Rule(Right.READ, accounts=Accounts.ONE, for_customers=True)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        for code in self.metrics or ():
+            check_shown(code)
+        super()._check_accounts(permissions)
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [*(self.metrics or ()), *map(grants_metric, self.features or ())])
+
 
 class BillsPage(Message, frozen=True):
     """Bills. A page may be empty though more pages follow."""
@@ -102,15 +115,17 @@ class BillsPage(Message, frozen=True):
     counting: dict[int, int] = {}  # by uid, as in TotalsResult
 
 
-class BillsReview(Message, frozen=True, tag="bills_review"):
+class BillsReview(Call, QueryCall, frozen=True, tag="bills_review"):
     """Have a query node make the adjustments that are due. The answer is a BillsPage without bills."""
 
     account_id: int | None = None
     partition: int = -1  # where no account is named; -1: all
     operation: str = ""  # that asks, and has no half state at present; only nodes may name one
 
+    rule = Rule(Right.READ, Right.MANAGE, accounts=Accounts.ONE, metrics=Metrics.UNCHECKED)
 
-class ClosingStep(Message, frozen=True, tag="closing_step"):
+
+class ClosingStep(Call, QueryCall, frozen=True, tag="closing_step"):
     """A step of the operation that closes a month, for a query node. The answer is a ClosingResult."""
 
     step: Literal["begin", "page", "end"]
@@ -124,6 +139,9 @@ class ClosingStep(Message, frozen=True, tag="closing_step"):
     began_ns: dict[
         int, int
     ] = {}  # as `begin` has answered: an earlier attempt has closed the bills that were closed later
+
+    # An operation makes the step on behalf of a key.
+    rule = Rule(Right.MANAGE, accounts=Accounts.ONE)
 
 
 class ClosingResult(Message, frozen=True):
@@ -290,7 +308,7 @@ class BillsChanged(Message, frozen=True):
 BillsChange = BillsWatch | ClosingEnd | BillsAdjust | ReviewFlagsClear
 
 
-class StoreBills(Message, frozen=True, tag="store_bills"):
+class StoreBills(NodeCall, frozen=True, tag="store_bills"):
     """A call about bills for the leader of a partition."""
 
     partition: int

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from typing import Literal
 
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.model import Cap
+from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_sets_caps
 
 CapSource = Literal["feature", "plan", "account", "customer"]
 
 
-class CapSet(Message, frozen=True, tag="cap_set"):
+class CapSet(Call, frozen=True, tag="cap_set"):
     """Set one of an account's own caps, or remove it. The answer is a CapsResult with the feature's caps."""
 
     account_id: int
@@ -23,8 +25,19 @@ class CapSet(Message, frozen=True, tag="cap_set"):
     by_customer: bool = False
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.CREDIT, Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 
-class CapList(Message, frozen=True, tag="cap_list"):
+    def _check_further(self, permissions: Permissions) -> None:
+        check_sets_caps(permissions)
+
+    def _change(self) -> Change:
+        subject = f"{self.code}, temporary" if self.cap is None and self.expires_ns else self.code
+        subject += ", by the customer" if self.by_customer else ""
+        kind = "cap_remove" if self.cap is None else "cap_set"
+        return Change(None, subject, [grants_metric(self.feature)], [self.account_id], kind, order=self.order)
+
+
+class CapList(Call, frozen=True, tag="cap_list"):
     """Ask for the caps that hold for an account. The answer is a CapsResult."""
 
     account_id: int
@@ -33,6 +46,11 @@ class CapList(Message, frozen=True, tag="cap_list"):
         None  # only this value of the dimensions that caps count by; None: those with the most usage
     )
     limit: int = 100  # of values, for each cap
+
+    rule = Rule(Right.READ, accounts=Accounts.ONE, for_customers=True)
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [grants_metric(self.feature)] if self.feature else [])
 
 
 class CapCount(Message, frozen=True):
@@ -68,7 +86,7 @@ class CapsResult(Message, frozen=True):
 CapCall = CapSet | CapList
 
 
-class StoreCaps(Message, frozen=True, tag="store_caps"):
+class StoreCaps(NodeCall, frozen=True, tag="store_caps"):
     """Pass a call on to the leader of its account."""
 
     partition: int

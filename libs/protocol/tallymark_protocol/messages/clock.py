@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.messages.calls import Call, Callers, CallOrder, Change, KeyPrefix, Rule
+from tallymark_protocol.permissions import Right
 
 
-class ClockAdvance(Message, frozen=True, tag="clock_advance"):
+class ClockAdvance(Call, frozen=True, tag="clock_advance"):
     """Move the test clock forward.
 
     The answer is a ClockTime, and comes when everything that was due has happened.
@@ -17,14 +18,21 @@ class ClockAdvance(Message, frozen=True, tag="clock_advance"):
     by_ns: int = 0
     to_ns: int | None = None  # in place of the two fields above
 
+    rule = Rule(Right.ADMIN)
 
-class ClockWatch(Message, frozen=True, tag="clock_watch"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.TEST_CLOCK, order=self.order)
+
+
+class ClockWatch(Call, frozen=True, tag="clock_watch"):
     """Acknowledge an announcement of the test clock's time, and wait for the next one.
 
     The answer is a ClockTime.
     """
 
     seen: int = 0  # `ClockTime.announcement`; 0: answer at once
+
+    rule = Callers.AUTHENTICATED
 
 
 class ClockTime(Message, frozen=True):

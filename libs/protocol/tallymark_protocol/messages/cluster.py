@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, NodeCall, Rule
+from tallymark_protocol.permissions import Right
 
 
-class StoreStatus(Message, frozen=True, tag="store_status"):
+class StoreStatus(NodeCall, frozen=True, tag="store_status"):
     """Ask a store for the state of its partitions."""
 
 
@@ -31,7 +33,7 @@ class PartitionStatus(Message, frozen=True):
     restored_ns: int = -1
 
 
-class StoreEndRestore(Message, frozen=True, tag="store_end_restore"):
+class StoreEndRestore(NodeCall, frozen=True, tag="store_end_restore"):
     """End a restore at a partition's leader: it seals periods by log time again.
 
     The answer is a PartitionStatus.
@@ -73,14 +75,14 @@ class StatusResult(Message, frozen=True):
     capacity: Capacity | None = None  # None from an older store
 
 
-class StoreDigest(Message, frozen=True, tag="store_digest"):
+class StoreDigest(NodeCall, frozen=True, tag="store_digest"):
     """Ask for the digest of a partition's state, and with `recount` for that of a from-scratch recount of its log."""
 
     partition: int
     recount: bool = False
 
 
-class StoreBackup(Message, frozen=True, tag="store_backup"):
+class StoreBackup(NodeCall, frozen=True, tag="store_backup"):
     """Ask a partition's leader to keep the files of a backup as of now, until StoreBackupRead has read them."""
 
     partition: int
@@ -119,7 +121,7 @@ class BackupPlan(Message, frozen=True):
     now_ns: int = 0  # the store's clock; 0 from an older store
 
 
-class StoreBackupRead(Message, frozen=True, tag="store_backup_read"):
+class StoreBackupRead(NodeCall, frozen=True, tag="store_backup_read"):
     """Read a piece of a backup's file or of the log, or release the files that are kept for the backup."""
 
     token: str
@@ -141,18 +143,22 @@ class BackupPiece(Message, frozen=True):
     append_ns: int = 0
 
 
-class ClusterStatus(Message, frozen=True, tag="cluster_status"):
+class ClusterStatus(Call, frozen=True, tag="cluster_status"):
     """Ask for the cluster's stores and partitions, in their actual and desired state."""
 
+    rule = Rule(Right.ADMIN)
 
-class ClusterDrain(Message, frozen=True, tag="cluster_drain"):
+
+class ClusterDrain(Call, frozen=True, tag="cluster_drain"):
     """Move all replicas off a store and place no more on it. With `undo`, allow new replicas on it again."""
 
     node_id: str
     undo: bool = False
 
+    rule = Rule(Right.ADMIN)
 
-class ClusterRebalance(Message, frozen=True, tag="cluster_rebalance"):
+
+class ClusterRebalance(Call, frozen=True, tag="cluster_rebalance"):
     """Spread replicas and leaderships evenly, including over new stores.
 
     A `replication_factor` of 0 keeps the replica count.
@@ -160,23 +166,31 @@ class ClusterRebalance(Message, frozen=True, tag="cluster_rebalance"):
 
     replication_factor: int = 0
 
+    rule = Rule(Right.ADMIN)
 
-class ClusterReplace(Message, frozen=True, tag="cluster_replace"):
+
+class ClusterReplace(Call, frozen=True, tag="cluster_replace"):
     """Move a store's replicas to a successor, or to the stores that suit them best, and place no more on it."""
 
     node_id: str
     successor: str = ""
 
+    rule = Rule(Right.ADMIN)
 
-class ClusterRecover(Message, frozen=True, tag="cluster_recover"):
+
+class ClusterRecover(Call, frozen=True, tag="cluster_recover"):
     """Raise the epoch base and begin a recovery, after the coordinator was restored from a snapshot."""
 
+    rule = Rule(Right.ADMIN)
 
-class ClusterEndRestore(Message, frozen=True, tag="cluster_end_restore"):
+
+class ClusterEndRestore(Call, frozen=True, tag="cluster_end_restore"):
     """End a restore: periods are sealed by log time again. The answer is a ClusterInfo.
 
     If a partition can't be asked, its `restored_ns` and `error` in the answer say so. Then repeat the call.
     """
+
+    rule = Rule(Right.ADMIN)
 
 
 class StoreInfo(Message, frozen=True):
@@ -242,7 +256,7 @@ class ClusterChange(Message, frozen=True):
     epoch_base: int = 0  # after ClusterRecover
 
 
-class CoordinatorCall(Message, frozen=True, tag="coordinator"):
+class CoordinatorCall(NodeCall, frozen=True, tag="coordinator"):
     """An operation of the coordinator port, for roles that run alone beside an embedded coordinator."""
 
     operation: str

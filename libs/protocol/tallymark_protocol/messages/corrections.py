@@ -6,10 +6,15 @@ the caller sends it to every affected partition.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.events import EventRecord
 from tallymark_protocol.messages.feature_lines import PlanLine
 from tallymark_protocol.messages.totals import Filter, GroupValue
+from tallymark_protocol.permissions import LOAD_OF_OTHERS, Permissions, Right, check_metrics, check_subject
 
 
 class EventChoice(Message, frozen=True):
@@ -48,7 +53,7 @@ class CorrectionTerms(Message, frozen=True):
     may_adjust: bool = True  # False: the correction is refused if it concerns a sealed period
 
 
-class CorrectionPreview(Message, frozen=True, tag="correction_preview"):
+class CorrectionPreview(Call, frozen=True, tag="correction_preview"):
     """Ask what a correction would change in a partition. The answer is a CorrectionEffect."""
 
     partition: int
@@ -56,13 +61,32 @@ class CorrectionPreview(Message, frozen=True, tag="correction_preview"):
     token: int  # chosen at random; a call with the same token asks for the same work
     is_dry_run: bool = False  # of the next two calls: only say what the call would change
 
+    rule = Rule(Right.MANAGE)
+
+    def _named_metrics(self) -> Sequence[str]:
+        return [self.terms.metric_code]
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_subject(permissions, self.terms.metric_code, self.terms.choice.account_id)
+        if self.terms.with_load:  # applying or reverting the correction switches the load
+            raise NotAllowedError(LOAD_OF_OTHERS)
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [self.terms.metric_code])
+
 
 class CorrectionApply(CorrectionPreview, frozen=True, tag="correction_apply"):
     """Put a correction in force in a partition, or finish that."""
 
+    def _change(self) -> Change | None:
+        return None if self.is_dry_run else _change_of(self.terms, "correct", self.terms.reason)
+
 
 class CorrectionRevert(CorrectionPreview, frozen=True, tag="correction_revert"):
     """End a correction in a partition, also before it has arrived there."""
+
+    def _change(self) -> Change | None:
+        return None if self.is_dry_run else _change_of(self.terms, "revert")
 
 
 class TotalChange(Message, frozen=True):
@@ -98,7 +122,7 @@ class CorrectionEffect(Message, frozen=True):
     joined: list[str] = []  # of a preview: accounts whose events count for the chosen one, and aren't covered
 
 
-class CorrectionList(Message, frozen=True, tag="correction_list"):
+class CorrectionList(Call, frozen=True, tag="correction_list"):
     """Ask for a page of a partition's corrections of a metric, the oldest first."""
 
     partition: int
@@ -106,6 +130,11 @@ class CorrectionList(Message, frozen=True, tag="correction_list"):
     account_id: int | None = None  # only corrections that cover events of this account
     name: str = ""  # only this correction
     cursor: int = 0  # -1: no page is wanted, only `steps`
+
+    rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.ONE)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_subject(permissions, self.metric_code, self.account_id)
 
 
 class CorrectionInfo(Message, frozen=True):
@@ -198,7 +227,7 @@ class AdjustmentLine(AdjustmentInfo, frozen=True):
         return self.details.hard if self.details is not None and self.is_after_terms else 0
 
 
-class AdjustmentList(Message, frozen=True, tag="adjustment_list"):
+class AdjustmentList(Call, frozen=True, tag="adjustment_list"):
     """Ask for a page of a partition's adjustments of a metric, the oldest first."""
 
     partition: int
@@ -207,8 +236,13 @@ class AdjustmentList(Message, frozen=True, tag="adjustment_list"):
     cursor: int = 0
     only_open: bool = False  # whether the answer may leave out settled adjustments, which lie in files
 
+    rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.ONE)
 
-class AdjustmentSettle(Message, frozen=True, tag="adjustment_settle"):
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_subject(permissions, self.metric_code, self.account_id)
+
+
+class AdjustmentSettle(Call, frozen=True, tag="adjustment_settle"):
     """Settle adjustments of a partition, all or none. The answer is an AdjustmentsPage with them."""
 
     partition: int
@@ -216,6 +250,16 @@ class AdjustmentSettle(Message, frozen=True, tag="adjustment_settle"):
     account_id: int | None  # whose adjustments these are; None: anybody's
     ids: list[str]
     settlement: Settlement
+
+    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_subject(permissions, self.metric_code, self.account_id)
+
+    def _change(self) -> Change:
+        subject = f"{self.settlement.way.replace('_', ' ')} {self.settlement.reference}"
+        accounts = [] if self.account_id is None else [self.account_id]
+        return Change(None, subject, [self.metric_code], accounts, "settle", identity=subject)
 
 
 class AdjustmentsPage(Message, frozen=True):
@@ -236,7 +280,7 @@ CorrectionCall = (
 )
 
 
-class StoreCorrections(Message, frozen=True, tag="store_corrections"):
+class StoreCorrections(NodeCall, frozen=True, tag="store_corrections"):
     """Pass a call on to the leader of its partition."""
 
     call: CorrectionCall
@@ -244,3 +288,9 @@ class StoreCorrections(Message, frozen=True, tag="store_corrections"):
     # The times in which joins concern accounts, as `joins.Term` has them. A review makes the adjustments of
     # these.
     joined: list[tuple[int, dict[int, int], dict[int, int] | None]] = []
+
+
+def _change_of(terms: CorrectionTerms, kind: str, reason: str = "") -> Change:
+    """Return the change of a step that a released SDK runs itself, without an operation."""
+    accounts = [] if terms.choice.account_id is None else [terms.choice.account_id]
+    return Change(None, terms.name, [terms.metric_code], accounts, kind, reason, identity=terms.name)

@@ -6,7 +6,9 @@ A gateway asks each partition's leader, and merges the first rows (ADR 57).
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.features import EntitlementResult
+from tallymark_protocol.permissions import Right
 
 
 class CustomerFilter(Message, frozen=True):
@@ -32,7 +34,7 @@ class CustomerPosition(Message, frozen=True, gc=False):
     account_id: int
 
 
-class CustomerList(Message, frozen=True, tag="customer_list"):
+class CustomerList(Call, frozen=True, tag="customer_list"):
     """Ask for a page of the accounts that have, or have used, a feature. The answer is a CustomersPage."""
 
     feature: str
@@ -41,8 +43,10 @@ class CustomerList(Message, frozen=True, tag="customer_list"):
     limit: int
     after: CustomerPosition | None = None
 
+    rule = Rule(Right.READ, metrics=Metrics.FEATURE)
 
-class StoreCustomers(Message, frozen=True, tag="store_customers"):
+
+class StoreCustomers(NodeCall, frozen=True, tag="store_customers"):
     """Ask a partition's leader for the first rows among as many accounts as it reads in a moment.
 
     The answer is a StoreCustomersResult.

@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, NodeCall, Rule
+from tallymark_protocol.permissions import Right
 
 
-class AccountErase(Message, frozen=True, tag="account_erase"):
+class AccountErase(Call, frozen=True, tag="account_erase"):
     """Begin to erase an account. The answer comes once the account takes no events and has no name."""
 
     account: str  # a name, or a number in decimal
 
+    rule = Rule(Right.MANAGE)
 
-class ErasureGet(Message, frozen=True, tag="erasure_get"):
+
+class ErasureGet(Call, frozen=True, tag="erasure_get"):
     """Ask what is left of an account whose erasure was begun."""
 
     account: str  # as in AccountErase
 
+    rule = Rule(Right.MANAGE)
 
-class ErasureList(Message, frozen=True, tag="erasure_list"):
+
+class ErasureList(Call, frozen=True, tag="erasure_list"):
     """Ask for all erasures. No store is asked what is left."""
+
+    rule = Rule(Right.MANAGE)
 
 
 class ErasureInfo(Message, frozen=True):
@@ -36,7 +44,7 @@ class ErasuresResult(Message, frozen=True):
     erasures: list[ErasureInfo]
 
 
-class StoreErasable(Message, frozen=True, tag="store_erasable"):
+class StoreErasable(NodeCall, frozen=True, tag="store_erasable"):
     """Ask a partition's leader which account an erasure would concern.
 
     The answer is an AccountsResult with the account, or with none for a name that no account ever had.
@@ -46,13 +54,13 @@ class StoreErasable(Message, frozen=True, tag="store_erasable"):
     account: str  # as in AccountErase
 
 
-class StoreErase(Message, frozen=True, tag="store_erase"):
+class StoreErase(NodeCall, frozen=True, tag="store_erase"):
     """Have a partition's leader log an erasure that the coordinator has. The answer is a LeftResult."""
 
     account_id: int
 
 
-class StoreLeft(Message, frozen=True, tag="store_left"):
+class StoreLeft(NodeCall, frozen=True, tag="store_left"):
     """Ask any store where it still has data of an erased account."""
 
     account_id: int

@@ -6,6 +6,8 @@ from typing import Literal
 
 from tallymark_protocol.errors import WireError
 from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.permissions import Permissions, Right, check_one_account
 
 
 class PartitionRun(Message, frozen=True, gc=False):
@@ -110,7 +112,7 @@ class Appended(Message, frozen=True):
     caps: dict[int, CapRefusal] = {}  # by the position of such an event, where a cap has refused it
 
 
-class StoreEvents(Message, frozen=True, tag="store_events"):
+class StoreEvents(NodeCall, frozen=True, tag="store_events"):
     """Accepted events in log order from offset `from_offset` on, of one account or (None) all, of one metric or all."""
 
     partition: int
@@ -173,7 +175,7 @@ class EventsResult(Message, frozen=True):
     are_latest: bool = False  # False from an older store, which lists the oldest events
 
 
-class QueryLatest(Message, frozen=True, tag="query_latest"):
+class QueryLatest(Call, QueryCall, frozen=True, tag="query_latest"):
     """The newest events of all partitions, the newest first, also refused ones.
 
     The answer is an EventsPage.
@@ -185,8 +187,13 @@ class QueryLatest(Message, frozen=True, tag="query_latest"):
     only_refused: bool = False
     event_ids: list[bytes] = []  # as in StoreEvents
 
+    rule = Rule(Right.READ, metrics=Metrics.ONE)
 
-class QueryEvents(Message, frozen=True, tag="query_events"):
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_one_account(permissions, self.account_id, self.metric_code, "events")
+
+
+class QueryEvents(Call, QueryCall, frozen=True, tag="query_events"):
     """Raw events, page by page: pass the `cursor` of the page before."""
 
     account_id: int
@@ -203,6 +210,9 @@ class QueryEvents(Message, frozen=True, tag="query_events"):
     event_ids: list[bytes] = []  # as in StoreEvents
     corrected: bool = False  # as in StoreEvents
 
+    # A caller that corrects an event has to find it.
+    rule = Rule(Right.READ, Right.MANAGE, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE)
+
 
 class EventsPage(Message, frozen=True):
     """The answer to QueryEvents; an empty cursor means that there are no more events."""
@@ -216,7 +226,7 @@ class EventsPage(Message, frozen=True):
     refused_since_ns: int = 0
 
 
-class StoreWithdraw(Message, frozen=True, tag="store_withdraw"):
+class StoreWithdraw(NodeCall, frozen=True, tag="store_withdraw"):
     """Have a partition's leader take back what a chunk of taking events has stored.
 
     The answer is a Withdrawn.
@@ -226,13 +236,16 @@ class StoreWithdraw(Message, frozen=True, tag="store_withdraw"):
     payload: bytes  # the chunk's
 
 
-class TakeWithdraw(Message, frozen=True, tag="take_withdraw"):
+class TakeWithdraw(Call, frozen=True, tag="take_withdraw"):
     """Take back what a chunk of taking events has stored, if it was: its caller got a refusal.
 
     The answer is a Withdrawn.
     """
 
     chunk: bytes  # as it was sent
+
+    # `auth.access.check_call` also checks the events of the chunk, which needs the native core.
+    rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED)
 
 
 class Withdrawn(Message, frozen=True):
@@ -243,10 +256,12 @@ class Withdrawn(Message, frozen=True):
     is_needed: bool = False
 
 
-class IngestCheck(Message, frozen=True, tag="ingest_check"):
+class IngestCheck(Call, frozen=True, tag="ingest_check"):
     """Ask which events the caller's key may store. The answer is an IngestChecked."""
 
     subjects: list[tuple[int | str, str]]  # an account and a metric each
+
+    rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED)
 
 
 class IngestChecked(Message, frozen=True):

@@ -5,20 +5,28 @@ A gateway forwards each call to the partition's leader.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.periods.names import PeriodSpec
+from tallymark_protocol.permissions import Permissions, Right, check_metrics
 
 
-class BillingGet(Message, frozen=True, tag="billing_get"):
+class BillingGet(Call, frozen=True, tag="billing_get"):
     """Ask for an account's billing day and time zone. The answer is a BillingResult."""
 
     account_id: int
     at_ns: int | None = None  # an instant of the month to tell; None: now
 
+    rule = Rule(
+        Right.READ, Right.CREDIT, accounts=Accounts.ONE, metrics=Metrics.UNCHECKED, for_customers=True
+    )
 
-class BillingSet(Message, frozen=True, tag="billing_set"):
+
+class BillingSet(Call, frozen=True, tag="billing_set"):
     """Give an account a billing day and a time zone. The answer is a BillingResult."""
 
     account_id: int
@@ -26,6 +34,11 @@ class BillingSet(Message, frozen=True, tag="billing_set"):
     zone: str
     since: PeriodSpec | None = None  # begins when the account's first billing does; None: now
     order: CallOrder = CallOrder()
+
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
+
+    def _change(self) -> Change:
+        return Change(subject=f"day {self.day} in {self.zone}", accounts=[self.account_id], order=self.order)
 
 
 class BillingResult(Message, frozen=True):
@@ -45,7 +58,7 @@ class BillingResult(Message, frozen=True):
     next_clock_ns: int = 0
 
 
-class BillingMonths(Message, frozen=True, tag="billing_months"):
+class BillingMonths(Call, frozen=True, tag="billing_months"):
     """Ask for the months that a period stands for, of a partition's accounts with a billing day.
 
     The answer is a MonthsPage.
@@ -57,8 +70,10 @@ class BillingMonths(Message, frozen=True, tag="billing_months"):
     cursor: int = 0
     account_id: int | None = None  # only this account; a store that doesn't know the field lists all
 
+    rule = Rule(Right.READ, metrics=Metrics.ONE)
 
-class FeatureMonths(Message, frozen=True, tag="feature_months"):
+
+class FeatureMonths(Call, frozen=True, tag="feature_months"):
     """Ask what an account has used of a feature in the months that a period stands for.
 
     The answer is a MonthsPage.
@@ -68,14 +83,18 @@ class FeatureMonths(Message, frozen=True, tag="feature_months"):
     feature: str
     period: PeriodSpec
 
+    rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 
-class FeatureMonthsList(Message, frozen=True, tag="feature_months_list"):
+
+class FeatureMonthsList(Call, frozen=True, tag="feature_months_list"):
     """Ask as FeatureMonths does, for a partition's accounts; only months with usage are listed."""
 
     partition: int
     feature: str
     period: PeriodSpec
     cursor: int = 0
+
+    rule = Rule(Right.READ, metrics=Metrics.FEATURE)
 
 
 class MonthRow(Message, frozen=True, gc=False):
@@ -96,12 +115,20 @@ class MonthsPage(Message, frozen=True):
     cursor: int = -1  # of the next page; -1: there is none
 
 
-class RefusalList(Message, frozen=True, tag="refusal_list"):
+class RefusalList(Call, frozen=True, tag="refusal_list"):
     """Ask for an account's refused takes and reservations. The answer is a RefusalsResult."""
 
     account_id: int
     feature: str = ""
     metric_code: str = ""  # in place of a feature: a metric that may draw on one
+
+    rule = Rule(Right.READ, accounts=Accounts.ONE)
+
+    def _other_rights(self) -> Sequence[Right]:
+        return [Right.MANAGE] if self.metric_code else []  # an explanation has the refusals
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [self.metric_code or grants_metric(self.feature)])
 
 
 class RefusalRow(Message, frozen=True):
@@ -140,7 +167,7 @@ class RefusalsResult(Message, frozen=True):
 FeatureUsageCall = BillingGet | BillingSet | BillingMonths | FeatureMonths | FeatureMonthsList | RefusalList
 
 
-class StoreFeatureUsage(Message, frozen=True, tag="store_books"):
+class StoreFeatureUsage(NodeCall, frozen=True, tag="store_books"):
     """A call that a gateway passes on to a partition's leader."""
 
     partition: int

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Accounts, Call, Change, KeyPrefix, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.metrics import Found
 from tallymark_protocol.model import Feature
+from tallymark_protocol.permissions import Permissions, Right, check_accounts, check_metrics
 
 
-class StoreEntitlement(Message, frozen=True, tag="store_entitlement"):
+class StoreEntitlement(NodeCall, frozen=True, tag="store_entitlement"):
     """Ask a partition's leader what an account may use of a feature. The answer is an EntitlementResult."""
 
     partition: int
@@ -57,16 +62,30 @@ class EntitlementResult(Message, frozen=True):
     is_switch: bool = False  # whether no metric draws on the feature
 
 
-class FeatureCreate(Message, frozen=True, tag="feature_create"):
+class _FeatureChange(Call, frozen=True):
+    """Base of the calls that store a feature."""
+
+    feature: Feature
+
+    rule = Rule(Right.MANAGE)
+
+    def _named_metrics(self) -> Sequence[str]:
+        return [draw.metric for draw in self.feature.draws]
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [grants_metric(self.feature.code), *self._named_metrics()])
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.FEATURES, self.feature.code, [grants_metric(self.feature.code)])
+
+
+class FeatureCreate(_FeatureChange, frozen=True, tag="feature_create"):
     """Create a feature."""
 
-    feature: Feature
 
-
-class FeatureUpdate(Message, frozen=True, tag="feature_update"):
+class FeatureUpdate(_FeatureChange, frozen=True, tag="feature_update"):
     """Change a feature: everything but its code and its time zone."""
 
-    feature: Feature
     found: Found | None = None  # as in MetricUpdate
     knows_prices: bool = False  # as in FeatureList
     knows_books: bool = False
@@ -74,7 +93,7 @@ class FeatureUpdate(Message, frozen=True, tag="feature_update"):
     knows_units: bool = False
 
 
-class FeatureDelete(Message, frozen=True, tag="feature_delete"):
+class FeatureDelete(Call, frozen=True, tag="feature_delete"):
     """Delete a feature, and its grants with it."""
 
     code: str
@@ -84,14 +103,26 @@ class FeatureDelete(Message, frozen=True, tag="feature_delete"):
     knows_caps: bool = False
     knows_units: bool = False
 
+    rule = Rule(Right.MANAGE)
 
-class FeatureList(Message, frozen=True, tag="feature_list"):
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [grants_metric(self.code)])
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.FEATURES, self.code, [grants_metric(self.code)])
+
+
+class FeatureList(Call, frozen=True, tag="feature_list"):
     """All features."""
 
     knows_prices: bool = False  # whether the caller can read rates that depend on a dimension
     knows_books: bool = False  # whether the caller can read marks and soft limits
     knows_caps: bool = False
     knows_units: bool = False
+
+    rule = Rule(
+        Right.INGEST, Right.READ, Right.MANAGE, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED
+    )
 
 
 class FeaturesResult(Message, frozen=True):
@@ -101,14 +132,16 @@ class FeaturesResult(Message, frozen=True):
     found: dict[str, Found] = {}  # their versions, by code
 
 
-class Entitlement(Message, frozen=True, tag="entitlement"):
+class Entitlement(Call, frozen=True, tag="entitlement"):
     """Ask what an account may use of a feature. The answer is an EntitlementResult."""
 
     account_id: int
     feature: str
 
+    rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.FEATURE, for_customers=True)
 
-class ShareGet(Message, frozen=True, tag="share_get"):
+
+class ShareGet(Call, frozen=True, tag="share_get"):
     """Reserve a part of what an account has left, from which the caller answers takes itself (ADR 39).
 
     The answer is a Share.
@@ -119,6 +152,8 @@ class ShareGet(Message, frozen=True, tag="share_get"):
     id: str  # of the reservation
     wanted: int  # in the metric's values; for a COUNT metric in events
     covered: list[str] | None = None  # the only metrics of the key for which a node asks; None: all
+
+    rule = Rule(Right.INGEST, accounts=Accounts.ONE, metrics=Metrics.ONE)
 
 
 class Share(Message, frozen=True):
@@ -144,13 +179,21 @@ class SharesInUse(Message, frozen=True):
     rate: int
 
 
-class SharesCheck(Message, frozen=True, tag="shares_check"):
+class SharesCheck(Call, frozen=True, tag="shares_check"):
     """Ask which shares their accounts' terms no longer cover. The answer is a SharesEnded."""
 
     shares: list[SharesInUse]
 
+    rule = Rule(Right.INGEST)
 
-class StoreShares(Message, frozen=True, tag="store_shares"):
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_accounts(permissions, [share.account_id for share in self.shares])
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [share.metric_code for share in self.shares])
+
+
+class StoreShares(NodeCall, frozen=True, tag="store_shares"):
     """Pass a SharesCheck on to the leader of some of its accounts."""
 
     partition: int
@@ -163,7 +206,7 @@ class SharesEnded(Message, frozen=True):
     positions: list[int]  # in the call's list
 
 
-class ModelQuoteGet(Message, frozen=True, tag="model_quote_get"):
+class ModelQuoteGet(Call, frozen=True, tag="model_quote_get"):
     """Ask what a call of a language model can cost of a feature (ADR 54). The answer is a ModelQuote."""
 
     feature: str
@@ -171,6 +214,8 @@ class ModelQuoteGet(Message, frozen=True, tag="model_quote_get"):
     most: dict[str, int]  # by kind of usage, the most that the call can use; `input_tokens` is all its input
     tier: str = ""  # of service, such as "priority"; "": the standard one
     properties: dict[str, str] = {}  # of the usage, on which rates may depend
+
+    rule = Rule(Right.INGEST, accounts=Accounts.UNCHECKED, metrics=Metrics.FEATURE)
 
 
 class ModelVariant(Message, frozen=True):

@@ -6,6 +6,7 @@ from typing import Final
 
 from tallymark_protocol import limits
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, Callers
 
 DISPLAY_NAMES: Final = "display_names"  # in `Hello.features`: the client reads them, and `alert_on_pace`
 
@@ -48,5 +49,7 @@ class Welcome(Message, frozen=True):
     request_bytes_max: int = 0
 
 
-class GetTopology(Message, frozen=True, tag="get_topology"):
+class GetTopology(Call, frozen=True, tag="get_topology"):
     """Ask for the topology again."""
+
+    rule = Callers.AUTHENTICATED

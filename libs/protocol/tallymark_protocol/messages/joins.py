@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, Change, KeyPrefix, Metrics, NodeCall, Rule
+from tallymark_protocol.permissions import Permissions, Right, check_right
 
 
 class JoinCredit(Message, frozen=True):
@@ -12,7 +14,7 @@ class JoinCredit(Message, frozen=True):
     offset: int  # of the event that made the grant
 
 
-class AccountJoin(Message, frozen=True, tag="account_join"):
+class AccountJoin(Call, frozen=True, tag="account_join"):
     """Have an account's usage count for another account.
 
     The answer is a JoinsResult; the caller then moves the credits.
@@ -23,16 +25,32 @@ class AccountJoin(Message, frozen=True, tag="account_join"):
     found: int = 0  # `JoinInfo.changes` as the caller has read it
     credits: list[JoinCredit] = []
 
+    rule = Rule(Right.MANAGE)
 
-class AccountSeparate(Message, frozen=True, tag="account_separate"):
+    def _check_further(self, permissions: Permissions) -> None:
+        _check_moves_credits(permissions)
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.JOINS_VERSION, accounts=[self.account_id, self.into_id], kind="join")
+
+
+class AccountSeparate(Call, frozen=True, tag="account_separate"):
     """End the join of an account. The answer is a JoinsResult; the caller then moves the credits back."""
 
     account_id: int
     found: int = 0  # as in AccountJoin
     leaves_credits: bool = False  # whether the credits stay with the other account
 
+    rule = Rule(Right.MANAGE)
 
-class JoinSettle(Message, frozen=True, tag="join_settle"):
+    def _check_further(self, permissions: Permissions) -> None:
+        _check_moves_credits(permissions)
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.JOINS_VERSION, accounts=[self.account_id], kind="separate")
+
+
+class JoinSettle(Call, frozen=True, tag="join_settle"):
     """Say that the credits of an account's last join or separation have moved.
 
     The answer is a JoinsResult.
@@ -42,12 +60,19 @@ class JoinSettle(Message, frozen=True, tag="join_settle"):
     found: int  # as in AccountJoin
     moved: dict[str, int] = {}  # by feature
 
+    rule = Rule(Right.MANAGE)
 
-class JoinList(Message, frozen=True, tag="join_list"):
+    def _check_further(self, permissions: Permissions) -> None:
+        _check_moves_credits(permissions)
+
+
+class JoinList(Call, frozen=True, tag="join_list"):
     """Ask for the last join of each account, ended ones included. The answer is a JoinsResult."""
 
     account_id: int | None = None  # only that of this account
     metric_code: str = ""  # the answer also has the terms of this metric
+
+    rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.UNCHECKED)
 
 
 class JoinInfo(Message, frozen=True):
@@ -85,7 +110,7 @@ class JoinsResult(Message, frozen=True):
     terms: list[JoinTerm] = []
 
 
-class QueryJoins(Message, frozen=True, tag="query_joins"):
+class QueryJoins(NodeCall, frozen=True, tag="query_joins"):
     """Have a query node go by the joins as of a revision of the coordinator.
 
     The answer is a JoinsResult without joins.
@@ -95,3 +120,9 @@ class QueryJoins(Message, frozen=True, tag="query_joins"):
 
 
 JoinCall = AccountJoin | AccountSeparate | JoinSettle | JoinList
+
+
+def _check_moves_credits(permissions: Permissions) -> None:
+    """Refuse a caller that may not read what is left of credits, and move it."""
+    check_right(permissions, Right.READ)
+    check_right(permissions, Right.CREDIT)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.messages.calls import Call, CallOrder, Change, KeyPrefix, Metrics, Rule
+from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, check_right
 
 
-class KeyCreate(Message, frozen=True, tag="key_create"):
+class KeyCreate(Call, frozen=True, tag="key_create"):
     """Create a key. The caller makes it, and sends its digest only."""
 
     name: str
@@ -16,23 +18,40 @@ class KeyCreate(Message, frozen=True, tag="key_create"):
     metrics: list[str] = []  # the only metrics; empty: all
     expires_ns: int = 0  # 0: never
 
+    rule = Rule(Right.ADMIN)
 
-class KeyList(Message, frozen=True, tag="key_list"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.KEYS, self.name)
+
+
+class KeyList(Call, frozen=True, tag="key_list"):
     """Return all keys."""
 
+    rule = Rule(Right.ADMIN)
 
-class KeyRevoke(Message, frozen=True, tag="key_revoke"):
+
+class KeyRevoke(Call, frozen=True, tag="key_revoke"):
     """Revoke a key."""
 
     name: str
     as_of: int = 0
 
+    rule = Rule(Right.ADMIN)
 
-class KeyRequire(Message, frozen=True, tag="key_require"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.KEYS, self.name)
+
+
+class KeyRequire(Call, frozen=True, tag="key_require"):
     """Serve only callers with a key, or everybody."""
 
     required: bool
     as_of: int = 0
+
+    rule = Rule(Right.ADMIN)
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.ACCESS, "required" if self.required else "not required")
 
 
 class KeyInfo(Message, frozen=True):
@@ -54,7 +73,7 @@ class KeysResult(Message, frozen=True):
     revision: int = 0  # of the coordinator, in the answer to a list
 
 
-class KeyToken(Message, frozen=True, tag="key_token"):
+class KeyToken(Call, frozen=True, tag="key_token"):
     """Return a token by which a customer reads the totals of one account.
 
     It ends with the key that makes this call.
@@ -66,12 +85,28 @@ class KeyToken(Message, frozen=True, tag="key_token"):
     account: str = ""  # the account's name
     sets_caps: bool = False  # whether the customer may set caps on the account
 
+    rule = Rule(Right.READ, metrics=Metrics.UNCHECKED)
 
-class KeyRenewTokens(Message, frozen=True, tag="key_renew_tokens"):
+    def _check_further(self, permissions: Permissions) -> None:
+        if self.sets_caps:
+            check_right(permissions, Right.CREDIT)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        name = (permissions.accounts or {}).get(self.account_id)
+        if name is None or self.account not in {"", str(self.account_id), name}:
+            raise NotAllowedError(OTHER_ACCOUNTS)
+
+
+class KeyRenewTokens(Call, frozen=True, tag="key_renew_tokens"):
     """Sign customer tokens with a new secret from now on."""
 
     ends_earlier: bool = False  # whether the tokens end that earlier secrets have signed
     order: CallOrder = CallOrder()
+
+    rule = Rule(Right.ADMIN)
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.ACCESS, order=self.order)
 
 
 class TokenResult(Message, frozen=True):

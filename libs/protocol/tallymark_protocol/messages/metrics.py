@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.messages.calls import (
+    Accounts,
+    Call,
+    CallOrder,
+    Change,
+    KeyPrefix,
+    Metrics,
+    NodeCall,
+    Rule,
+)
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_protocol.permissions import Permissions, Right, check_metrics
 
 
-class StoreSources(Message, frozen=True, tag="store_sources"):
+class StoreSources(NodeCall, frozen=True, tag="store_sources"):
     """Ask a store to say when it knows the sources of metrics, and features, as of a revision.
 
     The answer is a SourcesKnown.
@@ -29,10 +41,26 @@ class SourcesKnown(Message, frozen=True):
     source_offset: int = -1
 
 
-class MetricCreate(Message, frozen=True, tag="metric_create"):
-    """Create a metric."""
+class _MetricChange(Call, frozen=True):
+    """Base of the calls that store a metric's schema."""
 
     schema: MetricSchema
+
+    rule = Rule(Right.MANAGE)
+
+    def _named_metrics(self) -> Sequence[str]:
+        source = self.schema.source
+        return [self.schema.code, source.metric] if source and source.metric else [self.schema.code]
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, self._named_metrics())
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.METRICS, metrics=[self.schema.code])
+
+
+class MetricCreate(_MetricChange, frozen=True, tag="metric_create"):
+    """Create a metric."""
 
 
 class Found(Message, frozen=True):
@@ -45,21 +73,31 @@ class Found(Message, frozen=True):
     version: int = 0
 
 
-class MetricUpdate(Message, frozen=True, tag="metric_update"):
+class MetricUpdate(_MetricChange, frozen=True, tag="metric_update"):
     """Change a metric: add thresholds or dimension values, or change the description."""
 
-    schema: MetricSchema
     found: Found | None = None  # None: whichever version there is
 
 
-class MetricDelete(Message, frozen=True, tag="metric_delete"):
+class MetricDelete(Call, frozen=True, tag="metric_delete"):
     """Delete a metric. Its events stay; its code can be reused, with a new uid."""
 
     code: str
     found: Found | None = None  # None: whichever has the code. Its version doesn't matter
 
+    rule = Rule(Right.MANAGE)
 
-class MetricList(Message, frozen=True, tag="metric_list"):
+    def _named_metrics(self) -> Sequence[str]:
+        return [self.code]
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [self.code])
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.METRICS, metrics=[self.code])
+
+
+class MetricList(Call, frozen=True, tag="metric_list"):
     """All metrics."""
 
     zones_of: list[str] = []  # codes of the metrics whose clock changes to return as well
@@ -70,6 +108,15 @@ class MetricList(Message, frozen=True, tag="metric_list"):
     # the caller couldn't read.
     aggregations: int = FIRST_AGGREGATIONS
 
+    rule = Rule(
+        Right.INGEST,
+        Right.READ,
+        Right.MANAGE,
+        Right.ADMIN,
+        accounts=Accounts.UNCHECKED,
+        metrics=Metrics.UNCHECKED,
+    )
+
 
 # A load has versions, which are known by their codes. Calls of older clients name none: they mean what the
 # load has when the call arrives. `found_ns` is when the load was applied or reverted last, as the caller
@@ -77,7 +124,7 @@ class MetricList(Message, frozen=True, tag="metric_list"):
 # matter.
 
 
-class LoadCreate(Message, frozen=True, tag="load_create"):
+class LoadCreate(Call, frozen=True, tag="load_create"):
     """Begin a load, whose events are staged.
 
     With `replaces`: a new version of a load that there may be already. With `replaces` and a code, the
@@ -90,8 +137,10 @@ class LoadCreate(Message, frozen=True, tag="load_create"):
     code: str = ""  # `loads.version_code`
     mark: str = ""  # of the load's first version, if this call begins it without a code; "": random
 
+    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
 
-class LoadApply(Message, frozen=True, tag="load_apply"):
+
+class LoadApply(Call, frozen=True, tag="load_apply"):
     """Have a version of a load count, in place of the one before; without a code: the newest complete one."""
 
     metric_code: str
@@ -100,8 +149,13 @@ class LoadApply(Message, frozen=True, tag="load_apply"):
     found_ns: int = -1
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
 
-class LoadRevert(Message, frozen=True, tag="load_revert"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.LOADS, self.name, [self.metric_code], order=self.order)
+
+
+class LoadRevert(Call, frozen=True, tag="load_revert"):
     """Have a load count no more; with a code: only if that version counts."""
 
     metric_code: str
@@ -110,8 +164,13 @@ class LoadRevert(Message, frozen=True, tag="load_revert"):
     found_ns: int = -1
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
 
-class LoadDiscard(Message, frozen=True, tag="load_discard"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.LOADS, self.name, [self.metric_code], order=self.order)
+
+
+class LoadDiscard(Call, frozen=True, tag="load_discard"):
     """Forget a version and all earlier versions, but not the version that counts; without a code: all versions."""
 
     metric_code: str
@@ -119,20 +178,29 @@ class LoadDiscard(Message, frozen=True, tag="load_discard"):
     code: str = ""
     found_ns: int = -1
 
+    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
 
-class LoadList(Message, frozen=True, tag="load_list"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.LOADS, self.name, [self.metric_code])
+
+
+class LoadList(Call, frozen=True, tag="load_list"):
     """Ask for the loads of a metric, the oldest first. Voided events are one without a name."""
 
     metric_code: str
 
+    rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.ONE)
 
-class VoidsOpen(Message, frozen=True, tag="voids_open"):
+
+class VoidsOpen(Call, frozen=True, tag="voids_open"):
     """Prepare a metric for voided events.
 
     The answer has a load without a name, whose `code` takes their copies.
     """
 
     metric_code: str
+
+    rule = Rule(Right.MANAGE, accounts=Accounts.UNCHECKED, metrics=Metrics.ONE)
 
 
 class LoadVersion(Message, frozen=True):
@@ -163,7 +231,7 @@ class LoadsResult(Message, frozen=True):
     recounted: list[str] = []  # for VoidsOpen: the second metrics from which nothing can be subtracted
 
 
-class StoreMetric(Message, frozen=True, tag="store_metric"):
+class StoreMetric(NodeCall, frozen=True, tag="store_metric"):
     """Have a partition's leader commit the changes of metrics as of a revision.
 
     The answer is a SourcesKnown.
@@ -175,7 +243,7 @@ class StoreMetric(Message, frozen=True, tag="store_metric"):
     source: int = 0  # the revision of the metric's source, if it counts the events of another metric as well
 
 
-class MetricBegins(Message, frozen=True, tag="metric_begins"):
+class MetricBegins(Call, frozen=True, tag="metric_begins"):
     """Ask from which offset on each partition counts for a metric; partitions that don't yet begin now.
 
     Without a code, ask for nothing but that all totals go by the metrics as of a revision.
@@ -186,6 +254,11 @@ class MetricBegins(Message, frozen=True, tag="metric_begins"):
     # Whether the caller goes by `source_offsets`. Early clients don't; a gateway makes their backfills
     # itself.
     knows_source_offsets: bool = False
+
+    rule = Rule(Right.MANAGE)
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, [self.code])
 
 
 class BeginsResult(Message, frozen=True):

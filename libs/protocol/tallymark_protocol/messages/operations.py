@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, assert_never
 
-from tallymark_protocol.messages.audit import AuditEntry, AuditList
+from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.corrections import CorrectionEffect, CorrectionTerms, Settlement
+from tallymark_protocol.messages.bills import ClosingStep
+from tallymark_protocol.messages.calls import Accounts, Call, Metrics, Rule
+from tallymark_protocol.messages.corrections import (
+    CorrectionApply,
+    CorrectionEffect,
+    CorrectionTerms,
+    Settlement,
+)
+from tallymark_protocol.messages.erasures import AccountErase
+from tallymark_protocol.messages.joins import AccountSeparate
+from tallymark_protocol.messages.metrics import LoadApply, MetricBegins
+from tallymark_protocol.messages.plans import MigrationStep
 from tallymark_protocol.messages.single_changes import EventVoid
+from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_right, check_subject
 
 
 class CorrectRequest(Message, frozen=True, tag="correct"):
@@ -110,7 +122,7 @@ OperationRequest = (
 )
 
 
-class OperationSubmit(Message, frozen=True, tag="operation_submit"):
+class OperationSubmit(Call, frozen=True, tag="operation_submit"):
     """Submit an operation, unless it exists, and wait some time for its end.
 
     The answer is an OperationStatus. A caller polls by repeating the call under the name that the answer has:
@@ -120,6 +132,12 @@ class OperationSubmit(Message, frozen=True, tag="operation_submit"):
     name: str
     request: OperationRequest
     wait_ms: int = 0
+
+    # The scope is that of the request.
+    rule = Rule(Right.MANAGE, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED)
+
+    def _check_further(self, permissions: Permissions) -> None:
+        _check_request(permissions, self.request)
 
 
 class OperationStatus(Message, frozen=True):
@@ -148,7 +166,7 @@ class BackfillResult(Message, frozen=True):
     accounts: int
 
 
-class OperationsCheck(Message, frozen=True, tag="operations_check"):
+class OperationsCheck(Call, frozen=True, tag="operations_check"):
     """Ask whether a read of some metrics may see a state between two steps of an operation.
 
     The answer is an OperationsRevision. A reader asks before it reads, and again afterwards with `since`. The
@@ -160,6 +178,11 @@ class OperationsCheck(Message, frozen=True, tag="operations_check"):
     since: int = -1  # the revision in the first answer
     waits: bool = True  # whether the first answer waits for the end of the operations concerned
 
+    rule = Rule(Right.READ, Right.MANAGE, accounts=Accounts.ONE)
+
+    def _check_metrics(self, permissions: Permissions) -> None:
+        check_metrics(permissions, self.metric_codes)
+
 
 class OperationsRevision(Message, frozen=True):
     """Stands for the operations that have begun and ended so far."""
@@ -167,4 +190,34 @@ class OperationsRevision(Message, frozen=True):
     revision: int
 
 
-OperationCall = OperationSubmit | OperationsCheck | AuditList
+def _check_request(permissions: Permissions, request: OperationRequest) -> None:
+    """Refuse an operation whose main steps the permissions don't cover.
+
+    Each step is checked again when it is made.
+    """
+    match request:
+        case CorrectRequest():
+            CorrectionApply(0, request.terms, 0).check_allowed(permissions)
+        case RevertRequest():
+            check_subject(permissions, request.metric_code, request.account_id)
+        case VoidRequest():
+            request.call.check_allowed(permissions)
+        case JoinRequest() | SeparateRequest():
+            AccountSeparate(request.account_id).check_allowed(permissions)
+        case BackfillRequest():
+            MetricBegins(request.metric_code).check_allowed(permissions)
+            check_right(permissions, Right.READ)
+        case LoadsRequest():
+            for code in request.versions:
+                LoadApply(code, request.name).check_allowed(permissions)
+        case SettleRequest():
+            for code in request.ids:
+                check_subject(permissions, code, request.account_id)
+        case CloseRequest():
+            ClosingStep("begin", request.month, 0, request.account_id).check_allowed(permissions)
+        case MigrateRequest():
+            MigrationStep(0, request.plan, request.version).check_allowed(permissions)
+        case EraseRequest():
+            AccountErase(str(request.account_id)).check_allowed(permissions)
+        case _:
+            assert_never(request)

@@ -7,10 +7,20 @@ from typing import Literal
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import (
+    Accounts,
+    Call,
+    CallOrder,
+    Change,
+    KeyPrefix,
+    Metrics,
+    NodeCall,
+    Rule,
+)
 from tallymark_protocol.messages.features import EntitlementResult
-from tallymark_protocol.messages.single_changes import CallOrder
 from tallymark_protocol.messages.what_if import WhatIfStep
 from tallymark_protocol.model import Allowance, Plan, PlanKind, Term
+from tallymark_protocol.permissions import Permissions, Right, check_right
 
 # When a change takes effect; a number is an instant. None: a downgrade waits for the term's end, and other
 # changes don't.
@@ -23,35 +33,54 @@ SubscriptionState = Literal["active", "trial", "scheduled", "default", "ended", 
 ChangeKind = Literal["plan", "quantity", "overrides", "cancellation", "end", "pause"]
 
 
-class PlanCreate(Message, frozen=True, tag="plan_create"):
+class PlanCreate(Call, frozen=True, tag="plan_create"):
     """Create a plan. The answer is a PlansResult, as for the next four calls."""
 
     plan: Plan
 
+    rule = Rule(Right.MANAGE)
 
-class PlanUpdate(Message, frozen=True, tag="plan_update"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.PLANS, self.plan.code)
+
+
+class PlanUpdate(Call, frozen=True, tag="plan_update"):
     """Store a new version of a plan, unless the current version has the same definition."""
 
     plan: Plan  # with the version that it replaces
 
+    rule = Rule(Right.MANAGE)
 
-class PlanPreview(Message, frozen=True, tag="plan_preview"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.PLANS, self.plan.code)
+
+
+class PlanPreview(Call, frozen=True, tag="plan_preview"):
     """Check a plan as PlanCreate or PlanUpdate would, and store nothing."""
 
     plan: Plan
 
+    rule = Rule(Right.MANAGE)
 
-class PlanDelete(Message, frozen=True, tag="plan_delete"):
+
+class PlanDelete(Call, frozen=True, tag="plan_delete"):
     """Delete a plan that has no subscribers."""
 
     code: str
     version: int  # the current one
 
+    rule = Rule(Right.MANAGE)
 
-class PlanList(Message, frozen=True, tag="plan_list"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.PLANS, self.code)
+
+
+class PlanList(Call, frozen=True, tag="plan_list"):
     """Ask for the current version of each plan, or for all versions of one plan."""
 
     code: str = ""
+
+    rule = Rule(Right.READ, Right.MANAGE, Right.CREDIT, accounts=Accounts.UNCHECKED)
 
 
 class PlansResult(Message, frozen=True):
@@ -60,8 +89,10 @@ class PlansResult(Message, frozen=True):
     plans: list[Plan]
 
 
-class SubscriberCount(Message, frozen=True, tag="subscriber_count"):
+class SubscriberCount(Call, frozen=True, tag="subscriber_count"):
     """Count the accounts that are on each plan, or are scheduled to be. The answer is a SubscriberCounts."""
+
+    rule = Rule(Right.READ, Right.MANAGE)
 
 
 class SubscriberCounts(Message, frozen=True):
@@ -70,7 +101,7 @@ class SubscriberCounts(Message, frozen=True):
     counts: dict[str, dict[int, int]]
 
 
-class Subscribe(Message, frozen=True, tag="subscribe"):
+class Subscribe(Call, frozen=True, tag="subscribe"):
     """Put an account on a plan.
 
     The answer is a SubscriptionsResult, as for the calls up to SubscriberList.
@@ -94,6 +125,11 @@ class Subscribe(Message, frozen=True, tag="subscribe"):
     anchor_ns: int | None = None  # None: it stays
     term: Term | None = None  # None: an earlier "year" stays, and otherwise the plan's holds
 
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
+
+    def _change(self) -> Change:
+        return _change_of(self, "subscribe")
+
 
 class SubscribeWithTerms(Subscribe, frozen=True, tag="subscribe_with_terms"):
     """A Subscribe with an anchor or a term.
@@ -102,7 +138,7 @@ class SubscribeWithTerms(Subscribe, frozen=True, tag="subscribe_with_terms"):
     """
 
 
-class SubscriptionUpdate(Message, frozen=True, tag="change_subscription"):
+class SubscriptionUpdate(Call, frozen=True, tag="change_subscription"):
     """Change the quantity or the overrides of a subscription, and nothing else."""
 
     account_id: int
@@ -113,8 +149,13 @@ class SubscriptionUpdate(Message, frozen=True, tag="change_subscription"):
     first_month: Literal["whole", "prorated"] = "whole"
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
 
-class SubscriptionPause(Message, frozen=True, tag="pause"):
+    def _change(self) -> Change:
+        return _change_of(self)
+
+
+class SubscriptionPause(Call, frozen=True, tag="pause"):
     """Pause one of an account's subscriptions, or all of them."""
 
     account_id: int
@@ -122,8 +163,13 @@ class SubscriptionPause(Message, frozen=True, tag="pause"):
     when: When = None
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
 
-class SubscriptionResume(Message, frozen=True, tag="resume"):
+    def _change(self) -> Change:
+        return _change_of(self)
+
+
+class SubscriptionResume(Call, frozen=True, tag="resume"):
     """End the pause of one of an account's subscriptions, or of all of them."""
 
     account_id: int
@@ -131,8 +177,13 @@ class SubscriptionResume(Message, frozen=True, tag="resume"):
     when: When = None
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
 
-class SubscriptionCancel(Message, frozen=True, tag="cancel"):
+    def _change(self) -> Change:
+        return _change_of(self)
+
+
+class SubscriptionCancel(Call, frozen=True, tag="cancel"):
     """End one of an account's subscriptions, or all of them."""
 
     account_id: int
@@ -140,8 +191,13 @@ class SubscriptionCancel(Message, frozen=True, tag="cancel"):
     when: When = None
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
 
-class SubscriptionWithdraw(Message, frozen=True, tag="withdraw_change"):
+    def _change(self) -> Change:
+        return _change_of(self)
+
+
+class SubscriptionWithdraw(Call, frozen=True, tag="withdraw_change"):
     """Withdraw the scheduled changes of one of an account's subscriptions, or of all of them."""
 
     account_id: int
@@ -149,23 +205,32 @@ class SubscriptionWithdraw(Message, frozen=True, tag="withdraw_change"):
     order: CallOrder = CallOrder()
     kind: ChangeKind | None = None  # None: all but "end"
 
+    rule = Rule(Right.CREDIT, accounts=Accounts.ONE)
+
+    def _change(self) -> Change:
+        return _change_of(self, "withdraw_change")
+
 
 class SubscriptionWithdrawKind(SubscriptionWithdraw, frozen=True, tag="withdraw_kind"):
     """A SubscriptionWithdraw with a kind, under a tag of its own as SubscribeWithTerms."""
 
 
-class SubscriptionList(Message, frozen=True, tag="subscription_list"):
+class SubscriptionList(Call, frozen=True, tag="subscription_list"):
     """Ask for an account's subscriptions."""
 
     account_id: int
 
+    rule = Rule(Right.READ, Right.CREDIT, accounts=Accounts.ONE, for_customers=True)
 
-class SubscriberList(Message, frozen=True, tag="subscriber_list"):
+
+class SubscriberList(Call, frozen=True, tag="subscriber_list"):
     """Ask for a page of a partition's subscriptions, to one plan or to all."""
 
     partition: int
     plan: str = ""
     cursor: int = 0
+
+    rule = Rule(Right.READ)
 
 
 class ScheduledChange(Message, frozen=True):
@@ -209,7 +274,7 @@ class SubscriptionsResult(Message, frozen=True):
     paused: list[SubscriptionInfo] = []  # apart, because an earlier release knows no such state
 
 
-class MigrationStep(Message, frozen=True, tag="migration_step"):
+class MigrationStep(Call, frozen=True, tag="migration_step"):
     """Migrate some of a partition's subscribers to a version of their plan.
 
     The answer is a MigrationResult.
@@ -223,6 +288,12 @@ class MigrationStep(Message, frozen=True, tag="migration_step"):
     cursor: int = 0
     is_preview: bool = False
 
+    rule = Rule(Right.MANAGE)
+
+    def _check_further(self, permissions: Permissions) -> None:
+        if not self.is_preview:
+            check_right(permissions, Right.CREDIT)
+
 
 class MigrationResult(Message, frozen=True):
     """What a migration, or one of its steps, changes."""
@@ -234,10 +305,12 @@ class MigrationResult(Message, frozen=True):
     size: int = 0  # the partition's highest cursor
 
 
-class EntitlementList(Message, frozen=True, tag="entitlement_list"):
+class EntitlementList(Call, frozen=True, tag="entitlement_list"):
     """Ask what an account may use of every feature. The answer is an EntitlementsResult."""
 
     account_id: int
+
+    rule = Rule(Right.READ, accounts=Accounts.ONE, metrics=Metrics.UNCHECKED, for_customers=True)
 
 
 class EntitlementsResult(Message, frozen=True):
@@ -268,7 +341,7 @@ SubscriptionCall = (
 )
 
 
-class StoreSubscriptions(Message, frozen=True, tag="store_subscriptions"):
+class StoreSubscriptions(NodeCall, frozen=True, tag="store_subscriptions"):
     """Pass a call on to the leader of a partition."""
 
     partition: int
@@ -276,3 +349,7 @@ class StoreSubscriptions(Message, frozen=True, tag="store_subscriptions"):
     # The version that a Subscribe or a MigrationStep names, the plan of a WhatIfStep, or the current version.
     plan: PlanRecord | None = None
     audit: AuditEntry | None = None  # is stored with the change, if there is one
+
+
+def _change_of(call: SubscriptionChange, kind: str = "") -> Change:
+    return Change(subject=call.plan, accounts=[call.account_id], kind=kind, order=call.order)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, NodeCall, Rule
 from tallymark_protocol.periods.horizons import Horizons
+from tallymark_protocol.permissions import Right
 
 
 class Hold(Message, frozen=True):
@@ -13,8 +15,10 @@ class Hold(Message, frozen=True):
     cause: str  # with what ends it
 
 
-class RetentionGet(Message, frozen=True, tag="retention_get"):
+class RetentionGet(Call, frozen=True, tag="retention_get"):
     """Ask a gateway how retention stands. The answer is a RetentionInfo."""
+
+    rule = Rule(Right.MANAGE, Right.ADMIN)
 
 
 class RetentionInfo(Message, frozen=True):
@@ -52,7 +56,7 @@ class LoadsCheck(Message, frozen=True, tag="loads_check"):
     versions: list[str]
 
 
-class StoreRetention(Message, frozen=True, tag="store_retention"):
+class StoreRetention(NodeCall, frozen=True, tag="store_retention"):
     """A call about retention for the leader of a partition."""
 
     partition: int

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
-from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.messages.calls import Call, CallOrder, Change, KeyPrefix, Rule
+from tallymark_protocol.permissions import Right
 
 
-class SenderCreate(Message, frozen=True, tag="sender_create"):
+class SenderCreate(Call, frozen=True, tag="sender_create"):
     """Have a metric's usage reported to Stripe, or to an HTTPS address."""
 
     kind: str  # "stripe" or "cloudevents"
@@ -22,19 +23,31 @@ class SenderCreate(Message, frozen=True, tag="sender_create"):
     report_time: str = ""  # which second of an hour reports carry: "start" or "end"; "": as before, or "end"
     in_units: bool = False  # whether Stripe gets decimal values, rather than scaled integers
 
+    rule = Rule(Right.MANAGE)
 
-class SenderList(Message, frozen=True, tag="sender_list"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.SENDERS, self.kind, [self.metric_code], self.account_ids)
+
+
+class SenderList(Call, frozen=True, tag="sender_list"):
     """Ask for all senders, the oldest first."""
 
+    rule = Rule(Right.MANAGE)
 
-class SenderPause(Message, frozen=True, tag="sender_pause"):
+
+class SenderPause(Call, frozen=True, tag="sender_pause"):
     """Have a sender send nothing until it is resumed."""
 
     sender_id: str
     as_of: int = 0
 
+    rule = Rule(Right.MANAGE)
 
-class SenderResume(Message, frozen=True, tag="sender_resume"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.SENDERS, self.sender_id)
+
+
+class SenderResume(Call, frozen=True, tag="sender_resume"):
     """Resume a paused sender, and retry refused accounts."""
 
     sender_id: str
@@ -42,28 +55,45 @@ class SenderResume(Message, frozen=True, tag="sender_resume"):
     as_of: int = 0
     order: CallOrder = CallOrder()
 
+    rule = Rule(Right.MANAGE)
 
-class SenderDelete(Message, frozen=True, tag="sender_delete"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.SENDERS, self.sender_id, order=self.order)
+
+
+class SenderDelete(Call, frozen=True, tag="sender_delete"):
     """Delete a sender. Its report log is kept."""
 
     sender_id: str
     as_of: int = 0
 
+    rule = Rule(Right.MANAGE)
 
-class SenderSettle(Message, frozen=True, tag="sender_settle"):
+    def _change(self) -> Change:
+        return Change(KeyPrefix.SENDERS, self.sender_id)
+
+
+class SenderSettle(Call, frozen=True, tag="sender_settle"):
     """Say what became of a report whose answer was lost for too long; or that the endpoint lacks a report that it had taken."""
 
     sender_id: str
     identifier: str
     is_taken: bool
 
+    rule = Rule(Right.MANAGE)
 
-class SenderCustomers(Message, frozen=True, tag="sender_customers"):
+
+class SenderCustomers(Call, frozen=True, tag="sender_customers"):
     """Set the Stripe customers of accounts. No accounts: ask for the customers of all."""
 
     customers: dict[int, str] = {}  # by account; "": none any more
     as_of: int = 0
     is_followed: bool = False  # whether the follower of Stripe sets them; otherwise somebody loads them
+
+    rule = Rule(Right.MANAGE)
+
+    def _change(self) -> Change | None:
+        return Change(KeyPrefix.SENDER_CUSTOMERS, accounts=[*self.customers]) if self.customers else None
 
 
 class SenderBacklog(Message, frozen=True):

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from tallymark_protocol.messages.audit import AuditEntry
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Accounts, Call, CallOrder, Change, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.corrections import Amendment, CorrectionTerms
 from tallymark_protocol.messages.events import EventRecord
-
-
-class CallOrder(Message, frozen=True):
-    """The position of a call among its client's calls.
-
-    A leader uses it to recognise a retry that a later call has overtaken.
-    """
-
-    client: int = 0  # random
-    sequence: int = 0
+from tallymark_protocol.permissions import (
+    Permissions,
+    Right,
+    check_right,
+    check_shown,
+    check_subject,
+    right_to_store,
+)
 
 
 class EventName(Message, frozen=True):
@@ -27,31 +28,55 @@ class EventName(Message, frozen=True):
     place: tuple[int, int] | None = None
 
 
-class EventFind(Message, frozen=True, tag="event_find"):
-    """Ask for the event that a name stands for. The answer is a VoidResult."""
+class _EventCall(Call, frozen=True):
+    """Base of the calls about one stored event."""
 
     event: EventName
 
+    # `_check_further` checks the account and the metric.
+    rule = Rule(Right.MANAGE, metrics=Metrics.UNCHECKED)
 
-class EventVoid(Message, frozen=True, tag="event_void"):
+    def _check_further(self, permissions: Permissions) -> None:
+        check_subject(permissions, self.event.metric_code, self.event.account_id)
+
+    def _named_metrics(self) -> Sequence[str]:
+        return [self.event.metric_code]
+
+    def _check_accounts(self, permissions: Permissions) -> None:  # noqa: ARG002
+        check_shown(self.event.metric_code)
+
+
+class EventFind(_EventCall, frozen=True, tag="event_find"):
+    """Ask for the event that a name stands for. The answer is a VoidResult."""
+
+    rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.UNCHECKED)
+
+
+class EventVoid(_EventCall, frozen=True, tag="event_void"):
     """Void an event, once; with an amendment, store another event in its place.
 
     The answer is a VoidResult.
     """
 
-    event: EventName
     amendment: Amendment | None = None
     reason: str = ""
     order: CallOrder = CallOrder()
     until: int = 2**63 - 1  # an id stands for no new usage from this offset on
 
+    def _change(self) -> Change:
+        # The leader adds the event's place as the subject.
+        kind, event = "void" if self.amendment is None else "amend", self.event
+        return Change(None, "", [event.metric_code], [event.account_id], kind, self.reason, self.order, event)
 
-class TakeRefund(Message, frozen=True, tag="take_refund"):
+
+class TakeRefund(Call, frozen=True, tag="take_refund"):
     """Void the take whose id is made of a secret (`rules.refunds`). The answer is a TakeRefunded."""
 
     account_id: int
     metric_code: str
     secret: str
+
+    rule = Rule(Right.INGEST, accounts=Accounts.ONE, metrics=Metrics.ONE)
 
 
 class TakeRefunded(Message, frozen=True):
@@ -60,7 +85,7 @@ class TakeRefunded(Message, frozen=True):
     is_found: bool  # whether the take was stored. If not, it won't count later either
 
 
-class StoreVoid(Message, frozen=True, tag="store_void"):
+class StoreVoid(NodeCall, frozen=True, tag="store_void"):
     """Pass a call on to the leader of its account."""
 
     partition: int
@@ -88,7 +113,7 @@ class VoidResult(Message, frozen=True):
     ] = []  # for the gateway: metrics that lack the part for copies, or the audit log's metric
 
 
-class LevelSet(Message, frozen=True, tag="level_set"):
+class LevelSet(Call, frozen=True, tag="level_set"):
     """Set the amount of a metric over time. The answer is a LevelResult."""
 
     account_id: int
@@ -101,8 +126,14 @@ class LevelSet(Message, frozen=True, tag="level_set"):
         False  # `time_ns` is the client's estimate of the present, which may be ahead of the leader's clock
     )
 
+    rule = Rule(Right.INGEST, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE)
 
-class StoreLevel(Message, frozen=True, tag="store_level"):
+    def _check_further(self, permissions: Permissions) -> None:
+        check_right(permissions, Right.READ)  # the answer tells the amount that the account had
+        check_right(permissions, right_to_store(self.metric_code))
+
+
+class StoreLevel(NodeCall, frozen=True, tag="store_level"):
     """Pass a call on to the leader of its account."""
 
     partition: int
@@ -114,6 +145,3 @@ class LevelResult(Message, frozen=True):
     """The change that a level has made."""
 
     change: int
-
-
-SingleChangeCall = EventFind | EventVoid | LevelSet

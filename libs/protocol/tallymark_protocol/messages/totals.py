@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.arithmetic.quotients import held_of
+from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.calls import Accounts, Call, Metrics, NodeCall, QueryCall, Rule
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec
+from tallymark_protocol.permissions import Permissions, Right
 
 # An answer has up to 100,000 rows: the garbage collector would look through them again and again while they
 # are read, and structs that no cycle can go through need none (`gc=False`).
@@ -82,7 +86,7 @@ class Filter(Message, frozen=True):
     values: list[str]
 
 
-class StoreTotals(Message, frozen=True, tag="store_totals"):
+class StoreTotals(NodeCall, frozen=True, tag="store_totals"):
     """Statistics of one account's events of one metric, exactly the events timed in each bucket.
 
     Buckets are sorted and disjoint. `account_id = None` with `top > 0` ranks accounts by their aggregate in
@@ -149,7 +153,7 @@ class TotalsResult(Message, frozen=True):
     grants_from: int | None = 0
 
 
-class StoreRealtime(Message, frozen=True, tag="store_realtime"):
+class StoreRealtime(NodeCall, frozen=True, tag="store_realtime"):
     """The running total of the billing period that contains `at_ns` (None: now)."""
 
     partition: int
@@ -173,7 +177,7 @@ class RealtimeResult(Message, frozen=True):
     loads: list[str] = []  # as in TotalsResult
 
 
-class QueryTotals(Message, frozen=True, tag="query_totals"):
+class QueryTotals(Call, QueryCall, frozen=True, tag="query_totals"):
     """One account's usage of a metric in a period, filtered."""
 
     account_id: int
@@ -189,13 +193,25 @@ class QueryTotals(Message, frozen=True, tag="query_totals"):
     # knows no joins.
     alone: bool | None = None
 
+    rule = Rule(Right.READ, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE, for_customers=True)
 
-class QueryStatement(Message, frozen=True, tag="query_statement"):
+    def _other_rights(self) -> Sequence[Right]:
+        # A correction asks by part where an event has counted.
+        return [Right.MANAGE] if self.by_part else _load_rights(self.metric_code)
+
+
+class QueryStatement(Call, QueryCall, frozen=True, tag="query_statement"):
     """One account's totals in a sealed period. The answer is a StatementResult."""
 
     account_id: int
     metric_code: str
     period: PeriodSpec | Period
+
+    # The scope is that of the QueryTotals in `_check_further`.
+    rule = Rule(Right.READ, Right.MANAGE, accounts=Accounts.UNCHECKED, metrics=Metrics.UNCHECKED)
+
+    def _check_further(self, permissions: Permissions) -> None:
+        QueryTotals(self.account_id, self.metric_code, self.period, by_part=True).check_allowed(permissions)
 
 
 class StatementResult(Message, frozen=True):
@@ -204,15 +220,17 @@ class StatementResult(Message, frozen=True):
     document: dict[str, Any]
 
 
-class QueryRealtime(Message, frozen=True, tag="query_realtime"):
+class QueryRealtime(Call, QueryCall, frozen=True, tag="query_realtime"):
     """One account's running total in the current billing period."""
 
     account_id: int
     metric_code: str
     consistency: Consistency = Consistency.LEADER
 
+    rule = Rule(Right.READ, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE, for_customers=True)
 
-class QueryTop(Message, frozen=True, tag="query_top"):
+
+class QueryTop(Call, QueryCall, frozen=True, tag="query_top"):
     """The accounts with the highest aggregate."""
 
     metric_code: str
@@ -221,8 +239,10 @@ class QueryTop(Message, frozen=True, tag="query_top"):
     filters: list[Filter] = []
     consistency: Consistency = Consistency.LEADER
 
+    rule = Rule(Right.READ, metrics=Metrics.ONE)
 
-class QuerySums(Message, frozen=True, tag="query_sums"):
+
+class QuerySums(Call, QueryCall, frozen=True, tag="query_sums"):
     """The totals of all accounts, added up. Fields as in QueryTotals."""
 
     metric_code: str
@@ -233,8 +253,13 @@ class QuerySums(Message, frozen=True, tag="query_sums"):
     consistency: Consistency = Consistency.LEADER
     zone: str = ""
 
+    rule = Rule(Right.READ, metrics=Metrics.ONE)
 
-class QueryAccounts(Message, frozen=True, tag="query_accounts"):
+    def _other_rights(self) -> Sequence[Right]:
+        return _load_rights(self.metric_code)
+
+
+class QueryAccounts(Call, QueryCall, frozen=True, tag="query_accounts"):
     """The totals of a partition's accounts, page by page, by account number. Fields as in QueryTotals."""
 
     metric_code: str
@@ -246,6 +271,11 @@ class QueryAccounts(Message, frozen=True, tag="query_accounts"):
     group_by: list[str] = []
     consistency: Consistency = Consistency.LEADER
     alone: bool = False
+
+    rule = Rule(Right.READ, metrics=Metrics.ONE)
+
+    def _other_rights(self) -> Sequence[Right]:
+        return _load_rights(self.metric_code)
 
 
 class QueryResult(Message, frozen=True):
@@ -272,3 +302,8 @@ class QueryResult(Message, frozen=True):
     shares: dict[int, list[tuple[int, int]]] | None = None
     total: Stats | None = None
     sealed_ns: int = 0  # as in TotalsResult
+
+
+def _load_rights(code: str) -> Sequence[Right]:
+    """Return the further rights to read a metric: a caller that makes a load sees what it has."""
+    return [Right.MANAGE] if is_part(code) else []

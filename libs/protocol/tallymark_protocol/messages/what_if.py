@@ -8,7 +8,9 @@ from __future__ import annotations
 from typing import Literal
 
 from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.calls import Call, Rule
 from tallymark_protocol.model import Plan
+from tallymark_protocol.permissions import Right
 
 # What a replay couldn't know of an account: "refused": usage that was refused; "cap": what a cap would have
 # done; "months": months that are deleted, or older than the ledger's usage rows; "events": anything, without
@@ -17,7 +19,7 @@ GapKind = Literal["refused", "cap", "months", "events", "window"]
 WhatIfEffect = Literal["worse", "same", "better"]
 
 
-class WhatIfStep(Message, frozen=True, tag="what_if_step"):
+class WhatIfStep(Call, frozen=True, tag="what_if_step"):
     """Replay some of a partition's accounts under a plan, and store nothing. The answer is a WhatIfPage."""
 
     partition: int
@@ -26,6 +28,8 @@ class WhatIfStep(Message, frozen=True, tag="what_if_step"):
     versions: list[int] | None  # only the subscribers of these versions; None: all
     months: int  # whole months of each account before its current month
     cursor: int = 0
+
+    rule = Rule(Right.READ)
 
 
 class ReplayedMonth(Message, frozen=True, array_like=True, gc=False):

@@ -9,26 +9,21 @@ The entry of a grant takes no memory (ADR 53): its event has no id, and is in no
 
 from __future__ import annotations
 
-import functools
 import zlib
-from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final
+from collections.abc import Collection, Mapping
+from typing import Final
 
 import msgspec
 
-from tallymark_protocol import limits, messages
-from tallymark_protocol.errors import NotAllowedError, WireError
-from tallymark_protocol.messages import AuditEntry, Call
-from tallymark_protocol.metric_kinds import MetricKind
+from tallymark_protocol import limits
+from tallymark_protocol.errors import WireError
+from tallymark_protocol.messages import AuditEntry
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.model import AggType, Event, MetricSchema, PeriodType
 
-AUDIT_CODE: Final = MetricKind.PART.code(
-    "audit"
-)  # a part of no metric: no total and no list of events has it
 AUDIT_SCHEMA: Final = MetricSchema(code=AUDIT_CODE, agg_type=AggType.COUNT, period_type=PeriodType.LIFETIME)
 NO_ACCOUNT: Final = limits.ACCOUNT_ID_MAX  # has the entries of no account, and those of erased ones
 OPERATION: Final = b"operation"  # marks the connections over which operations make their steps
-ONLY_THE_CLUSTER: Final = "only the cluster itself may read and write the audit log's events"
 LISTED_MAX: Final = 100  # accounts, and metrics, that a finished entry names
 GRANT: Final = "grant"  # the kind of the entry of a new grant
 UNCOUNTED: Final = 0  # the value of an event that is in no cell
@@ -38,45 +33,6 @@ GRANT_SPREAD_NS: Final = (
 _PIECE_CHARACTERS: Final = limits.PROPERTY_VALUE_BYTES_MAX // 4
 _ERASED: Final = "the cause isn't kept, because the account was erased"
 _decode: Final = msgspec.json.Decoder(AuditEntry).decode
-
-
-def check_unnamed(call: Call) -> None:
-    """Refuse a call that names the metric of the entries, also as a source or in a feature.
-
-    Raises NotAllowedError.
-    """
-    if AUDIT_CODE in _codes_reader(type(call))(call):
-        raise NotAllowedError(ONLY_THE_CLUSTER)
-
-
-@functools.cache  # every read passes here
-def _codes_reader(kind: type) -> Callable[[Any], list[str]]:
-    return next((reader for base, reader in _NAMED.items() if issubclass(kind, base)), _metric_code)
-
-
-def _metric_code(call: Any) -> list[str]:
-    return [getattr(call, "metric_code", "")]
-
-
-def _schema_codes(call: messages.MetricCreate | messages.MetricUpdate) -> list[str]:
-    return [call.schema.code, "" if call.schema.source is None else call.schema.source.metric]
-
-
-def _draw_codes(call: messages.FeatureCreate | messages.FeatureUpdate) -> list[str]:
-    return [draw.metric for draw in call.feature.draws]
-
-
-# The metrics that a call names elsewhere than in `metric_code`.
-_NAMED: Final[dict[type, Callable[[Any], list[str]]]] = {
-    messages.MetricCreate: _schema_codes,
-    messages.MetricUpdate: _schema_codes,
-    messages.MetricDelete: lambda call: [call.code],
-    messages.FeatureCreate: _draw_codes,
-    messages.FeatureUpdate: _draw_codes,
-    messages.EventFind: lambda call: [call.event.metric_code],
-    messages.EventVoid: lambda call: [call.event.metric_code],
-    messages.CorrectionPreview: lambda call: [call.terms.metric_code],
-}
 
 
 def finished(entry: AuditEntry, now_ns: int, error: WireError | None = None) -> AuditEntry:

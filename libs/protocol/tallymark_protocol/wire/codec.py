@@ -6,6 +6,8 @@ This module maps msgspec's errors: any bytes from a peer either decode to the ex
 
 from __future__ import annotations
 
+from functools import reduce
+from operator import or_
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -17,14 +19,14 @@ from tallymark_protocol.errors import (
     WireError,
     error_from_wire,
 )
-from tallymark_protocol.messages import Appended, Call, Receipt
+from tallymark_protocol.messages import CALLS, Appended, Call, Receipt
 
 T = TypeVar("T")
 
 encode: Final = msgspec.msgpack.Encoder().encode
 """Encode a message (or any value that msgspec knows): `encode(message) -> bytes`."""
 
-_call_decoder: Final[msgspec.msgpack.Decoder[Call]] = msgspec.msgpack.Decoder(Call)
+_call_decoder: Final[msgspec.msgpack.Decoder[Call]] = msgspec.msgpack.Decoder(reduce(or_, CALLS))
 _receipt_decode: Final = msgspec.msgpack.Decoder(Receipt).decode
 _appended_decode: Final = msgspec.msgpack.Decoder(Appended).decode
 _decoders: dict[Any, Any] = {}
@@ -51,7 +53,7 @@ def decode(kind: type[T], body: bytes | bytearray | memoryview) -> T:
 
 
 def decode_call(body: bytes) -> Call:
-    """Decode the body of a CALL frame: one struct of the union `Call`. Raises RemoteProtocolError."""
+    """Decode the body of a CALL frame: one of `CALLS`. Raises RemoteProtocolError."""
     try:
         call: Call = _call_decoder.decode(body)
     except _DECODE_ERRORS as error:

@@ -55,13 +55,13 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.messages import Call, ClusterRecover, FrameType, TakeWithdraw
+from tallymark_protocol.messages import Call, ClusterRecover, FrameType, KeyPrefix, TakeWithdraw
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
-from tallymark_protocol.rules.access import (
+from tallymark_protocol.permissions import (
     EVERYTHING,
+    ONLY_TOTALS,
     Permissions,
     Right,
-    check,
     check_accounts,
     check_metrics,
     check_right,
@@ -80,8 +80,8 @@ from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 
-ACCESS: Final = b"access/"
-KEYS: Final = ACCESS + b"key/"
+ACCESS: Final = KeyPrefix.ACCESS.value
+KEYS: Final = KeyPrefix.KEYS.value
 SECRETS: Final = ACCESS + b"secrets"
 REQUIRED: Final = ACCESS + b"required"
 OUTDATED: Final = ACCESS + b"outdated"
@@ -416,7 +416,7 @@ class Access:
         """
         permissions = self.permissions(caller)
         if kind != FrameType.CALL and permissions.is_customer:
-            raise NotAllowedError("a customer token reads its account's totals, and nothing else")
+            raise NotAllowedError(ONLY_TOTALS)
         if kind in {FrameType.INGEST, FrameType.TAKE}:
             check_right(permissions, Right.INGEST, Right.CREDIT, Right.MANAGE)
 
@@ -427,7 +427,7 @@ class Access:
 
 def check_call(permissions: Permissions, call: Call) -> None:
     """Refuse a call that the permissions don't cover. Raises NotAllowedError."""
-    check(permissions, call)
+    call.check_allowed(permissions)
     if isinstance(call, TakeWithdraw) and permissions is not EVERYTHING:
         _check_chunk(permissions, call.chunk)
 
@@ -482,7 +482,7 @@ OPEN: Final = Guard()
 def _check_look_up(permissions: Permissions, body: bytes) -> None:
     """Refuse a question for ids whose events the caller may neither read nor store nor correct."""
     if permissions.is_customer:
-        raise NotAllowedError("a customer token reads its account's totals, and nothing else")
+        raise NotAllowedError(ONLY_TOTALS)
     check_right(permissions, Right.INGEST, Right.READ, Right.MANAGE)
     data, columns = _placed(body)
     codes = metric_codes(data, columns)

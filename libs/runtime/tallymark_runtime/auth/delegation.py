@@ -15,7 +15,7 @@ from typing import Final
 from tallymark_protocol.chunks.events import Body, seal
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages import Call, FrameType, Message, MetricList, QueryBills
-from tallymark_protocol.rules.access import EVERYTHING, Permissions, Right
+from tallymark_protocol.permissions import EVERYTHING, Permissions, Right
 from tallymark_runtime.auth.access import allows_without_parsing, check_call, check_events
 
 _permissions: Final = ContextVar("permissions", default=EVERYTHING)

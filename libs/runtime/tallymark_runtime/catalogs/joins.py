@@ -14,13 +14,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from tallymark_protocol.messages import KeyPrefix
 from tallymark_protocol.rules.joins import JoinRecord, Joins
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, KeyValue
 
 JOINS: Final = b"joins/"
-JOINS_VERSION: Final = JOINS + b"version"
+JOINS_VERSION: Final = KeyPrefix.JOINS_VERSION.value
 EARLIER_JOINS: Final = b"earlier_joins/"
 JOINING: Final = b"joining"
 

@@ -17,8 +17,8 @@ import msgspec
 
 from tallymark_protocol.messages import AuditEntry, OperationRequest
 from tallymark_protocol.metric_kinds import MetricKind
+from tallymark_protocol.permissions import EVERYTHING, Permissions, Right
 from tallymark_protocol.rules import audit
-from tallymark_protocol.rules.access import EVERYTHING, Permissions, Right
 from tallymark_runtime.cluster.catalog import Catalog, readable
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put
 

@@ -7,12 +7,13 @@ from typing import Final
 
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import NotFoundError
+from tallymark_protocol.messages import KeyPrefix
 from tallymark_protocol.model import Plan
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, KeyValue, absent, unchanged
 
-PLANS: Final = b"plans/"
+PLANS: Final = KeyPrefix.PLANS.value
 # Every change of a plan writes this key; no plan has an empty code. Its value is `PlanVersions.floor`.
 PLANS_VERSION: Final = PLANS + b"/version"
 

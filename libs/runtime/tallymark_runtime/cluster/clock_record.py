@@ -11,11 +11,12 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import KeyPrefix
 from tallymark_runtime.cluster.records import CLUSTER, decode_value
 from tallymark_runtime.coordinator import Coordinator, Put, absent
 from tallymark_runtime.system.clock import Clock, TestClock
 
-TEST_CLOCK: Final = b"test_clock"
+TEST_CLOCK: Final = KeyPrefix.TEST_CLOCK.value
 ONE_PROCESS: Final = "data with a test clock is served only by `tallymark dev` in one process"
 _LIVE_KEY: Final = re.compile(r"\s*[a-z]+_live_")
 

@@ -28,19 +28,20 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import FeatureRecord, decode_feature
 from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, UnavailableError
+from tallymark_protocol.messages import KeyPrefix
 from tallymark_protocol.model import EventSource
 from tallymark_protocol.values.partitions import Move
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, absent
 
 S = TypeVar("S", bound=msgspec.Struct)
 
-METRICS = b"metrics/"
-SENDERS = b"senders/"  # the alerts role has the records
+METRICS = KeyPrefix.METRICS.value
+SENDERS = KeyPrefix.SENDERS.value  # the alerts role has the records
 UNITS = b"units/"
 SOURCES = b"sources/"
 FORMER_SOURCES = b"former_sources/"
-FEATURES = b"features/"
-LOADS = b"loads/"
+FEATURES = KeyPrefix.FEATURES.value
+LOADS = KeyPrefix.LOADS.value
 LEADERS = b"leaders/"
 NODES = b"nodes/"
 CLUSTER = b"cluster"

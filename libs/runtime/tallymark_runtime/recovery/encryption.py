@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import KeyPrefix
 from tallymark_runtime.auth.access import SECRETS
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import KeyValue
@@ -23,7 +24,7 @@ from tallymark_runtime.coordinator import KeyValue
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-WEBHOOKS: Final = b"webhooks/"
+WEBHOOKS: Final = KeyPrefix.WEBHOOKS.value
 SENDER_STATES: Final = b"sender_states/"
 _WITH_SECRETS: Final = (WEBHOOKS, SENDERS, SECRETS)
 # All keys that say something about webhooks, such as how many there are, begin like this.

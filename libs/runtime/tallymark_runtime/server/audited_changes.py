@@ -15,18 +15,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_protocol import messages
-from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.messages import AuditEntry, Call
+from tallymark_protocol.messages import AuditEntry, Call, Change, KeyPrefix
+from tallymark_protocol.permissions import EVERYTHING, Permissions
 from tallymark_protocol.rules import audit
-from tallymark_protocol.rules.access import EVERYTHING, Permissions
 from tallymark_protocol.wire.codec import encode
-from tallymark_runtime.auth.access import ACCESS, KEYS, Access, Caller, KeyRecord
-from tallymark_runtime.catalogs.joins import JOINS_VERSION
+from tallymark_runtime.auth.access import KEYS, Access, Caller, KeyRecord
 from tallymark_runtime.catalogs.operations import OperationRecord, put_record, record_key
-from tallymark_runtime.catalogs.plans import PLANS
-from tallymark_runtime.cluster.clock_record import TEST_CLOCK
-from tallymark_runtime.cluster.records import FEATURES, LOADS, METRICS, decode_value
+from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, Get, Operation, Put, TxnResult
 from tallymark_runtime.coordinator.proxy import ForwardingCoordinator
 from tallymark_runtime.server.connection import ServerConnection
@@ -40,20 +35,13 @@ class Actor(NamedTuple):
     permissions: Permissions
     is_operation: bool = False  # whether the call is a step of an operation, which has its own entry
 
-    def entry(
-        self,
-        name: str,
-        kind: str,
-        now_ns: int,
-        *,
-        accounts: Sequence[int] = (),
-        metrics: Sequence[str] = (),
-        subject: str = "",
-        reason: str = "",
-    ) -> AuditEntry:
+    def entry(self, name: str, change: Change, now_ns: int) -> AuditEntry:
         """Return the entry for a change that this actor asks for now."""
         is_bound = self.permissions.accounts is not None
-        return AuditEntry(name, kind, now_ns, 0, self.key, is_bound, [*accounts], [*metrics], subject, reason)
+        accounts, metrics = [*change.accounts], [*change.metrics]
+        return AuditEntry(
+            name, change.kind, now_ns, 0, self.key, is_bound, accounts, metrics, change.subject, change.reason
+        )
 
 
 def actor_of(access: Access | None, connection: ServerConnection) -> Actor:
@@ -81,70 +69,6 @@ def name_of(kind: str, identity: object) -> str:
     return f"{kind}-{hashlib.blake2b(encode(identity), digest_size=8).hexdigest()}"
 
 
-class _Change(NamedTuple):
-    """What a call changes."""
-
-    prefix: bytes  # of the keys
-    subject: str = ""
-    metrics: Sequence[str] = ()
-    accounts: Sequence[int] = ()
-    kind: str = ""  # "": the call's tag
-
-
-def _change_of(call: Call, access: Access | None) -> _Change | None:
-    """Return what a call changes; None for a call that needs no entry."""
-    match call:
-        case messages.MetricCreate() | messages.MetricUpdate():
-            return _Change(METRICS, metrics=[call.schema.code])
-        case messages.MetricDelete():
-            return _Change(METRICS, metrics=[call.code])
-        case messages.FeatureCreate() | messages.FeatureUpdate():
-            return _Change(FEATURES, call.feature.code, [grants_metric(call.feature.code)])
-        case messages.FeatureDelete():
-            return _Change(FEATURES, call.code, [grants_metric(call.code)])
-        case messages.PlanCreate() | messages.PlanUpdate():
-            return _Change(PLANS, call.plan.code)
-        case messages.PlanDelete():
-            return _Change(PLANS, call.code)
-        case messages.LoadApply() | messages.LoadRevert() | messages.LoadDiscard():
-            return _Change(LOADS, call.name, [call.metric_code])
-        case messages.AccountJoin():
-            return _Change(JOINS_VERSION, accounts=[call.account_id, call.into_id], kind="join")
-        case messages.AccountSeparate():
-            return _Change(JOINS_VERSION, accounts=[call.account_id], kind="separate")
-        case messages.KeyCreate() | messages.KeyRevoke():
-            known = () if access is None else access.catalog.by_digest.values()
-            return _Change(
-                KEYS, call.name, accounts=[n for key in known if key.name == call.name for n in key.accounts]
-            )
-        case messages.KeyRequire():
-            return _Change(ACCESS, "required" if call.required else "not required")
-        case messages.KeyRenewTokens():
-            return _Change(ACCESS)
-        case messages.WebhookCreate():
-            return _Change(b"webhooks/", metrics=call.metric_codes, accounts=call.account_ids)
-        case messages.WebhookDelete():
-            return _Change(b"webhooks/", call.webhook_id)
-        case messages.SenderCreate():
-            return _Change(b"senders/", call.kind, [call.metric_code], call.account_ids)
-        case messages.SenderPause() | messages.SenderResume() | messages.SenderDelete():
-            return _Change(b"senders/", call.sender_id)
-        case messages.SenderCustomers() if call.customers:
-            return _Change(b"sender_customers/", accounts=list(call.customers))
-        case messages.ClockAdvance():
-            return _Change(TEST_CLOCK)
-    return None
-
-
-_WITH_ORDER: Final = (
-    messages.KeyRenewTokens,
-    messages.SenderResume,
-    messages.LoadApply,
-    messages.LoadRevert,
-    messages.ClockAdvance,
-)
-
-
 class _Pending:
     """The entry that the running call's first change stores."""
 
@@ -168,30 +92,33 @@ class AuditedCoordinator(ForwardingCoordinator):
     @contextlib.contextmanager
     def auditing(self, connection: ServerConnection, call: Call) -> Iterator[None]:
         """Record the change that a block makes for a call."""
-        change = _change_of(call, self._access)
-        if change is None or (actor := actor_of(self._access, connection)).is_operation:
+        change = call.audited_change()
+        if (
+            change is None
+            or change.prefix is None
+            or (actor := actor_of(self._access, connection)).is_operation
+        ):
             yield
             return
-        kind, now_ns = change.kind or str(call.__struct_config__.tag), self._clock.now_ns()
-        # The retry of any other call finds its change made.
-        order = call.order if isinstance(call, _WITH_ORDER) else None
-        entry = actor.entry(
-            name_of(kind, [actor.key, order])
-            if order is not None and order.client
-            else new_name(kind, self._rng),
-            kind,
-            now_ns,
-            accounts=change.accounts,
-            metrics=change.metrics,
-            subject=change.subject,
-        )
-        pending = _Pending(change.prefix, entry)
+        if change.prefix is KeyPrefix.KEYS and self._access is not None:
+            named = (key for key in self._access.catalog.by_digest.values() if key.name == change.subject)
+            accounts = [account for key in named for account in key.accounts]
+        else:
+            accounts = [*change.accounts]
+        name = self._entry_name(change, actor)
+        entry = actor.entry(name, change._replace(accounts=accounts), self._clock.now_ns())
+        pending = _Pending(change.prefix.value, entry)
         token = _pending.set(pending)
         try:
             yield
         finally:
             pending.entry = None  # tasks that the call has started keep its context
             _pending.reset(token)
+
+    def _entry_name(self, change: Change, actor: Actor) -> str:
+        if change.order is not None and change.order.client:
+            return name_of(change.kind, [actor.key, change.order])
+        return new_name(change.kind, self._rng)  # the retry of such a call finds its change made
 
     async def earlier_entry(self) -> AuditEntry | None:
         """Return the entry that an earlier attempt at the running call has stored with its change, if any."""

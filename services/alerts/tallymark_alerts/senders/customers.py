@@ -16,13 +16,13 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError, UnavailableError
-from tallymark_protocol.messages import CustomersResult, SenderCustomers
+from tallymark_protocol.messages import CustomersResult, KeyPrefix, SenderCustomers
 from tallymark_runtime.catalogs.reloaded_customers import reloaded_in, reloaded_key
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.late_changes import check_unchanged
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, as_read
 
-CUSTOMERS: Final = b"sender_customers/"
+CUSTOMERS: Final = KeyPrefix.SENDER_CUSTOMERS.value
 SHELVES: Final = 64  # records
 _ATTEMPTS_MAX: Final = 16  # attempts at a change with which other changes interfere
 

@@ -31,6 +31,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.messages import KeyPrefix
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
@@ -40,7 +41,7 @@ _log = logging.getLogger(__name__)
 S = TypeVar("S", bound=msgspec.Struct)
 Place = tuple[int, int]  # partition and position: an alert's name in the store
 
-WEBHOOKS: Final = b"webhooks/"
+WEBHOOKS: Final = KeyPrefix.WEBHOOKS.value
 TOTAL: Final = b"webhook_total"
 INSTANCES: Final = b"webhook_instances/"
 OWNERS: Final = b"webhook_owners/"

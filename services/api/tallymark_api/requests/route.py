@@ -19,7 +19,7 @@ from tallymark_api.otlp.duplicates import Connection
 from tallymark_api.otlp.state import OtlpMemory
 from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_documents.json_size import json_values
-from tallymark_protocol.rules.access import EVERYTHING, Permissions, Right
+from tallymark_protocol.permissions import EVERYTHING, Permissions, Right
 from tallymark_runtime.admission.callers import OPEN_CALLERS, CallerId
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from tallymark_api.server.permissions import check_rights, read_and_check, witho
 from tallymark_api.server.validation import CheckedRoute
 from tallymark_documents.problems import ProblemError, problem, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
-from tallymark_protocol.rules.access import EVERYTHING, Permissions
+from tallymark_protocol.permissions import EVERYTHING, Permissions
 from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.fair_semaphore import FairSemaphore

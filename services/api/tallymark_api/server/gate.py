@@ -28,7 +28,7 @@ from tallymark_documents.problems import Problem, ProblemError, problem, problem
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.errors import NotFoundError, TallymarkError
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_protocol.rules.access import Permissions, Right
+from tallymark_protocol.permissions import Permissions, Right
 from tallymark_protocol.values.keys import KEY_PREFIX
 from tallymark_runtime.http.request import Request
 

@@ -14,7 +14,7 @@ import msgspec
 from tallymark_api.requests.route import ApiContext, Call, Need, Permit
 from tallymark_documents.problems import Problem, ProblemError, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
-from tallymark_protocol.rules.access import (
+from tallymark_protocol.permissions import (
     EVERYTHING,
     Permissions,
     Right,

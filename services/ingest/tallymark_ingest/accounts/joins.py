@@ -48,8 +48,8 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.account_months import base_of
 from tallymark_protocol.periods.boundaries import month_of
+from tallymark_protocol.permissions import EVERYTHING, Permissions, covers_feature
 from tallymark_protocol.rules import joins
-from tallymark_protocol.rules.access import EVERYTHING, Permissions, covers_feature
 from tallymark_protocol.rules.joins import Bounds, JoinRecord, Joins
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.catalogs.erasures import erased_error, erasure_key

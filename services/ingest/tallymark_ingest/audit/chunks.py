@@ -24,7 +24,7 @@ from tallymark_protocol.definitions.features import UNLIMITED, Terms, terms_of
 from tallymark_protocol.definitions.loads import is_part, part_prefix
 from tallymark_protocol.definitions.voids import AMENDED, PLACE, REASON
 from tallymark_protocol.errors import Reason, RemoteProtocolError, TallymarkError, UnavailableError
-from tallymark_protocol.messages import AuditEntry, EventOutcome, FrameType, Receipt
+from tallymark_protocol.messages import AuditEntry, Change, EventOutcome, FrameType, Receipt
 from tallymark_protocol.metric_kinds import INTERNAL_PREFIX, MetricKind, kind_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.rules import audit
@@ -186,9 +186,7 @@ class _Receiver:
             name = name_of(kind, [change.account, uid, change.id]) if change.id else ""
         name = name or f"{kind}-{self._producer:016x}-{self._sequence}-{change.position}"
         reason = change.properties.get(REASON, "")
-        return self._actor.entry(
-            name, kind, now_ns, accounts=[change.account], metrics=metrics, subject=subject, reason=reason
-        )
+        return self._actor.entry(name, Change(None, subject, metrics, [change.account], kind, reason), now_ns)
 
     async def _metric(self, code: str) -> tuple[int, int]:
         if code not in self._metrics:

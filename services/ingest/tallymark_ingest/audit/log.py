@@ -37,11 +37,12 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.permissions import Right, hide_others
 from tallymark_protocol.rules import audit
-from tallymark_protocol.rules.access import Right, hide_others
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.catalogs.erasures import erasure_key
 from tallymark_runtime.catalogs.operations import ALL_FEATURES, KEPT_RECORDS, OperationCatalog, record_key
@@ -135,7 +136,7 @@ class AuditLog:
 
     async def open(self) -> int:
         """Create the metric of the entries unless it exists, and return a revision of the coordinator that has it."""
-        key = metric_key(audit.AUDIT_CODE)
+        key = metric_key(AUDIT_CODE)
         while not self._revision:
             item = await self._coordinator.get(key)
             if item is None:
@@ -169,7 +170,7 @@ class AuditLog:
             return GrantsRecord(self._clock.now_ns(), set())
         append_ns, stored = found.events[0].append_time_ns, set[str]()
         times = append_ns, append_ns + audit.GRANT_SPREAD_NS
-        question = StoreEvents(partition, None, audit.AUDIT_CODE, *times, offset, _WINDOW_EVENTS)
+        question = StoreEvents(partition, None, AUDIT_CODE, *times, offset, _WINDOW_EVENTS)
         while page := await self._ask_events(question):
             stored.update(entry.name for entry in _entries_in(page.events))
             if page.next_offset is None:
@@ -198,7 +199,7 @@ class AuditLog:
         for distance_ns in (0, ahead_ns):
             times = max(entry.requested_ns - distance_ns, 0), entry.requested_ns + distance_ns + 1
             around = await self._ask_events(
-                StoreEvents(partition, account, audit.AUDIT_CODE, *times, grant.offset, _WINDOW_EVENTS)
+                StoreEvents(partition, account, AUDIT_CODE, *times, grant.offset, _WINDOW_EVENTS)
             )
             for one in _entries_in(around.events if around else ()):
                 if one.name == entry.name or (one.metrics, one.subject) == (entry.metrics, entry.subject):
@@ -296,7 +297,7 @@ class AuditLog:
                 for one in self._catalog.records.values()
                 if one.request is None and not one.is_repeat
             )
-            if self._revision or await self._coordinator.get(metric_key(audit.AUDIT_CODE)) is not None:
+            if self._revision or await self._coordinator.get(metric_key(AUDIT_CODE)) is not None:
                 start_ns = await self._read_back(
                     call, take, lambda since_ns: sum(one.requested_ns >= since_ns for one in found.values())
                 )
@@ -365,7 +366,7 @@ class AuditLog:
             accounts = dict.fromkeys((account, audit.NO_ACCOUNT))
             return _Search([(partition_of(one, self.partition_count), one) for one in accounts])
         partition = partition_of(account, self.partition_count)
-        question = StoreTotals(partition, audit.AUDIT_CODE, account, [(0, TIME_END_NS)])
+        question = StoreTotals(partition, AUDIT_CODE, account, [(0, TIME_END_NS)])
         found: TotalsResult = await self._accounts.ask_leader(partition, question, TotalsResult)
         stats = found.rows[0].stats
         end_ns = 0 if stats.last_event_at is None else stats.last_event_at + limits.TIME_FUTURE_NS_MAX + 1
@@ -374,7 +375,7 @@ class AuditLog:
     async def _read(
         self, where: tuple[int, int | None], start_ns: int, end_ns: int, from_offset: int
     ) -> EventsResult:
-        question = StoreEvents(*where, audit.AUDIT_CODE, start_ns, end_ns, from_offset, _WINDOW_EVENTS)
+        question = StoreEvents(*where, AUDIT_CODE, start_ns, end_ns, from_offset, _WINDOW_EVENTS)
         try:
             found: EventsResult = await self._accounts.ask_leader(question.partition, question, EventsResult)
         except InvalidRequestError as error:

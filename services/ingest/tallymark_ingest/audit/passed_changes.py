@@ -5,80 +5,36 @@ All attempts at a call get an entry of the same name.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from tallymark_ingest.audit.log import AuditLog
-from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages import (
-    AdjustmentSettle,
     AdjustmentsPage,
     AuditEntry,
     BillingResult,
-    BillingSet,
     Call,
-    CapSet,
     CapsResult,
-    CorrectionApply,
     CorrectionEffect,
-    CorrectionRevert,
-    EventVoid,
     Message,
-    SubscriptionChange,
     SubscriptionsResult,
 )
 from tallymark_runtime.server.audited_changes import Actor, name_of
 
 A = TypeVar("A", bound=Message)
 
-_KINDS: Final = {
-    "subscribe_with_terms": "subscribe",
-    "withdraw_kind": "withdraw_change",
-}  # of entries, by tag
-
 
 def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
     """Return the entry that a call gets if it changes something; None for a call that gets none."""
-
-    def entry(
-        kind: str,
-        identity: object,
-        account: int | None,
-        metrics: Sequence[str],
-        subject: str,
-        reason: str = "",
-    ) -> AuditEntry:
-        name = name_of(kind, [account, metrics, identity])
-        accounts = [] if account is None else [account]
-        return actor.entry(
-            name, kind, now_ns, accounts=accounts, metrics=metrics, subject=subject, reason=reason
-        )
-
-    if actor.is_operation:
+    change = call.audited_change()
+    if change is None or change.prefix is not None or actor.is_operation:
         return None
-    if isinstance(call, BillingSet | SubscriptionChange | CapSet | EventVoid):
-        identity = call.order if call.order.client else [now_ns, call]
-        if isinstance(call, BillingSet):
-            return entry("billing_set", identity, call.account_id, [], f"day {call.day} in {call.zone}")
-        if isinstance(call, CapSet):
-            kind = "cap_remove" if call.cap is None else "cap_set"
-            subject = f"{call.code}, temporary" if call.cap is None and call.expires_ns else call.code
-            subject += ", by the customer" if call.by_customer else ""
-            return entry(kind, identity, call.account_id, [grants_metric(call.feature)], subject)
-        if isinstance(call, EventVoid):  # the leader adds the event's place as the subject
-            kind, event = "void" if call.amendment is None else "amend", call.event
-            return entry(kind, [identity, event], event.account_id, [event.metric_code], "", call.reason)
-        tag = str(call.__struct_config__.tag)
-        return entry(_KINDS.get(tag, tag), identity, call.account_id, [], call.plan)
-    # Released SDKs run these steps of operations themselves.
-    if isinstance(call, AdjustmentSettle):
-        subject = f"{call.settlement.way.replace('_', ' ')} {call.settlement.reference}"
-        return entry("settle", subject, call.account_id, [call.metric_code], subject)
-    if isinstance(call, CorrectionApply | CorrectionRevert) and not call.is_dry_run:
-        terms = call.terms
-        kind, reason = ("correct", terms.reason) if isinstance(call, CorrectionApply) else ("revert", "")
-        return entry(kind, terms.name, terms.choice.account_id, [terms.metric_code], terms.name, reason)
-    return None
+    identity = change.identity
+    if change.order is not None:
+        attempts = change.order if change.order.client else [now_ns, call]
+        identity = attempts if identity is None else [attempts, identity]
+    account = next(iter(change.accounts), None)
+    return actor.entry(name_of(change.kind, [account, change.metrics, identity]), change, now_ns)
 
 
 async def pass_with_entry(

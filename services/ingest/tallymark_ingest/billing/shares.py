@@ -48,7 +48,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.rules.access import Permissions, covers_feature
+from tallymark_protocol.permissions import Permissions, covers_feature
 from tallymark_protocol.rules.shares import highest_rate, share_size, usable_until_ns
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.auth.delegation import with_right_to_read

@@ -34,7 +34,7 @@ from tallymark_protocol.messages import (
     KeyToken,
     TokenResult,
 )
-from tallymark_protocol.rules.access import Permissions, Right
+from tallymark_protocol.permissions import Permissions, Right
 from tallymark_protocol.values.account_names import account_of
 from tallymark_protocol.values.keys import SECRET_BYTES, TokenClaims, sign
 from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, KeyRecord, Required, TokenSecrets

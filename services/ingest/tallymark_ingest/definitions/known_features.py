@@ -12,7 +12,7 @@ from tallymark_ingest.definitions.metrics import MetricsAdmin
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
 from tallymark_protocol.model import Draw, Feature, MetricSchema
-from tallymark_protocol.rules.access import Permissions, check_metrics
+from tallymark_protocol.permissions import Permissions, check_metrics
 from tallymark_protocol.rules.model_calls import quote
 
 _KNOWN_S: Final = 1.0  # for which definitions are believed that another gateway may have changed

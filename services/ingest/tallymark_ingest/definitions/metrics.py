@@ -45,7 +45,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import EventSource, MetricSchema
 from tallymark_protocol.periods.zones import data_version
-from tallymark_protocol.rules.access import check_source, check_types, near_hint
+from tallymark_protocol.permissions import check_source, check_types, near_hint
 from tallymark_runtime.catalogs.zones import raise_version
 from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.late_changes import check_found, created_anew

@@ -13,7 +13,7 @@ import msgspec
 from tallymark import AsyncClient, Event, internal
 from tallymark_ingest.history.single_changes import SingleChanges
 from tallymark_protocol.messages import EventName, EventVoid, TakeRefund, VoidRequest
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.rules.refunds import REASON, refundable_id
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.auth.delegation import on_behalf_of

@@ -46,7 +46,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.horizons import NO_HORIZONS, Horizons
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.rules.retention import Retention, due_horizons, horizons_by_age, longest
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.catalogs.operations import OperationCatalog

@@ -27,7 +27,7 @@ from tallymark_protocol.periods.account_months import NO_BILLINGS, is_monthly
 from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, Period
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import to_spec
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.cluster.records import metric_key, metric_of

@@ -24,8 +24,7 @@ from tallymark_protocol.messages import (
     VoidResult,
     VoidsOpen,
 )
-from tallymark_protocol.metric_kinds import is_internal
-from tallymark_protocol.rules.audit import AUDIT_CODE
+from tallymark_protocol.metric_kinds import AUDIT_CODE, is_internal
 from tallymark_protocol.rules.corrections import check_reason
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.server.audited_changes import Actor
@@ -35,7 +34,7 @@ _ATTEMPTS_MAX: Final = 4  # at an event whose metrics can't take copies yet
 
 
 class SingleChanges:
-    """Answers each `SingleChangeCall`.
+    """Finds, voids and amends single events, and sets levels.
 
     Args:
         clock: stamps entries of the audit log.

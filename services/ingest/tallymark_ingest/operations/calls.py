@@ -26,6 +26,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.messages import (
     AuditEntry,
     BackfillRequest,
+    Change,
     CorrectionsPage,
     CorrectRequest,
     EraseRequest,
@@ -41,7 +42,6 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.metric_kinds import OF_FEATURES, kind_of
 from tallymark_protocol.rules import audit
-from tallymark_protocol.rules.access import check
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.catalogs.joins import join_key, join_records
 from tallymark_runtime.catalogs.operations import (
@@ -107,7 +107,7 @@ class OperationCalls:
         Raises:
             TallymarkError: the request is refused, or the operation has failed.
         """
-        check(actor.permissions, call)
+        call.check_allowed(actor.permissions)
         request, name = call.request, call.name
         if not _NAME.fullmatch(name) or isinstance(request, EraseRequest):
             raise InvalidRequestError(
@@ -184,15 +184,7 @@ class OperationCalls:
             item := await self._coordinator.get(join_key(accounts[0]))
         ):
             accounts = [*accounts, *(record.into_id for record in join_records([item]).values())]
-        return actor.entry(
-            name,
-            kind,
-            self._clock.now_ns(),
-            accounts=accounts,
-            metrics=metrics,
-            subject=subject,
-            reason=reason,
-        )
+        return actor.entry(name, Change(None, subject, metrics, accounts, kind, reason), self._clock.now_ns())
 
     async def erasure(self, name: str, account: int, actor: Actor) -> list[Put]:
         """Return the changes that submit the operation of an erasure, for the transaction that requests the erasure.
@@ -202,7 +194,7 @@ class OperationCalls:
                 could be neither ended nor undone.
         """
         await self._wait_for(lambda one: one.entry.kind in WITH_HALF_STATES and account in one.entry.accounts)
-        entry = actor.entry(name, "erase", self._clock.now_ns(), accounts=[account])
+        entry = actor.entry(name, Change(accounts=[account], kind="erase"), self._clock.now_ns())
         if (
             sum(isinstance(one.request, EraseRequest) for one in self._catalog.records.values())
             >= _ERASURES_MAX

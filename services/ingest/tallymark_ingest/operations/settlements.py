@@ -9,7 +9,7 @@ from tallymark import internal
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
 from tallymark_protocol.errors import NotFoundError
 from tallymark_protocol.messages import AdjustmentSettle, AdjustmentsPage, SettleRequest
-from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_runtime.auth.delegation import on_behalf_of
 
 _AT_ONCE: Final = 1_000

@@ -26,7 +26,7 @@ from tallymark_protocol.periods.bill_periods import named_month
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec, resolve
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import OWN_KINDS, to_spec
-from tallymark_protocol.rules.access import EVERYTHING, Permissions
+from tallymark_protocol.permissions import EVERYTHING, ONLY_NODES, Permissions
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import is_empty
 from tallymark_protocol.values.identifiers import check_account_id
@@ -67,7 +67,7 @@ class BillCalls:
         if isinstance(call, QueryBills):
             return await self.bills(call, permissions)
         if not is_node and (isinstance(call, ClosingStep) or call.operation):
-            raise NotAllowedError("only nodes of the cluster may make this call")
+            raise NotAllowedError(ONLY_NODES)
         if isinstance(call, ClosingStep):
             return await self._closing.step(call)
         await self._review(call)

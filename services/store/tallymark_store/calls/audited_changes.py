@@ -13,6 +13,7 @@ import msgspec
 
 from tallymark_protocol.errors import InvalidRequestError, Reason, outcome_text
 from tallymark_protocol.messages import AuditEntry
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.rules import audit
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine.own_appends import OwnEvents
@@ -34,7 +35,7 @@ from tallymark_store.wal import RecordKind
 def entry_offset(partition: Partition, entry: AuditEntry | None) -> int:
     """Return the offset at which an earlier attempt at a call has stored its entry; -1 for none."""
     schemas = partition.judged.schemas
-    slot = schemas.slot_of(audit.AUDIT_CODE)
+    slot = schemas.slot_of(AUDIT_CODE)
     if entry is not None and slot >= 0:
         with suppress(IdFileError):  # the next append deals with the damage
             ids = RememberedIds(partition, partition.index)
@@ -57,7 +58,7 @@ class AuditedChanges:
         Raises:
             UnavailableError, BackpressureError: as for an append.
         """
-        store, code = self._store, audit.AUDIT_CODE
+        store, code = self._store, AUDIT_CODE
         if entry is None or partition.fold.schemas.slot_of(code) >= 0:
             return entry
         record = store.catalog.get(code) or await store.catalog.fetch(code)

@@ -27,9 +27,9 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.periods.account_months import base_of, is_monthly
 from tallymark_protocol.periods.boundaries import current_period, period_of
-from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.switch import Archiving

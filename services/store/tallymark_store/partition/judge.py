@@ -44,7 +44,7 @@ from tallymark_protocol.chunks.payload import (
 from tallymark_protocol.chunks.single_events import metric_numbers, sent_times
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import Appended, ChunkOutcome
-from tallymark_protocol.rules.audit import AUDIT_CODE
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_store.fold.metrics.schemas import PayloadMetrics
 from tallymark_store.partition import (
     atomic_chunks,

@@ -18,8 +18,7 @@ from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import C_EVENTS
 from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers
 from tallymark_protocol.definitions.loads import MARK_DIGITS, part_prefix
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
-from tallymark_protocol.rules.audit import AUDIT_CODE
+from tallymark_protocol.metric_kinds import AUDIT_CODE, MetricKind, kind_of
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold, SchemaTable
 from tallymark_store.partition.prepared import Bytes, Ints

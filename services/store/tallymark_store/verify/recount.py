@@ -21,8 +21,9 @@ import pyarrow.compute as pc
 
 from tallymark_core.layouts import Cell, Counters, Metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.model import AggType
-from tallymark_protocol.rules.audit import AUDIT_CODE, UNCOUNTED
+from tallymark_protocol.rules.audit import UNCOUNTED
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.corrections import NO_OFFSETS, are_among
 from tallymark_store.fold.erased_accounts import Erased

@@ -15,7 +15,8 @@ import pytest
 
 from tallymark_core.layouts import Cell
 from tallymark_protocol.definitions.metrics import make_record, update_record
-from tallymark_protocol.rules.audit import AUDIT_CODE, AUDIT_SCHEMA, UNCOUNTED
+from tallymark_protocol.metric_kinds import AUDIT_CODE
+from tallymark_protocol.rules.audit import AUDIT_SCHEMA, UNCOUNTED
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import retention

@@ -33,7 +33,7 @@ from tallymark_api.requests.route import (
 )
 from tallymark_api.routes.metering.metrics import created, delete_metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_runtime.auth.delegation import with_right_to_read
 
 _RECURRING: Final = frozenset({AggType.SUM, AggType.COUNT_UNIQUE, AggType.TIME_AVERAGE})  # in Lago as well

@@ -31,7 +31,7 @@ from tallymark_protocol.arithmetic.quotients import quotient
 from tallymark_protocol.periods.boundaries import ALL_TIME, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS, transitions
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 _ASKED_AT_ONCE: Final = 16
 _GROUP: Final = re.compile(r"(?:filter_by_)?group\[(.+)\]")

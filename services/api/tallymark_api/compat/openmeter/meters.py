@@ -27,7 +27,7 @@ from tallymark_api.compat.backfills import DECIMALS, fill, source_of, with_histo
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
 from tallymark_api.routes.metering.metrics import created, delete_metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_runtime.auth.delegation import with_right_to_read
 
 _LONG_AGO: Final = "1970-01-01T00:00:00Z"  # nobody notes when a metric was made

@@ -24,7 +24,7 @@ from tallymark_protocol.limits import QUERY_ROWS_MAX
 from tallymark_protocol.periods.boundaries import MINUTE_NS, day_of, hour_of, month_of
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable, transitions
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.scale import in_units
 
 SUBJECTS_MAX: Final = 1_000  # asked one by one

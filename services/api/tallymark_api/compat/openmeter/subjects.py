@@ -13,7 +13,7 @@ from tallymark import InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import values
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 
 class Subject(msgspec.Struct, frozen=True, rename="camel", kw_only=True):

@@ -24,7 +24,7 @@ from tallymark_api.requests.route import (
 from tallymark_documents import values
 from tallymark_documents.keys import KeyOut, KeysOut, TokenOut, key_out
 from tallymark_protocol.limits import TOKEN_SECONDS_MAX
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 RightName = Literal["ingest", "read", "manage", "credit", "admin"]
 

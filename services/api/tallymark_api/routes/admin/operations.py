@@ -16,7 +16,7 @@ from tallymark_documents import values
 from tallymark_documents.operations import OperationOut, operation_out
 from tallymark_protocol.limits import AUDIT_PAGE_MAX
 from tallymark_protocol.messages import AuditList, AuditPage
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 
 class OperationParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

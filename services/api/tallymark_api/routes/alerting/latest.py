@@ -19,7 +19,7 @@ from tallymark_documents.alerts import alert_out
 from tallymark_documents.events import event_out
 from tallymark_documents.usage import AlertOut, EventOut
 from tallymark_protocol.limits import LATEST_EVENTS_MAX, LATEST_REACH
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 
 class LatestParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

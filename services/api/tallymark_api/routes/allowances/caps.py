@@ -20,7 +20,7 @@ from tallymark_documents.fields.kinds import Timestamp
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import CAP_VALUES_LISTED_MAX
-from tallymark_protocol.rules.access import Right, check_sets_caps, covers_feature
+from tallymark_protocol.permissions import Right, check_sets_caps, covers_feature
 
 _BY_CUSTOMER = Meta(
     description="The customer's own cap, which holds besides all others. With a customer token: always."

@@ -34,7 +34,7 @@ from tallymark_protocol.metric_kinds import PLANS_CODE
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.instants import SECOND_NS, instant_of_argument, rfc3339
 from tallymark_protocol.periods.zones import transitions
-from tallymark_protocol.rules.access import Right, covers_feature, hide_others
+from tallymark_protocol.permissions import Right, covers_feature, hide_others
 
 T = TypeVar("T")
 

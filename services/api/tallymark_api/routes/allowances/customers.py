@@ -19,7 +19,7 @@ from tallymark_documents.fields.kinds import Timestamp
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import CUSTOMERS_PAGE_MAX
 from tallymark_protocol.periods.instants import from_ns
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_protocol.rules.customers import ORDERS, REFUSAL_DAYS
 
 # An account's running month and the month before it end within so long of now.

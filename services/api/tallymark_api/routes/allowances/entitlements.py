@@ -11,7 +11,7 @@ from tallymark_api.routes.allowances.grants import grants_of_call
 from tallymark_api.routes.allowances.subscriptions import AccountParams
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
-from tallymark_protocol.rules.access import Right, covers_feature
+from tallymark_protocol.permissions import Right, covers_feature
 
 
 class EntitlementDocuments(msgspec.Struct, frozen=True):

@@ -11,13 +11,11 @@ from tallymark import AlreadyExistsError, Feature, InvalidRequestError, MetricSc
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
 from tallymark_documents.features import FeatureDocument, feature_document, feature_of, unit_of
-from tallymark_documents.plans import (
-    Decimals,
-)
+from tallymark_documents.plans import Decimals
 from tallymark_protocol.definitions.features import amount_decimals, grants_metric
 from tallymark_protocol.errors import NotFoundError
 from tallymark_protocol.limits import FEATURE_DRAWS_MAX, FEATURES_MAX
-from tallymark_protocol.rules.access import Right, covers_feature
+from tallymark_protocol.permissions import Right, covers_feature
 
 
 class FeatureDocuments(msgspec.Struct, frozen=True):

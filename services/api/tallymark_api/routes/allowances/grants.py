@@ -20,7 +20,7 @@ from tallymark_documents.plans import LIMIT, MAX_OVERAGE
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.model import Every, Limit
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.identifiers import decode_event_id, event_ids_named
 
 

@@ -15,7 +15,7 @@ from tallymark_documents.amounts import UnitName
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import VALUE_MAX
 from tallymark_protocol.messages import ModelQuoteGet
-from tallymark_protocol.rules.access import Right, check_metrics
+from tallymark_protocol.permissions import Right, check_metrics
 from tallymark_protocol.rules.model_calls import KINDS
 
 

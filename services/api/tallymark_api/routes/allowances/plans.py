@@ -20,7 +20,7 @@ from tallymark_documents.plans import (
     with_cap_names,
 )
 from tallymark_documents.what_if import WhatIfDocument, what_if_document
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 
 class PlanDocuments(msgspec.Struct, frozen=True):

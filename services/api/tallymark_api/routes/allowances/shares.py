@@ -16,7 +16,7 @@ from tallymark_documents import values
 from tallymark_documents.usage import Account
 from tallymark_protocol.limits import SHARES_CHECKED_MAX, VALUE_MAX
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 
 class NewShare(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -24,7 +24,7 @@ from tallymark_documents.plans import (
 from tallymark_documents.usage import Account
 from tallymark_protocol.messages import AfterTrial, ChangeKind, FirstMonth
 from tallymark_protocol.model import Term
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 _WHEN = "`now`, `term_end`, `month_end`, or an instant in RFC 3339."
 

@@ -20,7 +20,7 @@ from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.errors import NotFoundError
 from tallymark_protocol.limits import RESERVED_SECONDS_MAX
 from tallymark_protocol.periods.instants import to_ns
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 _VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
 

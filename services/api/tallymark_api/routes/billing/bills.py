@@ -20,7 +20,7 @@ from tallymark_documents.bills import BillDocument, bill_document
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_documents.usage import Account
 from tallymark_protocol.messages import QueryBills
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 _PAGE_MAX: Final = 1_000
 

@@ -25,7 +25,7 @@ from tallymark_documents.fields.kinds import Interval
 from tallymark_documents.periods import PeriodParams
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import CorrectionTerms
-from tallymark_protocol.rules.access import Right, check_subject
+from tallymark_protocol.permissions import Right, check_subject
 
 _TIMEOUT: Final = limits.CALL_SECONDS
 

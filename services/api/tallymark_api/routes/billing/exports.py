@@ -18,7 +18,7 @@ from tallymark_documents import exports
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_documents.plan_exports import PlanRows
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 _CSV = "text/csv; charset=utf-8"
 

@@ -15,7 +15,7 @@ from tallymark_documents import values
 from tallymark_documents.corrections import ExplanationOut, VoidedOut, explanation_out, voided_out
 from tallymark_documents.periods import PeriodParams
 from tallymark_protocol.errors import ErrorCode, NotFoundError
-from tallymark_protocol.rules.access import Right, covers_feature
+from tallymark_protocol.permissions import Right, covers_feature
 
 
 class EventToVoid(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -16,7 +16,7 @@ from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.accounts import BillingDocument, billing_document
 from tallymark_documents.usage import Account, Accounts, NamedAccount
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.name_search import name_test
 
 

@@ -16,7 +16,7 @@ from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import values
 from tallymark_documents.periods import BOUND, RangeParams, period_of
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.name_search import name_test
 
 ACCOUNTS_MAX: Final = 100_000  # with usage in one of the ranges

@@ -22,7 +22,7 @@ from tallymark_documents.usage import Events
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 CURSOR = Meta(description="The cursor from the previous page.")
 

@@ -44,7 +44,7 @@ from tallymark_framing.turns import Turns, in_steps
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_protocol.rules.access import EVERYTHING, Right, ingest_refusals, rights_to_store
+from tallymark_protocol.permissions import EVERYTHING, Right, ingest_refusals, rights_to_store
 
 _ABSENT: Final = values.ABSENT
 _COUNT: Final = AggType.COUNT  # looking up a member of an enum is slow

@@ -21,7 +21,7 @@ from tallymark_api.uploads.worker_pool import FileReader
 from tallymark_documents.problems import ProblemError
 from tallymark_files.ingestion.load_codes import LoadCodes
 from tallymark_protocol.definitions.loads import FILE_MARK, MARK_DIGITS
-from tallymark_protocol.rules.access import Right, rights_to_store
+from tallymark_protocol.permissions import Right, rights_to_store
 
 
 class ReadFile(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ from tallymark_documents import values
 from tallymark_documents.accounts import JoinOut, join_out
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.rules.access import Right, covers_feature
+from tallymark_protocol.permissions import Right, covers_feature
 
 
 class NewJoin(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -12,7 +12,7 @@ from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route
 from tallymark_documents import values
 from tallymark_documents.usage import Account
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 
 class Level(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

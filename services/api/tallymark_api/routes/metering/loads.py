@@ -14,7 +14,7 @@ from tallymark_documents.loads import LoadOut, load_out
 from tallymark_protocol.definitions.loads import MARK_DIGITS
 from tallymark_protocol.messages import LoadsRequest
 from tallymark_protocol.periods.instants import rfc3339
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 
 class NewLoad(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

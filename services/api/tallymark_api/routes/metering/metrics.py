@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tallymark import (
-    AlreadyExistsError,
-    InvalidRequestError,
-    MetricSchema,
-)
+from tallymark import AlreadyExistsError, InvalidRequestError, MetricSchema
 from tallymark_api import limits
 from tallymark_api.requests.route import (
     Answer,
@@ -22,7 +18,7 @@ from tallymark_api.requests.route import (
 )
 from tallymark_documents.metrics import document_of, schema_of
 from tallymark_documents.usage import Metric, Metrics
-from tallymark_protocol.rules.access import Right, check_source
+from tallymark_protocol.permissions import Right, check_source
 from tallymark_runtime.auth.delegation import with_right_to_read
 
 

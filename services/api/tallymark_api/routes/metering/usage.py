@@ -21,7 +21,7 @@ from tallymark_documents.totals import usage_document, usage_row
 from tallymark_documents.usage import Usage
 from tallymark_documents.values import shown_group
 from tallymark_protocol.periods.instants import from_ns
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 
 _AHEAD: Final = dt.timedelta(days=3)  # no event is timed so far ahead, by the clocks of any time zone
 _CURRENT: Final = period_of(PeriodParams())

@@ -17,7 +17,7 @@ from tallymark_documents import values
 from tallymark_documents.problems import RefusedEvent, problem, refused_event
 from tallymark_documents.usage import NewEvent
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.permissions import Right
 from tallymark_runtime.auth.delegation import with_right_to_read
 
 _AT_ONCE: Final = 8  # amounts whose levels are being set

@@ -38,6 +38,7 @@ from tallymark_protocol.messages import (
     StoreVoid,
     VoidResult,
 )
+from tallymark_protocol.metric_kinds import AUDIT_CODE
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules import audit
 from tallymark_protocol.rules.corrections import sealed_change_error, sealed_error
@@ -278,8 +279,8 @@ class Void:
         subtracted = [event, *plan.subtracted]
         parts = [self._part_for_copies(one.metric_code) for one in subtracted]
         unopened = [one.metric_code for one, part in zip(subtracted, parts, strict=True) if not part]
-        if entry is not None and self._store.catalog.get(audit.AUDIT_CODE) is None:
-            unopened.append(audit.AUDIT_CODE)
+        if entry is not None and self._store.catalog.get(AUDIT_CODE) is None:
+            unopened.append(AUDIT_CODE)
         if unopened:
             return VoidResult(unopened=unopened)
         # A void at the same time has other copies under these ids: the judge stores its events or these.

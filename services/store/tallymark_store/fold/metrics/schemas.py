@@ -42,12 +42,11 @@ from tallymark_protocol.chunks import payload
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.definitions.metrics import MetricRecord, Part, check_thresholds_update
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.metric_kinds import AUDIT_CODE, MetricKind, kind_of
 from tallymark_protocol.model import AlertThreshold, MetricSchema, PeriodType
 from tallymark_protocol.periods.account_months import AccountMonths, is_monthly
 from tallymark_protocol.periods.boundaries import day_starts, period_starts
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
-from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_protocol.rules.joins import is_joinable
 from tallymark_store.fold.metrics.clock_changes import combined_boundaries
 from tallymark_store.fold.metrics.parts import for_account
