@@ -32,7 +32,9 @@ _OK: Final = 200
 
 
 class MeteringMiddleware:
-    """Counts each HTTP request before the application gets it, and responds with 429 if the account has too little left.
+    """Counts each HTTP request before the application gets it.
+
+    Responds with 429 if the account has too little left.
 
     The client needs no `connect`. When the ASGI server shuts down, the middleware stores the client's events
     and releases its shares. Errors of `take` and `track`, such as `OutboxFullError`, fail the request, so no

@@ -189,7 +189,9 @@ class AsyncClient(
         seconds: float = 900.0,
         timeout: float = 5.0,
     ) -> T:
-        """Return a copy of a client of OpenAI or Anthropic whose calls are limited and billed: `client.meter(OpenAI(), "ai")`.
+        """Return a copy of a client of OpenAI or Anthropic whose calls are limited and billed.
+
+        For example: `client.meter(OpenAI(), "ai")`.
 
         Each call reserves what it can cost for the account of `billed_to`, and then settles the provider's
         count. Before the model is called, it raises `LimitReachedError` if too little is left,
@@ -278,7 +280,7 @@ class AsyncClient(
     async def _disconnect(
         self, timeout: float = CLOSE_SECONDS, *, is_closing: bool = False, is_last: bool = False
     ) -> int:
-        """Finish the client's work on its loop, and return how many entries of its queue aren't known to be stored.
+        """Finish the client's work on its loop. Return how many queued entries aren't known to be stored.
 
         Args:
             timeout: in seconds.

@@ -1,4 +1,6 @@
-"""How the programs that host a client fork, exit, cancel and run threads: uWSGI, gevent, Celery, `multiprocessing`, uvicorn and anyio.
+"""How the programs that host a client fork, exit, cancel and run threads.
+
+These hosts are uWSGI, gevent, Celery, `multiprocessing`, uvicorn and anyio.
 
 The SDK imports none of them. A host that runs the process has imported its own modules already.
 """
@@ -210,7 +212,7 @@ def after_fork(reset: Callable[[], None]) -> None:
 
 
 def notice_fork() -> None:
-    """Call the functions of `after_fork` if the process is a child that Python wasn't told about, as under uWSGI."""
+    """Call the functions of `after_fork` in a child that Python wasn't told about, as under uWSGI."""
     if not _process.is_own[0]:
         with _process.noticing:
             if not _process.is_own[0]:

@@ -1,4 +1,4 @@
-"""What the ASGI and the WSGI middleware share: their options, what a request costs, and the response to a refusal."""
+"""What the ASGI and WSGI middleware have in common: options, a request's cost, and a refusal's response."""
 
 from __future__ import annotations
 

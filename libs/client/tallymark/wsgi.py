@@ -24,7 +24,9 @@ _OK: Final = 200
 
 
 class MeteringMiddleware:
-    """Counts each request before the application gets it, and responds with 429 if the account has too little left.
+    """Counts each request before the application gets it.
+
+    Responds with 429 if the account has too little left.
 
     The arguments and the rules are those of `tallymark.asgi.MeteringMiddleware`, but `client` is a `Client`,
     and `account` gets a request's WSGI environment. The handshake of a WebSocket is a request like any other.
@@ -95,7 +97,7 @@ class MeteringMiddleware:
 
 
 class _ChargedResponse:
-    """An application's response, which tells the request's charge its status before the server sends anything.
+    """An application's response, which tells the request's charge its status before anything is sent.
 
     Until its first piece, an application may still fail, or replace its status.
     """

@@ -64,7 +64,8 @@ class AlertLog:
             records = self.partitions[partition]
             position = len(records)
             record = m.AlertRecord(
-                f"{partition}-{position}", account, metric, "free", 100, 0, PERIOD_END, wide(100), wide(1), wide(1),
+                f"{partition}-{position}", account, metric, "free", 100, 0, PERIOD_END,
+                wide(100), wide(1), wide(1),
                 10**18, position, partition, position,
             )  # fmt: skip
             records.append(record)

@@ -108,7 +108,9 @@ async def test_without_entering(client, log):
 
 
 async def test_polled_without_entering(client, log, instance):
-    """A subscription begins during short waits, too; a refusal is raised once, and the next call begins anew."""
+    """A subscription begins during short waits, too; a refusal is raised once, and the next call begins
+    anew.
+    """
     sub = client.alerts.subscribe()
     instance.script.append(WireError(int(ErrorCode.INVALID_ARGUMENT), False, "no such thing"))
 
@@ -129,7 +131,9 @@ async def test_polled_without_entering(client, log, instance):
 
 
 async def test_resumed_from_offsets_that_went_through_json(client, log):
-    """After a restart from saved offsets, the alert that was being handled comes again, and all others once."""
+    """After a restart from saved offsets, the alert that was being handled comes again, and all others
+    once.
+    """
     log.add(*range(10))
     async with client.alerts.subscribe(since={}) as sub:
         assert await take(sub, 4) == [0, 1, 2, 3]
@@ -236,7 +240,9 @@ async def test_reading_stops_while_nobody_takes(client, log, instance):
 
 
 async def test_long_polls_that_end_without_a_match_go_on_from_where_they_came(client, log, instance):
-    """After a long poll without a match the cursor is past the other alerts, also while the consumer waits."""
+    """After a long poll without a match the cursor is past the other alerts, also while the consumer
+    waits.
+    """
     async with client.alerts.subscribe(account_ids=[1]) as sub:
         waiting = asyncio.create_task(sub.next())
         log.add(9, 9, 9)
@@ -413,7 +419,9 @@ async def test_closing_the_client_ends_a_subscription_that_begins(client, gatewa
 
 
 async def test_closing_ends_an_iteration_that_begins(client, instance, monkeypatch):
-    """Closing a subscription ends its iteration at once, even before its position is known; then it is empty."""
+    """Closing a subscription ends its iteration at once, even before its position is known; then it is
+    empty.
+    """
     questions = []
     monkeypatch.setattr(instance, "call", lambda *question: questions.append(question))
     sub = client.alerts.subscribe()

@@ -275,7 +275,9 @@ def in_child(work) -> None:
 @pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_threads_of_a_forked_child(client, gateway):
-    """The threads of a forked child may begin at the same time, as the workers of a preloaded web server do."""
+    """The threads of a forked child may begin at the same time, as the workers of a preloaded web server
+    do.
+    """
     client.ingest(Event(1, "m"))
 
     def work():

@@ -1,4 +1,6 @@
-"""Subscriptions and webhooks of the blocking client: from any thread, interruptible, closable from another."""
+"""Subscriptions and webhooks of the blocking client: from any thread, interruptible, closable from
+another.
+"""
 
 import asyncio
 import os
@@ -207,7 +209,9 @@ def test_threads_have_subscriptions_of_their_own(client, served):
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_fork(client, served):
-    """After a fork the child's copy of a subscription is refused, its client works, and the parent's goes on."""
+    """After a fork the child's copy of a subscription is refused, its client works, and the parent's goes
+    on.
+    """
     served.add(1)
     with client.alerts.subscribe(since={}) as sub:
         assert sub.next(timeout=5).account_id == 1

@@ -62,7 +62,9 @@ def test_the_cursor_passes_what_does_not_match():
 
 
 def test_what_does_not_fit_is_read_again():
-    """The buffer never exceeds its size; after a drop the feed asks for alerts again when half of it is free."""
+    """The buffer never exceeds its size; after a drop the feed asks for alerts again when half of it is
+    free.
+    """
     log = AlertLog(1)
     log.add(*range(20))
     feed = Feed(4, {})

@@ -1,4 +1,6 @@
-"""Loads: which version the calls of a client mean, and what they do where others change the load meanwhile."""
+"""Loads: which version the calls of a client mean, and what they do where others change the load
+meanwhile.
+"""
 
 import pytest
 from fake_gateway import FakeGateway

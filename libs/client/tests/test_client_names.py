@@ -1,4 +1,6 @@
-"""Accounts by name: each name is asked for once, and a home that doesn't answer holds up its own events only."""
+"""Accounts by name: each name is asked for once, and a home that doesn't answer holds up its own events
+only.
+"""
 
 import asyncio
 import random

@@ -445,7 +445,9 @@ async def test_the_end_of_a_connection_refuses_no_call(client, gateway, last_wor
 
 @pytest.mark.parametrize("consistency", ["leader", "stale", "quorum"])
 async def test_consistency_travels_and_the_answer_says_how_far_it_is_behind(client, gateway, consistency):
-    """Every query carries its consistency; `lag` and `silence_ms` are in every answer that has these fields."""
+    """Every query carries its consistency; `lag` and `silence_ms` are in every answer that has these
+    fields.
+    """
     facts = {"as_of": {1: 7}, "lag": {1: 3}, "silence_ms": {1: -1}}
     gateway.answers[m.QueryTotals] = m.QueryResult([], 0, 1, **facts)
     gateway.answers[m.QueryRealtime] = gateway.answers[m.QueryTop] = gateway.answers[m.QueryTotals]

@@ -29,7 +29,8 @@ async def client(instance):
 
 
 INFO = m.WebhookInfo(
-    "w1", "https://example.com/a", [1], ["m"], "note", 5_000, pending=2, dead=3, paused="why", last_error="500",
+    "w1", "https://example.com/a", [1], ["m"], "note", 5_000, pending=2, dead=3, paused="why",
+    last_error="500",
     owner="a1",
 )  # fmt: skip
 

@@ -44,7 +44,9 @@ def identities(gateway):
 
 
 async def test_span_of_unresolved_sequences_is_bounded(client, gateway):
-    """While one chunk is unresolved, only so many sequences follow it; the next ones have another identity."""
+    """While one chunk is unresolved, only so many sequences follow it; the next ones have another
+    identity.
+    """
     gateway.script.append(fake.hold)
     first = asyncio.create_task(client.ingest(Event(1, "m")))
     await until(lambda: gateway.held)
@@ -320,7 +322,9 @@ async def test_child_connects_anew(client, gateway):
 
 
 async def test_a_child_goes_on_with_a_call_of_its_parent(client, gateway):
-    """An exception from before a fork resumes its chunks in the child, also if the child gives up in between."""
+    """An exception from before a fork resumes its chunks in the child, also if the child gives up in
+    between.
+    """
     gateway.script += [fake.silent_after, fake.silent]
     with pytest.raises(UnavailableError) as caught:
         await client.ingest_columns("m", account_ids=[1, 2], timeout=0.02)
@@ -381,7 +385,9 @@ def links(ping_after_s, silence_max_s):
 
 
 async def test_silent_gateway_is_left(gateway, monkeypatch):
-    """If a gateway owes an answer and doesn't answer pings, the client reconnects and sends the chunk again."""
+    """If a gateway owes an answer and doesn't answer pings, the client reconnects and sends the chunk
+    again.
+    """
     monkeypatch.setattr(gateways, "LINK_OPTIONS", links(0.001, 0.02))
     async with AsyncClient([gateway.address], timeout=5) as client:
         gateway.script.append(fake.hang)

@@ -1,4 +1,6 @@
-"""The types of the blocking client, which `make check` looks at: mypy refuses an ignored error that is none."""
+"""The types of the blocking client, which `make check` looks at: mypy refuses an ignored error that is
+none.
+"""
 
 from collections.abc import Iterator
 from typing import assert_type

@@ -86,6 +86,6 @@ async def open_link(
 
 
 def _reason(error: Exception) -> str:
-    """Say why a connection couldn't be made. asyncio names each address of a host, over several lines of text."""
+    """Say why a connection failed. asyncio's own text names each address of a host, over several lines."""
     numbers = dict.fromkeys(re.findall(r"\[Errno (\d+)\] Connect call failed", str(error)))
     return " or ".join(os.strerror(int(number)).lower() for number in numbers) or str(error)

@@ -211,7 +211,7 @@ class FramedProtocol(Endpoint):
             self.on_received(frames)
 
     def answer_now(self, call: Call) -> Message | None:  # noqa: ARG002
-        """Answer a call of another role of this process at once, if this end serves any; None: the call has to be sent."""
+        """Answer a call from another role of this process at once; None: the call has to be sent."""
         return None
 
     def take_now(self, request: AppendRequest) -> bool:  # noqa: ARG002

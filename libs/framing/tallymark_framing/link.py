@@ -227,7 +227,7 @@ class Link(FramedProtocol):
     # ------------------------------------------------------------ requests
 
     def has_room(self, size: int) -> bool:
-        """Whether a request of `size` bytes fits the bounds of what is in flight; a single request always does."""
+        """Whether a request of `size` bytes fits the limits in flight. A single request always does."""
         options = self._options
         return not self.pending or (
             len(self.pending) < options.requests_max
@@ -282,7 +282,7 @@ class Link(FramedProtocol):
             self._schedule_sweep(min(deadline, now + self._options.ping_after_s))
 
     def ask_now(self, call: Call) -> Message | None:
-        """Return the answer of a server in this process to a call that waits for nothing; None: send the call.
+        """Return an in-process server's answer to a call that waits for nothing; None: send the call.
 
         Raises:
             TallymarkError: what the server answers.
@@ -307,7 +307,7 @@ class Link(FramedProtocol):
         self.flush()
 
     def _write_early(self, size: int, *parts: BodyPiece) -> None:
-        """Write a request, of `size` bytes in all, without waiting for the loop's next round, where that pays.
+        """Write a request of `size` bytes in all before the loop's next iteration, where that pays.
 
         A lone caller's request waits for no other. Where several callers send at once, the first request
         would go alone each time, so a request goes alone only while requests have been coming one by one.
@@ -430,7 +430,7 @@ class Link(FramedProtocol):
         self.pending.clear()
 
     def _unanswered(self, fault: TallymarkError) -> UnavailableError:
-        """Make the error for a request that was under way when the connection ended: it may have taken effect.
+        """Make the error for a request in flight when the connection ended: it may have taken effect.
 
         The fault that ended the connection was no answer to that request, so the error's code must not look
         like one.

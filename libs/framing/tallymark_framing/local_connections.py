@@ -51,7 +51,7 @@ def withdraw(loop: asyncio.AbstractEventLoop, address: str) -> None:
 
 
 def connect(loop: asyncio.AbstractEventLoop, address: str, client: asyncio.Protocol) -> bool:
-    """Connect a client's end to the server on `address`; return False if no server of this loop listens there."""
+    """Connect a client's end to the server on `address`. Return False if none of this loop listens there."""
     accept = _servers.get(loop, {}).get(address)
     if accept is None:
         return False
@@ -124,7 +124,11 @@ class LocalTransport(asyncio.Transport):
         """Return how many bytes the peer has not read."""
         return len(self.peer._incoming)
 
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:  # noqa: ARG002
+    def set_write_buffer_limits(
+        self,
+        high: int | None = None,
+        low: int | None = None,  # noqa: ARG002
+    ) -> None:
         """Set the number of unread bytes above which the protocol pauses; it goes on at a quarter."""
         self._high_bytes = _WRITE_HIGH_BYTES if high is None else high
 

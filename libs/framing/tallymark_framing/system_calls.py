@@ -37,7 +37,7 @@ boot_ns: Final[Callable[[], int]] = (
 """Returns the nanoseconds since some start, time asleep included."""
 
 FSYNC_IS_DURABLE: Final = _FULL_SYNC is None
-"""False on macOS, where `fsync` and its relatives leave the bytes in the drive's cache: see fsync(2) there."""
+"""False on macOS, where `fsync` and its relatives leave the bytes in the drive's cache: see fsync(2)."""
 
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 _MADV_WIPEONFORK: Final = 18  # of Linux; the module `mmap` doesn't name it
@@ -80,7 +80,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def page_wiped_on_fork() -> mmap.mmap | None:
-    """Return a page of memory that the child of a fork gets zeroed; None where the system has no such pages."""
+    """Return a page of memory that the child of a fork gets zeroed; None if the system has no such pages."""
     if IS_LINUX:
         page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
         with contextlib.suppress(OSError):

@@ -15,7 +15,7 @@ _ITEMS: Final = 128  # items between two clock checks
 
 
 class Turns:
-    """Yields to the event loop periodically rather than at every step, because yielding costs more than a short step."""
+    """Yields to the event loop periodically, because yielding at every step costs more than a short step."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -46,7 +46,7 @@ class Turn:
         self._late: list[Callable[[], None]] = []
 
     def defer(self, callback: Callable[[], None]) -> None:
-        """Call `callback` at the turn's end, before anything is flushed; outside of a turn, in the loop's next round."""
+        """Call `callback` at the turn's end, before any flush; outside a turn, in the next iteration."""
         if self.depth:
             self._late.append(callback)
         elif (loop := self._loop()) is not None:
@@ -81,7 +81,7 @@ class Turn:
             self.polling.turn_ended()
 
     def flush(self) -> None:
-        """Hand over now what was written in this turn: whoever waits for it need not wait for the rest of the turn."""
+        """Flush this turn's writes now, so that their readers needn't wait for the rest of the turn."""
         for connection in self.dirty:
             connection.flush()
         self.dirty.clear()

@@ -1,4 +1,6 @@
-"""The client's end of a connection, without a socket: a server's `Connection` reads its writes and answers."""
+"""The client's end of a connection, without a socket: a server's `Connection` reads its writes and
+answers.
+"""
 
 from __future__ import annotations
 

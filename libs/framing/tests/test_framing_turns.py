@@ -1,4 +1,6 @@
-"""Long work in steps: its results are those of the same work at once, and others have their turn meanwhile."""
+"""Long work in steps: its results are those of the same work at once, and others have their turn
+meanwhile.
+"""
 
 import asyncio
 import itertools

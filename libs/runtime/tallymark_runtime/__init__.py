@@ -1,1 +1,1 @@
-"""Infrastructure shared by all server roles: networking, authentication, the coordinator, disks, object stores and telemetry."""
+"""Infrastructure of all roles: networking, keys, the coordinator, disks, object stores and telemetry."""

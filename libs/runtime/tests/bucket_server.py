@@ -139,7 +139,8 @@ def _common(server: BucketServer, request: Request) -> _Answer:
         server.uploads[upload] = {}
         return (
             200,
-            f"<InitiateMultipartUploadResult><UploadId>{upload}</UploadId></InitiateMultipartUploadResult>".encode(),
+            f"<InitiateMultipartUploadResult><UploadId>{upload}</UploadId>"
+            "</InitiateMultipartUploadResult>".encode(),
         )
     if "uploadId" in options:
         upload = options["uploadId"]
@@ -207,7 +208,8 @@ def _listed(server: BucketServer, prefix: str, *, is_azure: bool) -> bytes:
     sizes = {escape(key): len(server.objects[key]) for key in inside}
     if is_azure:
         blobs = [
-            f"<Blob><Name>{key}</Name><Properties><Last-Modified>{formatdate(0, usegmt=True)}</Last-Modified><Etag>e</Etag>"
+            f"<Blob><Name>{key}</Name><Properties>"
+            f"<Last-Modified>{formatdate(0, usegmt=True)}</Last-Modified><Etag>e</Etag>"
             f"<Content-Length>{size}</Content-Length><Content-Type>x</Content-Type></Properties></Blob>"
             for key, size in sizes.items()
         ]
@@ -216,7 +218,8 @@ def _listed(server: BucketServer, prefix: str, *, is_azure: bool) -> bytes:
             f"<EnumerationResults><Blobs>{''.join(blobs)}</Blobs><NextMarker/></EnumerationResults>".encode()
         )
     entries = [
-        f"<Contents><Key>{key}</Key><LastModified>1970-01-01T00:00:00Z</LastModified><ETag>e</ETag><Size>{size}</Size></Contents>"
+        f"<Contents><Key>{key}</Key><LastModified>1970-01-01T00:00:00Z</LastModified>"
+        f"<ETag>e</ETag><Size>{size}</Size></Contents>"
         for key, size in sizes.items()
     ]
     entries += [f"<CommonPrefixes><Prefix>{escape(folder)}</Prefix></CommonPrefixes>" for folder in folders]

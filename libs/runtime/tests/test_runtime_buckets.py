@@ -359,7 +359,8 @@ def test_a_folder_can_have_the_authorities_certificates(tmp_path: Path) -> None:
 
 GOOGLE_FILE = {
     "type": "external_account",
-    "audience": "//iam.googleapis.com/projects/1/locations/global/workloadIdentityPools/pool/providers/provider",
+    "audience": "//iam.googleapis.com/projects/1/locations/global"
+    "/workloadIdentityPools/pool/providers/provider",
     "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
     "token_url": "http://127.0.0.1:1/token",
     "credential_source": {"file": "/nowhere"},

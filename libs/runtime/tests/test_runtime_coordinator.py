@@ -112,7 +112,9 @@ async def coordinator(request, tmp_path):
 
 @pytest.fixture(params=["memory", "file", "remote"])
 async def subject(request, tmp_path):
-    """Return a coordinator with a movable clock and a short history. etcd has its own tests of these cases."""
+    """Return a coordinator with a movable clock and a short history. etcd has its own tests of these
+    cases.
+    """
     async with make(request.param, tmp_path / "coordinator") as made:
         yield made
 

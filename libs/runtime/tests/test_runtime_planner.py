@@ -295,7 +295,9 @@ def test_a_successor_gets_no_second_copy_of_a_partition() -> None:
 
 
 def test_a_successor_must_be_able_to_have_copies() -> None:
-    """An unknown, missing or draining store is refused with the reason, and so is the replaced store itself."""
+    """An unknown, missing or draining store is refused with the reason, and so is the replaced store
+    itself.
+    """
     wish = founded(stores(3), 3, 2)
     nodes = [*stores(3), StoreNode("away", is_alive=False), StoreNode("leaving", is_draining=True)]
     with pytest.raises(NotFoundError, match="no store 'other'"):

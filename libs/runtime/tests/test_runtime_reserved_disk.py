@@ -14,7 +14,8 @@ BLOCK = 4096
 FDINFO = "pos:\t0\nflags:\t0100000\nmnt_id:\t{}\nino:\t256\n"
 MOUNTINFO = """\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
-61 22 0:41 /@data /var/lib/tallymark rw,noatime shared:29 master:3 - btrfs /dev/vdb rw,space_cache=v2,subvol=/@data
+61 22 0:41 /@data /var/lib/tallymark rw,noatime shared:29 master:3 - btrfs /dev/vdb \
+rw,space_cache=v2,subvol=/@data
 62 22 0:45 / /srv/with\\040blanks rw - zfs tank/usage rw,xattr,posixacl
 """
 

@@ -180,7 +180,9 @@ async def test_requests_get_their_answers():
 
 
 async def test_requests_of_one_tick_arrive_in_one_read():
-    """Both sides join the frames that are written in one tick of the loop, so the handler gets them together."""
+    """Both sides join the frames that are written in one tick of the loop, so the handler gets them
+    together.
+    """
     async with serving() as (_, recorder, client):
         await client.connect()
         futures = [client.submit(FrameType.INGEST, b"%d" % i, timeout_s=WAIT_S) for i in range(100)]
@@ -1042,7 +1044,10 @@ async def test_a_node_of_another_role_names_itself():
     """The error has its address, role and name, and the role that answers the call."""
     server = FrameServer(HandlerBase(), lambda: Welcome(1, "query-1", "query", 0))
     client = PeerClient(await server.start(), rng=random.Random(1))
-    reason = f"{server.address}, the query node 'query-1', doesn't answer calls of type GetTopology; clients talk to"
+    reason = (
+        f"{server.address}, the query node 'query-1', doesn't answer calls of type GetTopology; "
+        "clients talk to"
+    )
     with pytest.raises(InvalidRequestError, match=reason):
         await client.call(GetTopology(), Topology)
     await client.close()

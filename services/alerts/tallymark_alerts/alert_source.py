@@ -191,7 +191,7 @@ class AlertSource:
         return found[0] if found and found[0].position == position else None
 
     def cut_off(self) -> list[int]:
-        """Return in order the partitions whose leader exists but hasn't answered here for long: others may reach it."""
+        """Return in order the partitions whose leader has long been silent here. Others may reach it."""
         return [
             number
             for number in self.partitions
@@ -199,7 +199,7 @@ class AlertSource:
         ]
 
     async def ends(self) -> dict[int, int]:
-        """Return the end of every partition's records: every alert raised after the answer lies at or above it.
+        """Return the end of every partition's records. Every alert raised later lies at or above it.
 
         Concurrent callers share one request. If a leader doesn't answer, the tail's position counts as the
         end; it may be too early, but never too late.
@@ -491,7 +491,7 @@ class _Reader:
         self._wants.clear()
 
     def is_lost(self) -> bool:
-        """Return whether one of its partitions isn't followed here, so that another instance may know more."""
+        """Return whether one of its partitions isn't followed here, so another instance may know more."""
         is_lost = self._source.is_lost
         return any(is_lost(number) for number in self.wanted.partitions or self._source.partitions)
 

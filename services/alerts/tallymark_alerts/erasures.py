@@ -1,4 +1,4 @@
-"""Removes erased accounts from the alerts role's memory, and from the coordinator's records of webhooks and senders.
+"""Removes erased accounts from this role's memory, and from the stored records of webhooks and senders.
 
 Once a partition's leader has logged an erasure, no store returns the account's name. Every instance then
 removes the name from the alerts in its memory, and one instance clears the records. Dead letters need no
@@ -133,7 +133,10 @@ class Erasures:
             )
 
     async def _clear_senders(self, erased: set[int]) -> None:
-        """Rewrite every sender with an empty state: its reporter restarts, and forgets the names and customers that it knew."""
+        """Rewrite every sender with an empty state: its reporter restarts, and forgets all customers.
+
+        The reporter forgets the names of accounts as well.
+        """
         for item in (await self._coordinator.range(SENDERS)).items:
             sender = decode_value(Sender, item)
             accounts = self._renamed(sender.accounts, erased.intersection(sender.account_ids))

@@ -1,4 +1,4 @@
-"""Tracks the leaders that don't respond to the tail, so that readers can tell whether another instance may have newer alerts."""
+"""Tracks the leaders that don't respond to the tail: another instance may then have newer alerts."""
 
 from __future__ import annotations
 
@@ -28,6 +28,6 @@ class LostLeaders:
         return any(partition in self._since for partition in partitions)
 
     def is_lost(self, partition: int) -> bool:
-        """Return whether a partition's leader hasn't answered for so long that another instance may know more."""
+        """Return whether a partition's leader has been silent for so long that others may know more."""
         since = self._since.get(partition)
         return since is not None and asyncio.get_running_loop().time() - since > LOST_S

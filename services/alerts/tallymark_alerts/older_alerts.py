@@ -208,7 +208,7 @@ class Pages:
         self._weigh(page)
 
     def _weigh(self, page: Page) -> None:
-        """Count the weight of a page without readers, and drop other such pages if all of them weigh too much."""
+        """Count the weight of a page without readers, and drop other such pages if all weigh too much."""
         records = len(page.answer.alerts) if page.answer is not None else 0
         weight = 1 + page.wanted.name_count + RECORD_WEIGHT * records
         self._kept_weight += weight - page.weight

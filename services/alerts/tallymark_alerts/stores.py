@@ -1,4 +1,4 @@
-"""The port through which the alerts role calls the stores, and its implementation over network connections."""
+"""The port through which the alerts role calls the stores, and its implementation over the network."""
 
 from __future__ import annotations
 

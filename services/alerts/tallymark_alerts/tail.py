@@ -1,4 +1,4 @@
-"""The tail: follows the new alert records of all partitions at their leaders, and adds them to the in-memory windows.
+"""The tail: follows the new alert records of all partitions at their leaders, and adds them to the windows.
 
 The tail keeps a position for every partition, and has one call in flight per leader, which covers all
 partitions of that leader. When a partition's leader changes, the tail continues at the new leader from the
@@ -184,7 +184,7 @@ class Tail:
         return (await self._stores.read(question, deadline)).next_position
 
     async def _check_end(self, partition: int) -> None:
-        """Warn if a leader that was lost has come back with fewer records than the tail has: they are other records."""
+        """Warn if a lost leader is back with fewer records than the tail has: they are other records."""
         taken = self.windows[partition].end
         try:
             end = await self._ask_end(partition, Consistency.LEADER)
@@ -208,7 +208,7 @@ class Tail:
     # ------------------------------------------------------------ calls to leaders
 
     def on_news(self, partition: int) -> None:
-        """Ask for a partition again, because its leader has changed or can be reached, or its pause is over."""
+        """Ask for a partition again: its leader has changed or can be reached, or its pause is over."""
         if self._is_closed:
             return
         timer = self._refused_timers.pop(partition, None)
@@ -340,7 +340,10 @@ class Tail:
         return True
 
     def _put_off(self, partition: int) -> None:
-        """Ask for a partition again later, or when its leader changes: the holder of the leader key may not lead yet."""
+        """Ask for a partition again later, or when its leader changes.
+
+        The holder of the leader key may not lead yet.
+        """
         if partition in self._refused_timers:
             return
         delay = self._refused.get(partition, RETRY_S)

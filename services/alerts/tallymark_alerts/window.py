@@ -65,7 +65,7 @@ class Window:
         return len(self._records)
 
     def missing(self, records: Sequence[AlertRecord]) -> Sequence[AlertRecord] | None:
-        """Return those of some consecutive records that the window lacks; None if they leave a gap, or have one."""
+        """Return those of some consecutive records that the window lacks; None if there would be a gap."""
         for position, record in enumerate(records, start=records[0].position if records else 0):
             if record.position != position or record.partition != self.partition:
                 return None
@@ -121,7 +121,7 @@ class Window:
         return self._records[position - self.start]
 
     def find(self, wanted: Filter, position: int, limit: int) -> tuple[list[AlertRecord], int]:
-        """Return up to `limit` matching records from a position in [start, end] on, and the position to go on from."""
+        """Return up to `limit` matching records from a position in [start, end] on, and the next position."""
         assert self.start <= position <= self.end, "the position is in the window"
         records, start = self._records, self.start
         if wanted.is_all:
@@ -144,7 +144,7 @@ class Window:
         return self._listed(self._by_metric, wanted.metrics, position)
 
     def _listed(self, index: dict[K, list[int]], keys: frozenset[K], position: int) -> Sequence[int]:
-        """Return a few keys' positions in an index from `position` on, ascending; for more keys, all positions."""
+        """Return a few keys' positions in an index from `position` on, ascending; for more keys, all."""
         if self.end - position <= len(keys):
             return range(position, self.end)
         parts = []

@@ -280,7 +280,9 @@ def test_a_cursor_that_is_ahead_waits() -> None:
 
 
 def test_a_small_limit_starves_no_partition() -> None:
-    """With a small limit, each answer begins with another partition, so that a busy one isn't always first."""
+    """With a small limit, each answer begins with another partition, so that a busy one isn't always
+    first.
+    """
 
     async def body(s: Scene) -> None:
         for number in range(COUNT):
@@ -363,7 +365,9 @@ def test_what_is_older_than_memory_is_read_from_the_leader() -> None:
 
 
 def test_a_partition_that_cannot_be_read_holds_no_other_up() -> None:
-    """An unreadable partition's alerts come later and are not skipped; other partitions' alerts come at once."""
+    """An unreadable partition's alerts come later and are not skipped; other partitions' alerts come at
+    once.
+    """
 
     async def body(s: Scene) -> None:
         for number in range(COUNT):
@@ -394,7 +398,9 @@ def test_a_partition_that_cannot_be_read_holds_no_other_up() -> None:
 
 @pytest.mark.parametrize("wait_s", [0.0, 7.0])
 def test_a_reader_that_is_stuck_is_told(wait_s: float) -> None:
-    """At the end of its wait a reader that can't be served gets an error that sends it to another instance."""
+    """At the end of its wait a reader that can't be served gets an error that sends it to another
+    instance.
+    """
 
     async def body(s: Scene) -> None:
         s.write(1, 40)
@@ -649,7 +655,9 @@ def test_a_busy_partition_keeps_no_other_from_being_read(
 
 @pytest.mark.long
 def test_a_busy_partition_keeps_no_crowd_from_being_read() -> None:
-    """Every reader of a crowd gets its older page, though all are answered again and again before it comes."""
+    """Every reader of a crowd gets its older page, though all are answered again and again before it
+    comes.
+    """
 
     async def body(s: Scene) -> None:
         s.stores.write(0, 2_000)

@@ -33,7 +33,9 @@ URL = "https://example.org/hook"
 
 
 class Place:
-    """Instances that answer calls and deliver nothing: what is at the coordinator stays as it is put there."""
+    """Instances that answer calls and deliver nothing: what is at the coordinator stays as it is put
+    there.
+    """
 
     def __init__(self) -> None:
         self.coordinator = MemoryCoordinator(RealClock())

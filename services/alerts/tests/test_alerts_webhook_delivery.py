@@ -45,7 +45,9 @@ def test_what_fails_is_tried_again_later_and_later() -> None:
 
 
 def test_after_72_hours_it_is_a_dead_letter_that_can_be_redelivered() -> None:
-    """After a last attempt at 72 hours the delivery is a dead letter; if it is redelivered, it starts anew."""
+    """After a last attempt at 72 hours the delivery is a dead letter; if it is redelivered, it starts
+    anew.
+    """
 
     async def body(made: Scene) -> None:
         info, sender = await made.create("https://a.example/", lambda *_: FAILED)
@@ -459,7 +461,9 @@ def test_a_coordinator_that_is_away_while_a_request_is_looked_at_again() -> None
 
 
 def test_progress_is_written_at_most_once_a_second() -> None:
-    """Progress is written at most once a second, however many alerts there are, and is complete at the end."""
+    """Progress is written at most once a second, however many alerts there are, and is complete at the
+    end.
+    """
 
     async def body(made: Scene) -> None:
         info, sender = await made.create("https://a.example/")

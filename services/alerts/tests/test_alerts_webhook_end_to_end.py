@@ -106,7 +106,8 @@ def test_the_page_says_what_the_code_does() -> None:
         f"{limits.WEBHOOK_PENDING_MAX:,} messages",
         f"{limits.WEBHOOK_DEAD_LETTERS_MAX:,} dead letters",
         (
-            f"{coordinator_records.PENDING_IN_ALL:,} waiting messages and {coordinator_records.LETTERS_IN_ALL:,} "
+            f"{coordinator_records.PENDING_IN_ALL:,} waiting messages and "
+            f"{coordinator_records.LETTERS_IN_ALL:,} "
             "dead letters"
         ),
         (

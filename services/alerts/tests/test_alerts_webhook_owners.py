@@ -1,4 +1,6 @@
-"""Who delivers: takeover, spreading, lost leases, lost answers; whatever happens, every alert is delivered."""
+"""Who delivers: takeover, spreading, lost leases, lost answers; whatever happens, every alert is
+delivered.
+"""
 
 from __future__ import annotations
 
@@ -210,7 +212,9 @@ def test_rank_and_surplus() -> None:
 
 
 def test_webhooks_are_spread_over_instances_also_over_those_that_come_later() -> None:
-    """Each instance soon has its part, also new ones; when one stops, the others take its webhooks at once."""
+    """Each instance soon has its part, also new ones; when one stops, the others take its webhooks at
+    once.
+    """
 
     async def body(made: Fleet) -> None:
         first = await made.start("a")
@@ -456,7 +460,7 @@ def test_a_webhook_that_cannot_be_left_disturbs_no_other() -> None:
             raise UnavailableError("the coordinator was away for a moment")
 
         for number, (webhook_id, endpoint) in enumerate(sorted(owners.endpoints.items())):
-            endpoint.finish = fail if number % 3 == 0 else slow(webhook_id, endpoint)  # type: ignore[method-assign]
+            endpoint.finish = fail if number % 3 == 0 else slow(webhook_id, endpoint)
         for number in range(5):
             value = msgspec.msgpack.encode(Instance("x"))
             await made.coordinator.put(coordinator_records.instance_key(f"other{number}"), value)

@@ -197,7 +197,9 @@ class OutboxMachine(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_missing(self) -> None:
-        """Whoever takes over now still knows of every alert below its positions that the endpoint hasn't got."""
+        """Whoever takes over now still knows of every alert below its positions that the endpoint hasn't
+        got.
+        """
         known = {(entry.partition, entry.position) for entry in self.written.pending}
         known |= set(self.letters) | self.requests | self.delivered
         for partition, position in self.written.positions.items():
@@ -232,7 +234,9 @@ TestOutbox = OutboxMachine.TestCase
 
 
 def test_times_of_a_clock_that_was_wrong_are_not_waited_for() -> None:
-    """Times from a clock that was far ahead are due within the longest pause, and end within the usual time."""
+    """Times from a clock that was far ahead are due within the longest pause, and end within the usual
+    time.
+    """
     far = NOW + 1_000 * HOUR
     outbox = Outbox(Progress({0: 1}, [Pending(0, 0, 3, far, far)]), Schedule(), NOW)
     due = outbox.next_ns()
@@ -282,7 +286,9 @@ def test_places_in_keys(partition: int, position: int) -> None:
 
 @pytest.mark.parametrize("webhooks", [0, 1, 20, 50, 51, 400, limits.WEBHOOKS_MAX])
 def test_shares_keep_the_coordinator_small(webhooks: int) -> None:
-    """All webhooks' pending deliveries and letters at their bounds fit into half of an embedded coordinator."""
+    """All webhooks' pending deliveries and letters at their bounds fit into half of an embedded
+    coordinator.
+    """
     pending, letters = coordinator_records.pending_max(webhooks), coordinator_records.letters_max(webhooks)
     assert 1 <= pending <= limits.WEBHOOK_PENDING_MAX
     assert 1 <= letters <= limits.WEBHOOK_DEAD_LETTERS_MAX

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import random
 import re
 
@@ -45,7 +46,8 @@ class Proxy:
 
     async def total(self, expected, metric="requests"):
         async with asyncio.timeout(20):
-            while (found := (await self.client.query("acme", metric, ALL_TIME)).total) < expected:  # noqa: ASYNC110
+            query = functools.partial(self.client.query, "acme", metric, ALL_TIME)
+            while (found := (await query()).total) < expected:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         return found
 
@@ -155,7 +157,8 @@ async def test_shares_answer_pipelined_requests_until_the_key_is_revoked(proxy):
     proxy.key = key.secret
     count = await proxy.use_a_share()
     reader, writer = await asyncio.open_connection(*proxy.node.api_address.split(":"))
-    head = f"GET /v1/gate/requests HTTP/1.1\r\nHost: a\r\nTallymark-Account: acme\r\nTallymark-Key: {key.secret}\r\n"
+    head = "GET /v1/gate/requests HTTP/1.1\r\n"
+    head += f"Host: a\r\nTallymark-Account: acme\r\nTallymark-Key: {key.secret}\r\n"
     writer.write((f"{head}\r\n" * 299 + f"{head}Connection: close\r\n\r\n").encode())
     assert (await reader.read()).count(b"HTTP/1.1 200 OK") == 300
     writer.close()

@@ -127,7 +127,8 @@ def test_an_abandoned_file_takes_no_load_over(api, lost, monkeypatch):
 def test_a_body_that_cannot_be_unpacked_leaves_nothing_in_the_log(api, lost, caplog, path, status):
     """It is the client's fault, which the answer says."""
     host, _, port = api.address.rpartition(":")
-    head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Encoding: gzip\r\nContent-Length: 4\r\n\r\n"
+    head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
+    head += "Content-Encoding: gzip\r\nContent-Length: 4\r\n\r\n"
     with socket.create_connection((host, int(port)), timeout=SECONDS) as connection:
         connection.sendall(head.encode() + b"text")
         answer = b"".join(iter(lambda: connection.recv(65_536), b""))

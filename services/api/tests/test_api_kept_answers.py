@@ -1,4 +1,6 @@
-"""Answers that are kept for repeated requests: what is cut off, sent at the same time, too long, or too much."""
+"""Answers that are kept for repeated requests: what is cut off, sent at the same time, too long, or too
+much.
+"""
 
 import asyncio
 import random

@@ -24,7 +24,9 @@ _BEGIN_BEFORE: Final = dt.timedelta(hours=1)  # for machines whose clocks are be
 
 
 def make(folder: Path, hosts: Sequence[str], now: dt.datetime) -> list[Path]:
-    """Write a certificate and a key for each host, signed by the folder's authority, which is made first if it isn't there.
+    """Write a certificate and a key for each host, signed by the folder's authority.
+
+    The authority is created first if it doesn't exist.
 
     A folder's files are kept: a second call with other hosts adds theirs.
 

@@ -1,4 +1,4 @@
-"""Loads a node's settings from defaults, a TOML file, environment variables and the command line; later sources win.
+"""Loads a node's settings from defaults, a TOML file, the environment and the command line; the last wins.
 
 Each setting is a field of `Settings`. Its environment variable is `TALLYMARK_` followed by the field's name
 in capitals. An unknown setting or a value of the wrong type raises an error that names the setting.
@@ -346,7 +346,7 @@ def _with_defaults(values: Mapping[str, Any]) -> Settings:
 
 
 def unknown_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return a warning for each variable that looks like a setting and is none, with the setting that may be meant.
+    """Return a warning for each variable that only looks like a setting, with the likely setting.
 
     Such variables are no errors: they may be of other programs or other versions.
     """

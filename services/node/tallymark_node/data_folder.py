@@ -1,4 +1,4 @@
-"""The store folders in a data directory: `store`, plus `store-2`, `store-3` and so on with `tallymark dev --processes`."""
+"""The store folders in a data directory: `store`, and with `dev --processes` also `store-2` and so on."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def missing_stores(data_dir: Path) -> list[Path]:
 
 
 def note_store_count(data_dir: Path, count: int) -> None:
-    """Name the last store beside the coordinator's state, so that the loss of that store's folder is noticed."""
+    """Name the last store beside the coordinator's state, so that the loss of its folder is noticed."""
     (data_dir / "coordinator" / f"store-{count}{_MARK}").touch()
 
 
 def is_put_back(data_dir: Path) -> bool:
-    """Return whether an operator has said, by an empty file, that a data directory was put back to an earlier state."""
+    """Return whether an operator has declared, by an empty file, that a data directory was rolled back."""
     from tallymark_store.engine import histories  # here: the command line starts without the store
 
     mark = store_folder(data_dir, 1) / histories.NAME

@@ -137,7 +137,7 @@ def api_listen(settings: Settings, report: Callable[[str], None]) -> str:
 
 
 def _role_addresses(settings: Settings, offset: int) -> tuple[Settings, str]:
-    """Return the settings with the address that clients are told for the query node or the alerts role, and where it listens."""
+    """Return the settings with the advertised and the listening address of the query or alerts role."""
     if not settings.roles_port:
         return msgspec.structs.replace(settings, advertise="", advertise_inside=""), _INNER
     port = settings.roles_port + offset

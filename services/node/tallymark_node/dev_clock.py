@@ -1,4 +1,7 @@
-"""The test clock of `tallymark dev`: reads or creates it at the start, and has all roles do the work that its moves make due (ADR 46)."""
+"""The test clock of `tallymark dev` (ADR 46).
+
+This module reads or creates the clock at the start, and has all roles do the work that its moves make due.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process's gRPC endpoint (the setting `grpc`): health checks, and on a gateway also cluster administration.
+"""A process's gRPC endpoint (the setting `grpc`): health checks, and on a gateway cluster administration.
 
 The endpoint starts after the roles and reports whether they are ready. At shutdown it reports "not serving"
 first, so that load balancers redirect requests in time.

@@ -25,7 +25,7 @@ _EVERYWHERE = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S1
 
 
 def check(address: str, timeout_seconds: float = TIMEOUT_SECONDS) -> tuple[int, str]:
-    """Ask the telemetry endpoint at "host:port" whether its role is ready; return the exit status and a sentence."""
+    """Ask the telemetry endpoint at "host:port" for readiness. Return the exit status and a sentence."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdecimal() or int(port) > 65_535:
         return NO_ADDRESS, f"{address!r} is not an address: write HOST:PORT"
@@ -62,7 +62,7 @@ def _get(host: str, port: int, timeout_seconds: float) -> tuple[int, str]:
 
 
 def main(arguments: list[str], environment: Mapping[str, str]) -> int:
-    """Check the address in the arguments, or else the role's own one, in TALLYMARK_TELEMETRY; return the exit status."""
+    """Check the address in the arguments, or else in TALLYMARK_TELEMETRY. Return the exit status."""
     address = arguments[0] if arguments else environment.get("TALLYMARK_TELEMETRY", "")
     if not address:
         status, sentence = NO_ADDRESS, "no address to check: give one, or set TALLYMARK_TELEMETRY"

@@ -1,4 +1,4 @@
-"""The entry point of the `tallymark` command, which runs the server's roles and the demo, and is also the client.
+"""The entry point of the `tallymark` command, which runs the server's roles and the demo, and is the client.
 
 `tallymark_node.cli.tree` lists the commands, which are defined in the subpackages of `tallymark_node.cli`.
 """
@@ -35,7 +35,8 @@ Example:
   tallymark send acme api_calls
   tallymark usage acme api_calls
 
-Exit status: 0 success; 1 partial success, or refused by the server; 2 invalid command line; 3 no server responds.
+Exit status: 0 success; 1 partial success, or refused by the server; 2 invalid command line; 3 no server
+responds.
 """
 
 

@@ -65,7 +65,7 @@ class Monitor:
         return self.counting(role)(coordinator)
 
     def counting(self, role: str) -> Callable[[Coordinator], Coordinator]:
-        """Return a function that counts a coordinator's calls, for connections that are made later or in another thread.
+        """Return a function that counts a coordinator's calls, for connections made later or in a thread.
 
         Give each thread a name of its own as `role`: only one thread may write a counter.
         """
@@ -190,7 +190,8 @@ def _routes(leaderless: Callable[[], list[int]], partition_count: int) -> Check:
         if len(missing) == partition_count:
             return "no partition has a leader"
         if not has_seen_all:
-            return f"{len(missing)} of {partition_count} partitions have no leader yet, partition {missing[0]} among them"
+            count = f"{len(missing)} of {partition_count} partitions"
+            return f"{count} have no leader yet, partition {missing[0]} among them"
         return ""
 
     return check

@@ -1,4 +1,4 @@
-"""The server's side of a move to more partitions: a process follows the switch, and refuses to start after the move."""
+"""A server's side of a move to more partitions: it follows the switch, and won't start after the move."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def following_move(
 
 
 def _hand_over_outbox(old: Path, new: Path) -> None:
-    """Move the takes that the gate has allowed during the switch to the new folder, whose server stores them."""
+    """Move the takes that the gate allowed during the switch to the new folder, whose server stores them."""
     for path in outbox_folder(old).glob("*") if new.is_dir() else ():
         outbox_folder(new).mkdir(0o700, exist_ok=True)
         with contextlib.suppress(FileNotFoundError):  # another process of the server has moved it

@@ -78,7 +78,7 @@ class LongList:
 
 
 def say_more(sentence: str, *, as_json: bool) -> None:
-    """Report that the output is incomplete: below a table, or for programs as a document on standard error."""
+    """Report that the output is incomplete: below a table, or for programs as a document on stderr."""
     if as_json:
         document({"more": True, "message": sentence}, stderr=True)
     else:
@@ -224,7 +224,7 @@ def exact(**values: int | str | None) -> dict[str, Any]:
 
 
 def total(aggregation: Aggregation, stats: Any) -> int | None:
-    """Return the total of a metric with this aggregation as a whole number; None where there is none without events."""
+    """Return an aggregation's total as a whole number; None if it is undefined without events."""
     return aggregation.total(
         stats.count, stats.sum, stats.max, stats.last_value, stats.unique, stats.min, stats.held
     )
@@ -240,7 +240,7 @@ def total_decimals(aggregation: Aggregation, decimals: int) -> int:
 
 
 def moment(time_ns: int | None, zone: ZoneTable | None = None) -> str:
-    """Return an instant as a zone's clocks show it: `2026-01-31 10:00`, with seconds and their parts if there are any.
+    """Return an instant as a zone's clocks show it: `2026-01-31 10:00`, with seconds and fractions if any.
 
     Without a zone it is in UTC. `zone` is the metric's own table, because this machine's time zone data may
     have other clock changes than the metric's days and periods.

@@ -153,7 +153,10 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
 
 
 def _check_folders(data_dir: Path) -> None:
-    """Raise InvalidRequestError for a missing store: after a start on a new folder, the store would refuse its real folder as outdated."""
+    """Raise InvalidRequestError for a missing store.
+
+    After a start on a new folder, the store would refuse its real folder as outdated.
+    """
     if missing := missing_stores(data_dir):
         raise InvalidRequestError(
             f"the folder {missing[0]} is missing or has no log: put the folder back and start again. If the "

@@ -296,7 +296,7 @@ async def _wait_coordinator(
 
 
 async def _check_etcd(coordinator: Coordinator, settings: Settings, report: Callable[[str], None]) -> None:
-    """Report a member of etcd whose version has a known defect, and members that don't say their version to this user."""
+    """Report etcd members whose version has a known defect, or that hide their version from this user."""
     if not is_etcd(settings.coordinator):
         return
     # Late: gRPC takes long to import, and a node without etcd needs none.

@@ -1,1 +1,1 @@
-"""The result types and exceptions of SDK calls: totals, events, receipts, entitlements, corrections and bills."""
+"""The results and exceptions of SDK calls: totals, events, receipts, entitlements, corrections and bills."""

@@ -136,7 +136,7 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def entitlement_of(found: EntitlementResult) -> Entitlement:
-    """Return what an account may use by its grants in force; without one, by the feature's default allowance."""
+    """Return what an account may use by its grants in force, or else by the default allowance."""
     sums = sums_of(found)
     return Entitlement(
         allowed=sums.is_allowed,

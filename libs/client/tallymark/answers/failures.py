@@ -1,4 +1,6 @@
-"""The exceptions of ingest calls, which carry a partial receipt and can resume the call; also two shared not-found errors.
+"""The exceptions of ingest calls, and two shared not-found errors.
+
+An ingest call's exception carries a partial receipt, and can resume the call.
 
 Each ingest exception inherits from both `IngestError` and the error class of its cause, so that both
 `except BackpressureError` and `except IngestError` catch it.
@@ -44,7 +46,7 @@ class IngestError(TallymarkError):
     _retry: Callable[[float | None], Any]
 
     def retry(self, timeout: float | None = None) -> Any:
-        """Resend the call's unresolved events without counting any event twice, and return the whole call's `Receipt`.
+        """Resend the unresolved events without counting any twice, and return the whole call's `Receipt`.
 
         With `AsyncClient`, await the result. Raises the same errors as the original call. Passing the same
         `Event` objects (not copies) to `ingest` has the same effect.

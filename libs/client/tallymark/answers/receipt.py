@@ -40,7 +40,7 @@ class Rejection(msgspec.Struct, frozen=True):
 
 
 class Original(msgspec.Struct, frozen=True):
-    """A duplicate or conflicting event, with the location of the event that is already stored under its id."""
+    """A duplicate or conflicting event, with the location of the event that is stored under its id."""
 
     index: int  # the event's position in the call, from 0
     partition: int  # the partition of the stored event
@@ -277,7 +277,7 @@ class Receipt:
 
     @property
     def offsets(self) -> list[tuple[int, int] | None]:
-        """The (partition, offset) of each event, in call order; None for an event that this call didn't store."""
+        """The (partition, offset) of each event, in call order; None if this call didn't store it."""
         found = self._details.offsets
         return [found.get(index) for index in range(self.n_events)]
 

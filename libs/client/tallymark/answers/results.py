@@ -1,4 +1,4 @@
-"""The result types of queries (totals, rows, stored events and alerts), and conversions to and from wire messages."""
+"""The results of queries (totals, rows, stored events and alerts), and their wire conversions."""
 
 from __future__ import annotations
 
@@ -103,14 +103,20 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def amount(self) -> int | Decimal | None:
-        """The level in units at the end of the period, or now if it is still running; None unless TIME_SUM or TIME_AVERAGE."""
+        """The level in units at the end of the period, or now if the period is still running.
+
+        None unless TIME_SUM or TIME_AVERAGE.
+        """
         if self.held is None:
             return None
         return self.held.amount if self.decimals is None else in_units(self.held.amount, self.decimals)
 
     @property
     def average(self) -> Decimal | None:
-        """The average level in units over the elapsed part of the period; None unless TIME_SUM or TIME_AVERAGE."""
+        """The average level in units over the elapsed part of the period.
+
+        None unless TIME_SUM or TIME_AVERAGE.
+        """
         if self.held is None:
             return None
         return in_units(self.held.average, (self.decimals or 0) + QUOTIENT_DECIMALS)
@@ -149,12 +155,18 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def amount(self) -> int | Decimal | None:
-        """The level in units at the end of the period, or now if it is still running; None unless TIME_SUM or TIME_AVERAGE."""
+        """The level in units at the end of the period, or now if the period is still running.
+
+        None unless TIME_SUM or TIME_AVERAGE.
+        """
         return self.value.amount
 
     @property
     def average(self) -> Decimal | None:
-        """The average level in units over the elapsed part of the period; None unless TIME_SUM or TIME_AVERAGE."""
+        """The average level in units over the elapsed part of the period.
+
+        None unless TIME_SUM or TIME_AVERAGE.
+        """
         return self.value.average
 
     @property

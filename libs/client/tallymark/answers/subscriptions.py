@@ -12,7 +12,7 @@ from tallymark_protocol.periods.instants import from_ns
 
 
 class ScheduledChange(msgspec.Struct, frozen=True, kw_only=True):
-    """The next change of a subscription: a downgrade, a cancellation, a migration, a pause or the end of a trial."""
+    """A subscription's next change: a downgrade, cancellation, migration or pause, or a trial's end."""
 
     at: dt.datetime
     plan: str | None  # None: the subscription ends, or is paused

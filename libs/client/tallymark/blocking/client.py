@@ -296,7 +296,10 @@ class Client(BlockingCalls):
         return self._wait(run(), start=True)
 
     def _queue(self, queue: Callable[[], Coroutine[Any, Any, None] | None]) -> None:
-        """Queue an errand on the caller's thread, where no interrupt can come before it, and wait for the attempt that `queue` returns."""
+        """Queue an errand, and wait for the attempt that `queue` returns.
+
+        The errand is queued on the caller's thread, so no interrupt can come before that.
+        """
         hosts.notice_fork()
         with self._awake():
             if self._async._loop is None:
@@ -385,7 +388,14 @@ class Client(BlockingCalls):
         self._queue(lambda: self._async._queue(settlement, timeout))
 
     @like(AsyncClient.release)
-    def release(self, account: Account, feature: str, id: EventId, *, timeout: float | None = None) -> None:  # noqa: A002
+    def release(
+        self,
+        account: Account,
+        feature: str,
+        id: EventId,  # noqa: A002
+        *,
+        timeout: float | None = None,
+    ) -> None:
         self._queue(lambda: self._async._queue(self._async._release_of(account, feature, id), timeout))
 
     @like(AsyncClient.reserve)

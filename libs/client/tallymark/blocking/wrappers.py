@@ -88,7 +88,7 @@ def iterating(
 def like(
     method: Callable[Concatenate[Any, P], Any],
 ) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
-    """Give a method with a body of its own the name, the parameters and the docstring of an asynchronous one."""
+    """Give a hand-written method the name, the parameters and the docstring of an asynchronous method."""
 
     def dress(own: Callable[..., T]) -> Callable[Concatenate[Any, P], T]:
         _dress(own, method, get_type_hints(own)["return"])

@@ -89,7 +89,7 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
     async def billing(
         self, account: Account, *, at: Instant | None = None, timeout: float | None = None
     ) -> Billing | None:
-        """Return an account's billing day, time zone and current billing month, or None if it has no billing day.
+        """Return an account's billing day, time zone and current billing month; None without a billing day.
 
         With `at`, the result has the billing month that contains that instant.
         """

@@ -1,4 +1,4 @@
-"""Compare-and-set updates: read the current state, send a change that is conditional on it, and retry on conflict.
+"""Compare-and-set updates: read the state, send a change that is conditional on it, and retry on conflict.
 
 The request names the state that it was based on, and the service refuses it in any other state. A request
 that arrives after its caller timed out therefore can't undo a newer change. While the caller is still

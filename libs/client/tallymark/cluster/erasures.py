@@ -42,7 +42,7 @@ class AsyncErasureCalls:
     _client: AsyncCalls
 
     async def erase(self, account: Account, *, wait: float = 0.0, timeout: float | None = None) -> Erasure:
-        """Permanently erase an account's name and the ids and properties of its events, and return the progress.
+        """Permanently erase an account's name and its events' ids and properties. Return the progress.
 
         The totals remain under the account's number. When the call returns, the account has no name and
         accepts no events. The cluster cleans its files in the background, and resumes after a crash. The
@@ -107,7 +107,10 @@ class AsyncErasureCalls:
 
 @contextlib.contextmanager
 def unless_erased() -> Iterator[None]:
-    """End a block that lists an account's events if the account was erased: work for all accounts goes on with the next one."""
+    """End a block that lists an account's events if the account was erased.
+
+    Work for all accounts then continues with the next account.
+    """
     try:
         yield
     except InvalidRequestError as error:

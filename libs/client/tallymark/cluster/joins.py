@@ -39,7 +39,7 @@ class AsyncJoinCalls:
     async def join(
         self, account: Account, *, into: Account, move_credits: bool = True, timeout: float | None = None
     ) -> Join:
-        """Bill an account's usage to another account, in all periods that aren't sealed, and return the `Join`.
+        """Bill an account's usage to another account in all unsealed periods, and return the `Join`.
 
         Events stay stored under the account to which they were sent. Totals, rankings, exports and statements
         of `into` include both accounts, and show no usage for `account`. Limits and alerts remain separate.
@@ -81,7 +81,10 @@ class AsyncJoinCalls:
         )
 
     async def joins(self, *, timeout: float | None = None) -> list[Join]:
-        """Return the active joins, and separations whose credits are still to move back, sorted by the joined account's number."""
+        """Return the active joins, and the separations whose credits are still to move back.
+
+        They are sorted by the joined account's number.
+        """
         found: JoinsResult = await self._client._call_new(JoinList(), JoinsResult, timeout)
         return [_join_of(info, {}) for info in found.joins if info.is_joined or info.moved is None]
 

@@ -1,4 +1,4 @@
-"""Finds the events of a load that the metric already has from direct ingestion or other loads, and would count twice."""
+"""Finds the events of a load that would count twice: the metric has them from ingestion or other loads."""
 
 from __future__ import annotations
 

@@ -198,7 +198,9 @@ class AsyncLoads:
     async def repeats(
         self, metric_code: str, name: str, version: Load | str | None = None, *, timeout: float | None = None
     ) -> LoadRepeats:
-        """Find the events of a load whose ids the metric already has, for example because the file was also ingested directly.
+        """Find the events of a load whose ids the metric already has.
+
+        For example, the file may also have been ingested directly.
 
         The service remembers an id for 35 days after it last arrived. The call reads all events of `version`,
         by default the newest version.

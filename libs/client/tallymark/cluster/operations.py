@@ -1,4 +1,4 @@
-"""`client.operations`: reading the audit log, and submitting and awaiting operations that run on the server."""
+"""`client.operations`: reading the audit log, and submitting and awaiting the server's operations."""
 
 from __future__ import annotations
 
@@ -92,7 +92,8 @@ class AsyncOperations:
             if entry.heartbeats != heartbeats:
                 deadline, heartbeats = client._deadline(timeout), entry.heartbeats
             elif loop.time() >= deadline:
-                text = f"the operation {name} continues in the background: {entry.waits_for or 'it is still running'}"
+                cause = entry.waits_for or "it is still running"
+                text = f"the operation {name} continues in the background: {cause}"
                 raise UnavailableError(text, code=ErrorCode.TIMEOUT, details={"operation": name})
 
     @contextlib.asynccontextmanager

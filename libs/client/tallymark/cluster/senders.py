@@ -1,4 +1,4 @@
-"""`client.senders`: managing the server jobs that report usage to Stripe's billing meters or to an HTTPS endpoint."""
+"""`client.senders`: managing the jobs that report usage to Stripe's billing meters or an HTTPS endpoint."""
 
 from __future__ import annotations
 

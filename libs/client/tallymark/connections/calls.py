@@ -81,7 +81,7 @@ class AsyncCalls:
         return loop
 
     def _deadline(self, timeout: float | None) -> float:
-        """Check that the client can be used, and return when a call that begins now has to end, on the loop's clock."""
+        """Check that the client can be used, and return a new call's deadline on the loop's clock."""
         loop = self._loop
         if self._closed or loop is not asyncio.get_running_loop():
             loop = self._ready()
@@ -159,7 +159,10 @@ class AsyncCalls:
     async def _check_unmoved(
         self, partitions: Sequence[int], account: int | None, timeout: float | None
     ) -> None:
-        """See that `_partitions` is still the same, after these were asked: else their answers lack accounts, or have some twice."""
+        """Check that `_partitions` still returns the partitions that were asked.
+
+        Otherwise their responses lack accounts, or have some twice.
+        """
         if await self._partitions(account, timeout) != partitions:
             raise UnavailableError(
                 "the cluster has moved to more partitions meanwhile: begin again", code=ErrorCode.CHANGED

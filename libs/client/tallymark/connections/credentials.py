@@ -16,8 +16,8 @@ KEY_VARIABLE: Final = "TALLYMARK_KEY"
 AUTHORITY_VARIABLE: Final = "TALLYMARK_CA"
 
 Tls = bool | str | ssl.SSLContext
-"""How connections are encrypted: True by the authorities that the system trusts, a path by the authority in that file,
-or a context of the caller's. False: not at all."""
+"""How connections are encrypted: True by the authorities that the system trusts, a path by the authority in
+that file, or a context of the caller's. False: not at all."""
 
 
 def identity_for(addresses: Sequence[str], key: str | None, tls: Tls | None) -> Identity:

@@ -1,4 +1,4 @@
-"""Chooses the node to call for each role, and owns a client's links, the cluster topology and the server time.
+"""Chooses the node to call for each role, and owns a client's links, the topology and the server time.
 
 Chunks go over one gateway link at a time. When that link is lost or draining, a connector tries the next
 address, with jittered backoff, until a gateway responds. Links to query nodes and alerts instances are opened
@@ -64,7 +64,7 @@ Role = Literal["ingest", "query", "alerts"]
 
 
 def backoff_seconds(attempt: int, rng: random.Random) -> float:
-    """Return how long to wait before try `attempt` (1 = the first retry): exponential, jittered above a half."""
+    """Return the wait before try `attempt` (1 = the first retry): exponential, jittered above a half."""
     ceiling = min(BACKOFF_MAX, BACKOFF_MIN * 2.0 ** min(attempt - 1, 16))
     return ceiling * (0.5 + 0.5 * rng.random())
 
@@ -126,7 +126,7 @@ class Gateways(LinkOwner):
     # ------------------------------------------------------------ state
 
     def now_ns(self) -> int:
-        """Return the server's time: ahead of it by at most the time that connecting took, and never behind."""
+        """Return the server's time: never behind, and ahead by at most the time that connecting took."""
         return self._clock_ns() + self._offset_ns
 
     @property
@@ -355,7 +355,10 @@ class Gateways(LinkOwner):
         return decode(kind, (await reply.future).body)
 
     def is_round(self, failures: int, role: Role) -> bool:
-        """Whether so many failures in a row mean that none of a role's nodes answers: there may be others by now."""
+        """Whether so many failures in a row mean that no known node of a role answers.
+
+        The role may have other nodes by now.
+        """
         return failures % max(len(self._nodes(role)), 1) == 0
 
     def _nodes(self, role: Role) -> list[str]:
@@ -368,7 +371,7 @@ class Gateways(LinkOwner):
         return self.topology.query if role == "query" else self.topology.alerts
 
     def _standing_link(self, attempt: int, role: Role) -> Link | None:
-        """Return the open link to the node of an attempt; None if there is none, or it isn't known which one that is."""
+        """Return the open link to the node of an attempt; None if there is none, or the node isn't known."""
         known = self._nodes(role)
         if known:
             return self._node_links.get(known[(self._spread + attempt) % len(known)])

@@ -84,7 +84,10 @@ class _Call:
         )  # `ChunkPositions(…)` runs a function in Python
 
     def adopt(self) -> list[Flight]:
-        """Take over the flights and faults that the call's newcomers have got, by this call or another; return the flights."""
+        """Take over the flights and faults of the call's newcomers, and return the flights.
+
+        This call or another call may have assigned them.
+        """
         adopted = []
         for newcomers, indices in self.newcomers.items():
             for flight, positions in newcomers.flights:
@@ -161,7 +164,7 @@ class _Attempt(Landing):
 
 
 class _Aside(Waiter):
-    """Waits for other work of an attempt than its flights, so that the attempt hears at once when its call is cancelled."""
+    """Waits for an attempt's work other than its flights, so that a cancellation reaches it at once."""
 
     __slots__ = ("_attempt",)
 
@@ -260,7 +263,7 @@ class AsyncIngestCalls(AsyncCalls):
         return await self._settle(call, deadline)
 
     async def _has_met(self, names: Collection[Any], accounts: Iterable[Any], deadline: float) -> bool:
-        """Learn the numbers of a call's new names first where the call may name their accounts by number as well.
+        """First learn the numbers of a call's new names, if the call may also name them by number.
 
         Events of new names are sent later than the others; then an account's events would be stored in
         another order than they were given. Return whether the events have to be prepared again.
@@ -471,7 +474,7 @@ class AsyncIngestCalls(AsyncCalls):
         return await self._settle(call, deadline)
 
     async def _store_by_ids(self, events: Sequence[Event], timeout: float | None) -> Receipt:
-        """Do what `ingest` does, but remember nothing after a failure: all events have ids, which make a repeat safe."""
+        """Do as `ingest` does, but remember nothing after a failure: the events' ids make a repeat safe."""
         deadline = self._deadline(timeout)
         return await self._settle(_Call(len(events), None, await self._prepared(events, deadline)), deadline)
 
@@ -545,7 +548,7 @@ class AsyncIngestCalls(AsyncCalls):
             await self._sender.start_later(flight, deadline, attempt)
 
     async def _settle_later(self, attempt: _Attempt, deadline: float, flights: list[Flight]) -> Receipt:
-        """Do what `_settle` does for a call of which some flights have found no room, or lack the numbers of accounts."""
+        """Do as `_settle` does for a call with flights that found no capacity, or lack account numbers."""
         try:
             for flight in flights:
                 await self._start(attempt, deadline, flight)

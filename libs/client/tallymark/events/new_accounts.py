@@ -40,7 +40,7 @@ class Newcomers:
         refused: Mapping[str, Refusal],
         flight_of: Callable[[Body], Flight],
     ) -> None:
-        """Give flights to the events at some positions, as far as they have none, and their accounts' numbers are known.
+        """Give flights to the events at some positions that have none, and whose account numbers are known.
 
         Args:
             positions: of the caller's events.

@@ -280,7 +280,9 @@ class HeldChunk(NamedTuple):
 
 
 def hold_chunks(flights: Iterable[Flight]) -> list[HeldChunk]:
-    """Keep the chunks of parked flights known to their partitions, which remember a producer's last sequences only.
+    """Keep the chunks of parked flights known to their partitions.
+
+    A partition remembers only a producer's last sequences.
 
     Chunks that were never sent are left out.
     """
@@ -545,7 +547,7 @@ class Sender:
             self.leave(flight, PARKED, flight.error if error is None else error)
 
     def abandon(self, flight: Flight, landing: Landing) -> None:
-        """Have a call wait for a flight no longer, and park the flight unless another call waits for it as well."""
+        """Stop a call's wait for a flight, and park the flight unless another call waits for it too."""
         if flight.state in _ENDED:
             return
         # A flight that never found room gets an identity, too: after a fork parent and child may both resume
@@ -558,7 +560,7 @@ class Sender:
             self.park(flight, None)
 
     def abandon_all(self) -> None:
-        """Park the parent's flights in the child of a fork, where they may be resumed under their identities."""
+        """Park the parent's flights in the child of a fork, which may resume them under their identities."""
         for flight in self._active:
             flight.state = PARKED
             flight.chunk.ambiguous = True
@@ -630,7 +632,7 @@ def _failure_error(failure: PartitionFailure) -> TallymarkError:
 
 
 def timeout_error(last: TallymarkError | None) -> TallymarkError:
-    """Return the error for a chunk that wasn't resolved in time; it names the reason why its last try failed."""
+    """Return the error for a chunk that wasn't resolved in time. It says why the last try failed."""
     if last is None:
         return UnavailableError("no receipt within the timeout", code=ErrorCode.TIMEOUT)
     message = f"no receipt within the timeout: {last.message}"

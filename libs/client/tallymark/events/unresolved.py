@@ -104,7 +104,7 @@ class UnresolvedEvents:
             self._drop(flight)
 
     def rebuild(self) -> None:
-        """Rebuild the claims in the child of a fork: another thread of the parent may have been changing them."""
+        """Rebuild the claims in the child of a fork: another thread may have been changing them."""
         self._claims = {}
         self._bytes = 0
         for flight, entry in self.entries.items():

@@ -1,1 +1,1 @@
-"""Calls about stored events: bills, explanations of totals, corrections, adjustments, statements and backfills."""
+"""Calls about stored events: bills, explanations, corrections, adjustments, statements and backfills."""

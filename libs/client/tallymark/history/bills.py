@@ -30,7 +30,9 @@ class AsyncBillCalls(AsyncClusterCalls):
         group_by: Sequence[str] | str = (),
         timeout: float | None = None,
     ) -> Bill:
-        """Return an account's `Bill` for one billing period: usage by metric and feature, and adjustments of earlier bills.
+        """Return an account's `Bill` for one billing period.
+
+        It has usage by metric and feature, and adjustments of earlier bills.
 
         Args:
             account: the account's name or number.

@@ -1,4 +1,4 @@
-"""The client calls that set levels, void and amend events, explain totals, backfill metrics and issue statements."""
+"""The calls that set levels, void and amend events, explain totals, backfill and issue statements."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Set an account's level, such as stored gigabytes, and return the resulting change as a scaled integer.
+        """Set an account's level, such as stored gigabytes, and return the change as a scaled integer.
 
         Use this when you know the new level rather than the change. The level applies until the account's
         next level with the same dimension values; changes sent as events count on top of it. If two levels
@@ -147,7 +147,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         *,
         timeout: float | None = None,
     ) -> Explanation:
-        """Return an `Explanation` of an account's total: its events, loads and voided events, and what was refused.
+        """Return an `Explanation` of an account's total: its events, loads, voided events and refusals.
 
         A month such as "2026-11" selects the range of the metric's line on the account's bill. Raises the
         same errors as `query`.
@@ -155,7 +155,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         return await explanations.explain(self, account_id, metric_code, period, timeout=timeout)
 
     async def backfill(self, metric_code: str, *, timeout: float | None = None) -> Backfilled:
-        """Make a derived metric count the earlier events of its `source` metric, and return how many it received.
+        """Make a derived metric count the earlier events of its `source`, and return how many it received.
 
         The backfill reaches as far back as raw events exist. The events become a load, which is applied once
         it is complete. A backfill is an operation, so it continues on the server after a timeout. It also
@@ -191,7 +191,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     async def verify_statement(
         self, statement: Statement | str | bytes, *, timeout: float | None = None
     ) -> list[str]:
-        """Compare a statement, or its text, with the server's totals, and return the names of the fields that differ.
+        """Compare a statement, or its text, with the server's totals. Return the names of differing fields.
 
         An empty list means that the statement is correct.
 

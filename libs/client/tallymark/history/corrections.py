@@ -197,7 +197,10 @@ async def voided_among(
 
 
 def may_be_twin(event: StoredEvent) -> bool:
-    """Return whether an event may be another metric's, and count for this one as well: such an event has no id of a program's."""
+    """Return whether an event may belong to another metric, and count for this metric as well.
+
+    Such an event has no id that a program has chosen.
+    """
     return event.id is None or str(event.id).startswith(voids.AMENDS)
 
 

@@ -118,7 +118,10 @@ async def by_part(
     consistency: str = "leader",
     timeout: float | None,
 ) -> QueryResult:
-    """Return an account's total with a row for each part of the metric; unless `alone`, also for each joined account."""
+    """Return an account's total with a row for each part of the metric.
+
+    Unless `alone`, each joined account has a row too.
+    """
     message = await client._totals_message(
         account,
         metric_code,

@@ -1,4 +1,4 @@
-"""`client.corrections`: named corrections, which void or amend many events in one step and can be reverted."""
+"""`client.corrections`: named corrections, which void or amend many events at once and can be reverted."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class AsyncCorrections:
         properties: Mapping[str, str | None] | None = None,
         timeout: float | None = None,
     ) -> CorrectionEffect:
-        """Return the events that a correction would cover and the totals that it would change, without changing anything.
+        """Return the events that a correction would cover and the totals it would change. Nothing changes.
 
         The correction voids the events, unless `value`, `factor` or `properties` is given to amend them. Pass
         the result to `apply`.

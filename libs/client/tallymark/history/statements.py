@@ -43,7 +43,10 @@ class Statement(msgspec.Struct, frozen=True):
 
     @property
     def total(self) -> int | None:
-        """The total as an integer scaled by the document's `decimals`; None if undefined, such as the maximum of no events."""
+        """The total as an integer scaled by the document's `decimals`.
+
+        None if it is undefined, such as the maximum of no events.
+        """
         total = self.document["total"]
         return None if total is None else int(total)
 
@@ -83,7 +86,7 @@ def read(text: str | bytes) -> Statement:
 
 
 async def verify(client: AsyncClusterCalls, statement: Statement, *, timeout: float | None) -> list[str]:
-    """Return the entries in which a statement differs from what the totals say; see `AsyncClient.verify_statement`."""
+    """Return the entries in which a statement differs from the totals; see `AsyncClient.verify_statement`."""
     found = statement.document
     period = Period(to_ns(found["from"]), to_ns(found["to"]))
     try:

@@ -183,7 +183,9 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
     async def feature_usage(
         self, account: Account, feature: str, period: PeriodLike | str, *, timeout: float | None = None
     ) -> list[FeatureUsage]:
-        """Return an account's usage of a feature for each billing month that ends in `period`, including months without usage.
+        """Return an account's usage of a feature for each billing month that ends in `period`.
+
+        Months without usage are included.
 
         The arguments are as for `entitlement`.
 
@@ -276,7 +278,9 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
     async def grants(
         self, account: Account, feature: str, *, timeout: float | None = None
     ) -> list[GrantState]:
-        """Return an account's grants of a feature with their balances, oldest first, including expired and future grants.
+        """Return an account's grants of a feature with their balances, oldest first.
+
+        Expired and future grants are included.
 
         Raises the same errors as `entitlement`.
         """

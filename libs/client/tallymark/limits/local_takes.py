@@ -223,7 +223,7 @@ class LocalTakes:
             self._start(self._release(self._releasing))
 
     async def _request(self, name: str, request: Request) -> None:
-        """Ask until the server answers: a request without an answer may have reserved a share, which has to be released."""
+        """Ask until the server answers: an unanswered request may have reserved a share, to be released."""
         (account, metric_code), rng, answer = request.holding.subject, self._client._rng, None
         if self.tracker.notes is not None:
             with contextlib.suppress(InvalidRequestError, UnicodeError):  # the server refuses the request too

@@ -1,4 +1,4 @@
-"""The client calls that make, settle and release reservations, and the calls that the queue's errands stand for.
+"""The calls that make, settle and release reservations, and the calls that queued errands stand for.
 
 A settlement or a release goes into the client's queue before anything is awaited, so a cancellation can't
 lose it.
@@ -82,7 +82,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> AsyncReservation:
-        """Return a context manager that reserves an amount of a feature on entry, and settles the actual usage on exit.
+        """Return a context manager that reserves an amount of a feature, and settles the usage on exit.
 
         Report the usage inside the block with `AsyncReservation.use`. The errors below are raised on entering
         the block. Its exit raises as `settle`. With an outbox, the exit waits only two seconds for the

@@ -43,7 +43,9 @@ Usage = Mapping[str | tuple[str, Properties], int]
 
 
 class AsyncReservation:
-    """An amount held for the duration of a block: `async with client.reserve(…) as reservation`, or `with` for a `Client`.
+    """An amount that is held for the duration of a block.
+
+    Write `async with client.reserve(…) as reservation`, or `with` for a `Client`.
 
     Report the actual usage with `use`. When the block exits, even by an exception or a cancellation, the
     reported usage goes into the client's queue. It is stored, and the reservation ends, also after an outage.
@@ -118,7 +120,10 @@ class AsyncReservation:
         return self
 
     def _follow_caller(self) -> None:
-        """Watch the caller's task, because Starlette leaves a stream's generator, with its block, to the garbage collector."""
+        """Watch the caller's task.
+
+        Starlette leaves a stream's generator, with its block, to the garbage collector.
+        """
         self._stop_following = hosts.after_task(self._outlast_task)
 
     def _outlast_task(self, is_cancelled: bool) -> None:
@@ -172,7 +177,7 @@ class AsyncReservation:
 
 
 def name_of(reservation: EventId) -> str:
-    """Return the beginning of the ids of a reservation's events: so they are those of no grant and no other event.
+    """Return the prefix of the ids of a reservation's events, which no grant or other event has.
 
     Raises:
         InvalidRequestError: the id is too long.
@@ -227,7 +232,7 @@ def amounts_of(used: Usage) -> list[tuple[str, Properties, int]]:
 
 
 def digest_of(used: Usage) -> str:
-    """Return a digest of what was used, by which another settlement of the same reservation is told from a repeated one."""
+    """Return a digest of the usage, which tells a repeated settlement from a different settlement."""
     text = "\n".join(
         f"{metric} {value}{_mark(properties)}" for metric, properties, value in sorted(amounts_of(used))
     )
@@ -235,7 +240,7 @@ def digest_of(used: Usage) -> str:
 
 
 def _mark(properties: Properties, size: int = 8) -> str:
-    """Return a text that tells usage with these properties from other usage of its metric; empty without properties."""
+    """Return a text that tells usage with these properties from the metric's other usage; "" without any."""
     return f"/{hashlib.blake2b(property_set(properties), digest_size=size).hexdigest()}" if properties else ""
 
 
@@ -274,7 +279,7 @@ def usage_events(
 
 
 def check_settled(receipt: Receipt, feature: str) -> None:
-    """Check that a settlement is stored: its first event says what was used, and the last one ends the reservation.
+    """Check that a settlement is stored: its first event has the usage, and its last ends the reservation.
 
     Raises:
         AlreadyExistsError: the reservation was settled with other usage.

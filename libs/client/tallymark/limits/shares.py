@@ -141,7 +141,7 @@ class Shares:
             self.due.append(holding)
 
     def spend(self, subject: Subject, share: HeldShare, value: int, position: int) -> Taken:
-        """Take from the share that `find` has returned, for the event that was queued as number `position`, from 1."""
+        """Take from the share that `find` returned, for the event queued as number `position` (from 1)."""
         share.remaining -= 1 if share.answer.count_only else value
         share.position = position
         last = self._holdings[subject].shares[-1]
@@ -208,7 +208,7 @@ class Shares:
                 del self._holdings[holding.subject]
 
     def recall(self, accounts: Iterable[Account] | None, now_ns: int) -> None:
-        """Retire all shares of some accounts, or of all (None), and have the server decide their takes for a while."""
+        """Retire some accounts' shares (None: all), and have the server decide their takes for a while."""
         named = None if accounts is None else set(accounts)
         for holding in self._holdings.values():
             if named is None or holding.subject[0] in named:

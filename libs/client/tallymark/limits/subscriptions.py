@@ -54,7 +54,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         term: Term | None = None,
         timeout: float | None = None,
     ) -> Subscription:
-        """Put an account on a plan, in place of any other plan of the same group, and return the subscription.
+        """Put an account on a plan, in place of any other plan of its group, and return the subscription.
 
         An upgrade takes effect immediately, and keeps the month's usage. A downgrade waits for the end of the
         paid term: the result then has the current plan, with the change in `next`. The call ends a trial or a
@@ -253,7 +253,9 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
     async def subscriptions(
         self, account: Account, *, include_paused: bool = False, timeout: float | None = None
     ) -> list[Subscription]:
-        """Return an account's current and scheduled subscriptions, base plans first, including the default plan if it holds.
+        """Return an account's current and scheduled subscriptions, base plans first.
+
+        The default plan is included if it holds.
 
         With `include_paused`, its paused subscriptions follow.
         """

@@ -1,4 +1,6 @@
-"""Puts a model call's reservation around `send` of the httpx client through which OpenAI's and Anthropic's clients make each attempt.
+"""Wraps each attempt at a model call in a reservation.
+
+The hook is `send` of the httpx client through which OpenAI's and Anthropic's clients make their attempts.
 
 The SDK imports none of these libraries: the classes that it has to extend are those of the objects that it
 gets.
@@ -215,7 +217,10 @@ class _AsyncHook(_Hook):
 
 
 def _is_interrupted() -> bool:
-    """Return whether a cancellation, Ctrl-C or the garbage collector is unwinding the caller, which then mustn't wait."""
+    """Return whether a cancellation, Ctrl-C or the garbage collector is unwinding the caller.
+
+    The caller then must not wait.
+    """
     error = sys.exception()
     return error is not None and not isinstance(error, Exception)
 

@@ -22,7 +22,8 @@ _TOOL_FRAME_TOKENS: Final = 1_000  # the same for a prompt with tools or a schem
 _SEARCHES: Final = 5  # that are reserved for a tool without a maximum
 
 _FREE: Final = re.compile(
-    r"/(count_tokens|input_tokens|moderations|cancel|token)$|/(files|uploads|conversations|vector_stores)(/|$)"
+    r"/(count_tokens|input_tokens|moderations|cancel|token)$"
+    r"|/(files|uploads|conversations|vector_stores)(/|$)"
 )
 _METERED: Final = re.compile(r"/(completions|embeddings|responses|responses/compact|v1/messages)$")
 _STANDARD_TIERS: Final = frozenset(

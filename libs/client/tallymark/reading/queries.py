@@ -228,7 +228,9 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Rows[tuple[Period, Totals]]:
-        """Return usage as a time series: a (period, totals) pair for each "minute", "hour", "day" or "month" (`unit`).
+        """Return usage as a time series: a (period, totals) pair for each `unit`.
+
+        The unit is "minute", "hour", "day" or "month".
 
         Buckets follow `time_zone`, by default the metric's time zone, whose days are faster to query. The
         first and last buckets are clipped to the period, and empty buckets are included. The other arguments
@@ -313,7 +315,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         *,
         alone: bool = True,
     ) -> AsyncIterator[TotalsPage]:
-        """Iterate over the pages of `list_totals`; by default each account has the events that were sent to it."""
+        """Iterate over the pages of `list_totals`. By default each account has the events sent to it."""
         keys = [group_by] if isinstance(group_by, str) else list(group_by)
         partition = 0
         while True:
@@ -405,7 +407,9 @@ class AsyncQueryCalls(AsyncIngestCalls):
         limit: int = 100,
         timeout: float | None = None,
     ) -> list[LatestEvent]:
-        """Return the events that most recently reached the log, newest first, including duplicates and rejected events.
+        """Return the events that most recently reached the log, newest first.
+
+        Duplicates and rejected events are included.
 
         Use this to check that events arrive. It searches only the last 262,144 events of each partition.
         Events that an SDK rejected before sending are not listed.

@@ -119,7 +119,7 @@ def return_process(process: ServerProcess) -> None:
 
 
 def _programs() -> list[list[str]]:
-    """Return the ways to run the `tallymark` command: with this interpreter, then from each folder of the PATH."""
+    """Return the ways to run the `tallymark` command: with this interpreter, then from the PATH's folders."""
     on_path = (shutil.which("tallymark", path=folder) for folder in os.get_exec_path())
     own = [sys.executable, "-P", "-m", "tallymark_node.main"]  # -P: the project's modules hide no others
     return [own, *([path] for path in dict.fromkeys(on_path) if path)]

@@ -1,4 +1,7 @@
-"""The pytest fixture `tallymark_server`, and the marker that gives it arguments. pytest finds this module by its entry point."""
+"""The pytest fixture `tallymark_server`, and the marker that gives it arguments.
+
+pytest finds this module by its entry point.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def tallymark_server(request: pytest.FixtureRequest) -> Iterator[Server]:
-    """A real, empty Tallymark server with a test clock, and with the nearest tallymark.toml above the test's file."""
+    """A real, empty Tallymark server with a test clock and the nearest tallymark.toml above the test."""
     arguments: dict[str, Any] = {"definitions": True}
     for marker in reversed([*request.node.iter_markers("tallymark")]):  # the test's own marker wins
         if marker.args:

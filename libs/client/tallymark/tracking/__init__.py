@@ -1,1 +1,1 @@
-"""`track`: events that are queued in the caller's time, in memory or in an outbox, and stored in the background (ADR 39)."""
+"""`track`: queues events at once, in memory or in an outbox, and stores them in the background (ADR 39)."""

@@ -106,7 +106,7 @@ class Batches:
         self.error = error
 
     async def _in_time(self, entries: list[E]) -> tuple[list[E], list[Refusal], int]:
-        """Return the entries that may still be sent, the refusals of the others, and when an attempt has to end."""
+        """Return the entries that may still be sent, the others' refusals, and the attempt's deadline."""
         topology = await self._client._topology(_ATTEMPT_S)
         if topology.has_test_clock:  # it forgets ids by its own time, and a test may move the machine's, too
             return entries, [], TIME_END_NS

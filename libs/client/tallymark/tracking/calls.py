@@ -69,7 +69,9 @@ class AsyncTrackCalls(AsyncErrandCalls):
         tracker.track(event)
 
     async def flush(self, *, timeout: float | None = None) -> None:
-        """Wait until the events tracked so far are stored or refused, and also those that dead processes left in the outbox.
+        """Wait until the events tracked so far are stored or refused.
+
+        The events that dead processes left in the outbox are awaited too.
 
         Raises:
             UnavailableError: some events still wait after `timeout` seconds. The client keeps sending them.

@@ -48,7 +48,7 @@ class Tracked(msgspec.Struct, array_like=True, gc=False):
         )
 
     def without_own_time(self) -> Tracked:
-        """Return the event for a server with a test clock: without its time, if that came from the machine's clock."""
+        """Return the event for a server with a test clock: without a time from the machine's clock."""
         return msgspec.structs.replace(self, time_ns=None) if self.time_ns == self.tracked_ns else self
 
 

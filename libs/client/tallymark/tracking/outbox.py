@@ -206,12 +206,16 @@ class Outbox:
         So each client's segments are in the order of their events. Raises OSError.
         """
         try:
-            return sorted(os.listdir(self.folder))  # noqa: PTH208 - a path for each name takes ten times as long
+            # A path for each name takes ten times as long.
+            return sorted(os.listdir(self.folder))  # noqa: PTH208
         except FileNotFoundError:
             return []
 
     def others(self, suffixes: str | tuple[str, ...]) -> list[str]:
-        """Return the names of the files of a kind that this client doesn't write, of which any may be an orphan. Raises OSError."""
+        """Return the names of the files of a kind that this client doesn't write. Raises OSError.
+
+        Any of these files may be an orphan.
+        """
         return [
             name
             for name in self.names()

@@ -1,4 +1,4 @@
-"""The file in which a client notes its shares, so that another client can release them after its death (ADR 41).
+"""The file in which a client notes its shares, for another client to release after its death (ADR 41).
 
 A share is noted before it is asked for. The client touches the file each second, so an untouched file's
 shares are no longer usable, and no request for one is on its way.

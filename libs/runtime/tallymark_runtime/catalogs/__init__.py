@@ -1,1 +1,4 @@
-"""In-memory views of the coordinator's definitions, kept current by watches: metrics, features, joins, operations and erasures."""
+"""In-memory views of the coordinator's metrics, features, joins, operations and erasures.
+
+Watches keep the views current.
+"""

@@ -80,7 +80,10 @@ async def advance(coordinator: Coordinator, account_id: int, **changes: bool | i
 
 
 def key_without(key: KeyRecord, erased: Collection[int]) -> KeyRecord | None:
-    """Return a key that covers no erased account; None for a key of erased accounts only, as no accounts stand for all."""
+    """Return a key that covers no erased account.
+
+    None for a key of erased accounts only, because a key without accounts would cover all accounts.
+    """
     accounts = {number: name for number, name in key.accounts.items() if number not in erased}
     return None if key.accounts and not accounts else msgspec.structs.replace(key, accounts=accounts)
 

@@ -60,7 +60,9 @@ class JoinCatalog(Catalog):
         super()._advance(revision)
 
     async def is_final(self, joins: Joins) -> bool:
-        """Return whether joins are the newest ones, and no change is under way: then no change concerns a period that is sealed by now.
+        """Return whether joins are the newest, and no change is under way.
+
+        No change then concerns a period that is sealed by now.
 
         Raises:
             UnavailableError: the coordinator can't be reached.

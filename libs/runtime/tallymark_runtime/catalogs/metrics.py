@@ -90,7 +90,7 @@ class MetricCatalog(Catalog):
         return [self._records[code] for code in sorted(self._records)]
 
     def voids_of(self, code: str) -> str | None:
-        """Return the code of the part that has the copies of a metric's voided events; None where none was ever voided."""
+        """Return the code of the part with a metric's voided events; None if none was ever voided."""
         record = self.get(code)
         uids = set() if record is None else {part.uid for part in record.parts if part.subtracts}
         return next((other.schema.code for other in self.all() if other.uid in uids), None)

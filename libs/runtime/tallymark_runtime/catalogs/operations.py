@@ -1,4 +1,4 @@
-"""The records of operations and of the latest audit log entries in the coordinator, and the catalog that watches them.
+"""The coordinator's records of operations and of the latest audit entries, and the catalog that watches them.
 
 operations/record/<name>   `OperationRecord`
 operations/owner/<name>    held under a lease: a random token that identifies the gateway task running the
@@ -161,7 +161,7 @@ class OperationCatalog(Catalog):
         return sorted(found, key=lambda one: (self.item_of(one).create_revision, one.entry.requested_ns))
 
     def half_states(self, since: int, latest: int) -> list[AuditEntry] | None:
-        """Return the operations whose half states a read may have seen; None where records of some may be gone.
+        """Return the operations that a read may have seen half done; None if some records may be gone.
 
         `since` is the catalog's revision before the read, and `latest` the result of `wait_current` after it.
         """

@@ -83,7 +83,7 @@ class PlanVersions:
         return [record for record in map(self.current, sorted(self._items)) if record is not None]
 
     def earlier(self) -> dict[tuple[str, int], KeyValue]:
-        """Return by code and version the keys of all versions but each plan's highest, each plan's oldest first."""
+        """Return by code and version the keys of all versions but each plan's highest, oldest first."""
         return {
             (code, version): item
             for code, items in self._items.items()

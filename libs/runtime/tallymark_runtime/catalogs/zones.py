@@ -123,7 +123,7 @@ class ZoneKeeper:
             await asyncio.sleep(INTERVAL_S)
 
     async def check(self) -> None:
-        """Bring the metrics that have changed to this node's time zone data, unless the cluster follows later data.
+        """Bring changed metrics to this node's time zone data, unless the cluster follows later data.
 
         Raises:
             TallymarkError: the coordinator can't be reached, or what it has makes no sense.
@@ -152,7 +152,10 @@ class ZoneKeeper:
     async def _write_all(
         self, tables: Mapping[str, ZoneTable | None], condition: Compare, version: str
     ) -> bool:
-        """Write clock changes into the metrics that have others; return whether nobody else has changed one meanwhile."""
+        """Write clock changes into the metrics that have others.
+
+        Returns False if another node has changed one of the metrics meanwhile.
+        """
         is_done = True
         for number, code in enumerate([record.schema.code for record in self._catalog.all()]):
             if number % _AT_ONCE == 0:
@@ -175,7 +178,7 @@ class ZoneKeeper:
             return None
 
     async def _write(self, item: KeyValue, table: ZoneTable, condition: Compare, version: str) -> bool:
-        """Change a metric's record; return whether it was as it is known here, and the version still the cluster's."""
+        """Change a metric's record. Return whether it and the cluster's version were as known here."""
         record = metric_of(item)
         changed = update_zone(record, table)
         stored = encode_record(msgspec.structs.replace(changed, uid=record.uid - item.create_revision))

@@ -1,4 +1,6 @@
-"""Balances load with the fewest changes: each **choice** selects some of its candidates (**takers**), and no taker is overloaded.
+"""Balances load with the fewest changes.
+
+Each **choice** selects some of its candidates (**takers**), and no taker is overloaded.
 
 This module owns the arithmetic of placement, and knows nothing about partitions, nodes or the coordinator. It
 solves a min-cost flow problem: flow runs from each choice through its groups to the takers, with at most one

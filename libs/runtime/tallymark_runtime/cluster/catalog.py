@@ -59,7 +59,7 @@ class Catalog:
             self._task.cancel()
 
     async def wait_revision(self, revision: int) -> None:
-        """Wait until the catalog has every change up to `revision`; ask the coordinator where that takes long.
+        """Wait until the catalog has every change up to `revision`. Ask the coordinator if that takes long.
 
         Raises:
             UnavailableError: the coordinator cannot be reached, or is before that revision itself.

@@ -1,4 +1,4 @@
-"""Derives epochs and metric uids from coordinator revisions, in a way that survives the loss of the coordinator's history.
+"""Derives epochs and metric uids from coordinator revisions, so that they survive the loss of its history.
 
 Epochs and uids must never repeat, and must only increase. Revisions increase within one coordinator history,
 but restart lower when the coordinator is restored from a backup. An **epoch base** compensates for that. An

@@ -1,4 +1,4 @@
-"""Rejects stale changes: delayed requests whose caller timed out, and whose target another call changed in the meantime."""
+"""Rejects stale changes: delayed requests whose caller timed out, and whose target has changed meanwhile."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def created_anew(what: str, code: ErrorCode = ErrorCode.NOT_FOUND) -> NotFoundEr
 
 
 def check_unchanged(item: KeyValue | None, as_of: int, what: str) -> None:
-    """Refuse to change a key that others have changed after the revision that the caller knows; 0: the caller knows none.
+    """Refuse to change a key that has changed after the revision that the caller knows (0: none).
 
     Raises:
         UnavailableError: see `changed`.
@@ -44,7 +44,7 @@ async def check_same(coordinator: Coordinator, item: KeyValue, as_of: int, what:
 
 
 def check_found(found: Found | None, uid: int, version: int, what: str) -> None:
-    """Refuse to change another version of a metric or a feature than the caller has read; None: the caller names none.
+    """Refuse to change another version of a metric or feature than the caller has read (None: any).
 
     Raises:
         UnavailableError: see `changed`.

@@ -1,4 +1,4 @@
-"""Renews a node's lease at the coordinator, and tracks the deadline until which the node may rely on the lease's keys.
+"""Renews a node's lease at the coordinator, and tracks until when the node may rely on the lease's keys.
 
 The deadline is nine tenths of the TTL after the last successful renewal was *sent*, measured in boot time.
 The lease therefore expires on the node before it expires at the coordinator, even if a response is lost.
@@ -169,12 +169,12 @@ class LeaseThread(LeaseKeeper):
 
 
 def deadline_of(sent_ns: int, ttl_s: float) -> int:
-    """Return the deadline of a lease whose renewal was sent at `sent_ns`: a tenth less than the lease lasts."""
+    """Return the deadline of a lease whose renewal was sent at `sent_ns`: a tenth before the lease ends."""
     return sent_ns + int(ttl_s * 0.9e9)
 
 
 async def renew(coordinator: Coordinator, clock: Clock, lease: int, ttl_s: float) -> int | None:
-    """Renew a lease; return its new deadline, 0 if that failed or took too long, None if the lease is gone."""
+    """Renew a lease. Return its new deadline; 0 after a failure or timeout; None if the lease is gone."""
     sent_ns = clock.monotonic_ns()
     try:
         async with asyncio.timeout(ttl_s / _RENEWALS):

@@ -1,4 +1,4 @@
-"""The old cluster's side of a move to more partitions: the record of the switchover, and the fence on its coordinator keys.
+"""The old cluster's side of a move: the record of the switchover, and the fence on its coordinator keys.
 
     move    `Switch`; `tallymark cluster move` writes it once for each `Stage`
 
@@ -139,7 +139,9 @@ def _is_taken_along(operation: Operation) -> bool:
 
 
 class FencedCoordinator(ForwardingCoordinator):
-    """The port, but from the stage CLOSED on a change that the new cluster would lack raises BackpressureError.
+    """The port, but from the stage CLOSED on, a change that the new cluster would lack is refused.
+
+    The error is BackpressureError.
 
     The condition is a part of the change's transaction, so it also holds for a node that hasn't heard of the
     switch.

@@ -120,7 +120,7 @@ async def _put_absent(coordinator: Coordinator, plan: Placement, partitions: Seq
 
 
 async def found_partitions(coordinator: Coordinator, partition_count: int) -> list[int]:
-    """Found every partition whose assigned nodes have all registered a copy; return the partitions that are left.
+    """Found each partition whose assigned nodes have all registered a replica. Return those that are left.
 
     While partitions are left, call it again when an assignment or a copy appears. A partition is founded
     once: by the copies that are registered at that moment, under an assignment that has not changed.

@@ -75,7 +75,7 @@ def rebalanced(
 
 
 def drained(nodes: Sequence[StoreNode], current: Mapping[int, Assignment]) -> dict[int, Assignment]:
-    """Return the assignments with the copies of draining stores, alive or not, moved to others, and nothing else.
+    """Return the assignments with only the replicas of draining stores, alive or not, moved to others.
 
     Raises:
         InvalidRequestError: there are too few stores left.
@@ -87,7 +87,7 @@ def drained(nodes: Sequence[StoreNode], current: Mapping[int, Assignment]) -> di
 def replaced(
     nodes: Sequence[StoreNode], current: Mapping[int, Assignment], node_id: str, successor: str = ""
 ) -> dict[int, Assignment]:
-    """Return the assignments with one store's copies moved to its successor, or to the stores that the rules choose.
+    """Return the assignments with a store's replicas moved to its successor, or to stores chosen by rule.
 
     Copies of partitions of which the successor has a copy already go to other stores.
 
@@ -140,7 +140,7 @@ def _plan(
     replication_factor: int,
     leaving: Collection[str] | None,
 ) -> dict[int, Assignment]:
-    """Plan the copies of all partitions; with `leaving`, only of partitions with a copy on one of these stores."""
+    """Plan the replicas of all partitions; with `leaving`, only of those with a replica on these stores."""
     known = {node.node_id: node for node in nodes}
     zones = _zones(known, current)
     eligible = sorted(name for name, node in known.items() if node.is_eligible)
@@ -192,14 +192,17 @@ def _plan(
 def _too_few(leaving: Sequence[str], copies: int, stores: int) -> str:
     if leaving:
         names = " and ".join(leaving)
-        return f"{names} can't be drained: {copies} replicas need {copies} other stores, there are {stores}: add stores first"
+        return (
+            f"{names} can't be drained: {copies} replicas need {copies} other stores, there are {stores}: "
+            "add stores first"
+        )
     return (
         f"{copies} replicas need {copies} stores that are not drained, there are {stores}: add stores first"
     )
 
 
 def _zones(known: Mapping[str, StoreNode], current: Mapping[int, Assignment]) -> dict[str, str]:
-    """Return the zone of every store: its present one, or for a store that is gone the zone in its assignments."""
+    """Return the zone of every store. A store that is gone has the zone in its assignments."""
     zones: dict[str, str] = {}
     for assignment in current.values():
         for i, name in enumerate(assignment.nodes):
@@ -280,7 +283,7 @@ def _ordered(
     first: str,
     zones: Mapping[str, str],
 ) -> Assignment:
-    """Return the order of an assignment's nodes: the leader, the former nodes in their order, then the new ones.
+    """Return an assignment's nodes in order: the leader, the former nodes in their order, the new nodes.
 
     New nodes stand in the order in which they follow the leader in the ring of stores. So when a store goes
     away, its leaderships fall to several others.

@@ -155,7 +155,7 @@ _OPERAND_FIELDS: Final = {
 
 
 def after_prefix(prefix: bytes) -> bytes:
-    r"""Return the first key above all keys with a prefix; b"\0", which means no end in etcd, if there is none."""
+    r"""Return the first key above all keys with a prefix; if there is none b"\0", etcd's "no end"."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 

@@ -101,7 +101,7 @@ class MemoryCoordinator:
         return self._state.range(prefix)
 
     async def size(self) -> Size:
-        """Return how much the coordinator holds, without the history, which has its own limit; see the port."""
+        """Return how much the coordinator holds, without the history, which has its own limit."""
         self._check_usable()
         return Size(self._state.size_bytes, limits.COORDINATOR_STATE_BYTES_MAX)
 

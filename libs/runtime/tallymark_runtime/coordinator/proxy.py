@@ -1,4 +1,4 @@
-"""The base class of coordinator wrappers that intercept mutations and forward calls to another coordinator."""
+"""The base class of wrappers that intercept mutations and forward calls to another coordinator."""
 
 from __future__ import annotations
 

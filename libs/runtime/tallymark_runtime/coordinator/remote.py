@@ -1,4 +1,4 @@
-"""The coordinator port over the frame protocol: `RemoteCoordinator` is the client, and `CoordinatorService` is the server.
+"""The coordinator port over the frame protocol: the client `RemoteCoordinator`, and `CoordinatorService`.
 
 An operation is sent as a `CoordinatorCall`, with its name and its arguments in MessagePack. A watch is a
 series of long polls. Each poll names the revision to continue from, so no event is lost when a connection

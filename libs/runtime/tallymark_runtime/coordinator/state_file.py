@@ -157,7 +157,7 @@ class StateFile:
             self._write_padded(image, least, room)
 
     def _write_padded(self, image: Image, least: int, size: int) -> None:
-        """Write a state that takes `least` bytes into a file of `size`, or up to `_PADDING_HEAD_BYTES` less."""
+        """Write a state of `least` bytes into a file of `size`, or up to `_PADDING_HEAD_BYTES` less."""
         padding = bytes(max(size - least - _PADDING_HEAD_BYTES, 0))
         data = _packed(msgspec.structs.replace(image, padding=padding))
         new = self._folder / _NEW_NAME

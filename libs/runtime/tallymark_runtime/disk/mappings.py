@@ -127,7 +127,7 @@ def _advise(view: npt.NDArray[Any], advice: int | None) -> None:
 
 
 def _page_ranges(views: Iterable[npt.NDArray[Any]]) -> Iterator[tuple[int, int]]:
-    """Yield, for each view of a mapping, the address of its first page and the length from there to its end."""
+    """Yield for each view of a mapping its first page's address, and the length from there to its end."""
     for view in views:
         if view.nbytes and is_mapped(view):
             assert view.flags.c_contiguous, "a view with gaps has no single range"

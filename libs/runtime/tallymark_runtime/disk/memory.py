@@ -1,4 +1,4 @@
-"""An in-memory implementation of the disk port that simulates crashes, a full disk, I/O errors and corruption.
+"""An in-memory disk that simulates crashes, a full disk, I/O errors and corruption.
 
 It either overwrites in place or behaves like a copy-on-write file system. In copy-on-write mode, every write
 needs free space for its blocks, and replaced blocks are freed only at the sync. Zero blocks take no space, as
@@ -95,7 +95,7 @@ class _Memory:
         return sum(inode.block_bytes if self.is_copy_on_write else len(inode.data) for inode in inodes)
 
     def check_blocks(self, content: bytes, name: str) -> None:
-        """Check that a copy-on-write disk has room for new bytes, which don't replace the old ones in place."""
+        """Check that a copy-on-write disk has space for new bytes, which don't overwrite the old bytes."""
         if not self.is_copy_on_write or self.capacity is None or _is_zero(content):
             return
         if self.used() + blocks_of(len(content)) > self.capacity:

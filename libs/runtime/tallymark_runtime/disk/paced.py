@@ -1,4 +1,4 @@
-"""Writes large files with frequent small syncs, because one sync of many megabytes would delay the log's syncs."""
+"""Writes large files with frequent small syncs: one sync of many megabytes would delay the log's syncs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The disk port: the minimal file operations that durable state needs, with a real and an in-memory implementation.
+"""The disk port: the few file operations that durable state needs. It has a real and an in-memory version.
 
 A `Disk` is a folder. Names are file names within it, and `at(folder)` returns the same port for a subfolder.
 Only the following is guaranteed to be durable:

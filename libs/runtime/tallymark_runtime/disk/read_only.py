@@ -49,7 +49,7 @@ class ReadOnlyDisk(RealDisk):
         raise DiskError("remove", name, errno.EROFS)
 
     def lock(self, name: str) -> None:
-        """Lock the folder for this process, if the lock's file exists: without the file no process has the folder.
+        """Lock the folder for this process if the lock file exists: without it no process has the folder.
 
         Raises `DiskError` (EWOULDBLOCK) when another process has it.
         """

@@ -62,7 +62,7 @@ class Reserve:
             return True
 
     def restore(self) -> bool:
-        """Take free room for the reserve, leaving a quarter of its size free; return whether the reserve is whole.
+        """Grow the reserve, leaving a quarter of its size free. Return whether the reserve is whole.
 
         Waits for the disk.
 
@@ -209,7 +209,10 @@ class ReservedDisk:
         return self._disk.free_bytes()
 
     def overwrite_bytes(self) -> int | None:
-        """Return how many stored bytes can still be overwritten, with the reserve; None where that takes no room."""
+        """Return how many stored bytes can still be overwritten, with the reserve.
+
+        None where overwriting takes no space.
+        """
         room = self._disk.overwrite_bytes()
         return None if room is None else room + self._reserve.held_bytes
 

@@ -190,7 +190,7 @@ class HttpConnection(asyncio.Protocol):
     # ------------------------------------------------------------ requests
 
     def _advance(self) -> None:
-        """Parse until a request has to wait for an earlier one, and start a request if none is in progress."""
+        """Parse until a request has to wait for an earlier request, and start one if none is in progress."""
         parser = self._parser
         while True:
             while parser.requests and self._request is None:

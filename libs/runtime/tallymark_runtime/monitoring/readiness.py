@@ -47,7 +47,7 @@ class Readiness:
         return found + _asked(self._checks)
 
     def failures(self) -> list[str]:
-        """Return the failures that only a new process mends, a line for each part; empty while the process is alive."""
+        """Return the failures that only a restart mends, a line for each part; empty if there is none."""
         return _asked(self._fatal)
 
 

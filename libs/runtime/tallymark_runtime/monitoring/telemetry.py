@@ -190,7 +190,7 @@ _REASON_NAMES: Final = {
 
 
 def add_codes(scrape: Scrape, family: Family, counts: dict[int, int], *labels: str) -> None:
-    """Add a counter by error code, the family's last label; codes that this version doesn't know are "other"."""
+    """Add a counter by error code, the family's last label. Unknown codes count as "other"."""
     _add_named(scrape, family, counts, _CODE_NAMES, labels)
 
 

@@ -1,4 +1,4 @@
-"""Opens listening sockets: either bound to an address, or inherited from a parent process that shares one socket with its children."""
+"""Opens listening sockets: bound to an address, or inherited from a parent process that shares it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def is_inherited(address: str) -> bool:
 
 
 async def listen(address: str) -> tuple[socket.socket, str]:
-    """Return a socket that listens on "host:port", or an inherited socket; and its address with the real port.
+    """Return a socket that listens on "host:port" or is inherited, and its address with the real port.
 
     Raises:
         OSError: nobody can listen there.

@@ -55,7 +55,7 @@ class PeerPool:
         self._is_closed = False
 
     def get(self, address: str) -> PeerClient | None:
-        """Return the client of a wanted address; None for other addresses, and for a text that is no address."""
+        """Return the client of a wanted address; None for other addresses, and for a malformed address."""
         return self._peers.get(address)
 
     def addresses(self) -> list[str]:

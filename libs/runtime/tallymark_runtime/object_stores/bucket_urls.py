@@ -4,7 +4,7 @@
 
     s3://[key:secret@]bucket/folder?region=…&endpoint_override=host:port&scheme=http
     gs://[anonymous@]bucket/folder?endpoint_override=host:port&scheme=http          or gcs://
-    abfs://container[:key]@account.dfs.core.windows.net/folder                      or abfss://, for all of them
+    abfs://container[:key]@account.dfs.core.windows.net/folder                      or abfss://, in all forms
     abfs://account.blob.core.windows.net/container/folder
     abfs://account[:key]@container/folder
     abfs://account[:key]@host:port/container/folder?enable_tls=false                other services, emulators
@@ -270,7 +270,8 @@ def _azure(parts: SplitResult) -> Place:
 
 
 _AZURE_OPTIONS: Final = (
-    "blob_storage_authority", "dfs_storage_authority", "enable_tls", "credential_kind", "tenant_id", "client_id",
+    "blob_storage_authority", "dfs_storage_authority", "enable_tls", "credential_kind", "tenant_id",
+    "client_id",
     "client_secret",
     "background_writes",  # of no meaning here
 )  # fmt: skip

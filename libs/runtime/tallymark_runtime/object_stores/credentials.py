@@ -79,7 +79,7 @@ def google_credentials() -> dict[str, Any]:
 
 
 def azure_certificate() -> dict[str, Any]:
-    """Return the certificate that the environment names for an application in Azure, unless there is a secret as well.
+    """Return the certificate that the environment names for an Azure application, unless it has a secret too.
 
     Raises:
         OSError: the certificate can't be read.

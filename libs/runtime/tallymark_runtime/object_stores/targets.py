@@ -68,7 +68,7 @@ class Target(Protocol):
         ...
 
     def names(self, folder: str) -> list[str]:
-        """Return the sorted names of a folder's objects, without the folder; none where there is no such folder."""
+        """Return the sorted names of a folder's objects, without the folder; none if it doesn't exist."""
         ...
 
     def delete(self, name: str) -> None:
@@ -88,7 +88,7 @@ def write_object(target: Target, name: str, data: bytes) -> None:
 
 
 def without_secrets(url: str) -> str:
-    """Return a place for messages: a URL without its password, and without options, which may be a signature."""
+    """Return a location for messages: a URL without its password, and without options such as a signature."""
     start, found, rest = url.partition("://")
     if not found:
         return url

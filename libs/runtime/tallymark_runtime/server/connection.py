@@ -144,7 +144,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             self._answered()
 
     def respond_all(self, answers: Sequence[tuple[int, int, bytes]]) -> None:
-        """Answer several requests, each with (request id, type, body), as `respond` does, but write the frames at once."""
+        """Answer several requests as `respond` does, in one write. Each has (request id, type, body)."""
         if len(answers) > 1 and self._transport is not None and self._pass_frame is None:
             try:
                 frames = self.connection.send_answers(answers)
@@ -290,7 +290,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             self._hand_over(make(self._server, self.id, self._loop), first)
 
     def _hand_over(self, other: OtherConnection, first: bytes) -> None:
-        """Let a connection of another protocol take this one's place, with what the client has sent so far."""
+        """Hand the socket to a connection of another protocol, with what the client has sent so far."""
         transport, self._transport = self._transport, None
         assert transport is not None, "bytes came"
         self.count_buffers(0)
@@ -370,7 +370,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
                 self.run_call(request_id, call, deadline, len(frame.body))
 
     def answer_now(self, call: Call) -> Message | None:
-        """Answer a call of another role of this process that waits for nothing; None: the call has to be sent.
+        """Answer an in-process call that waits for nothing; None: the call has to be sent.
 
         Raises:
             TallymarkError: what would be answered.
@@ -383,7 +383,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         return server.handler.answer_now(call)
 
     def take_now(self, request: AppendRequest) -> bool:
-        """Have the handler take an append of another role of this process; return False where it has to be sent."""
+        """Give the handler an append from another role of this process. Return False if it has to be sent."""
         take, access = self.take_append, self._server.access
         if take is None or self._held or self.connection.state is not _OPEN:
             return False
@@ -393,7 +393,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         return True
 
     def run_call(self, request_id: int, call: Call, deadline: float, size: int = 0) -> None:
-        """Have the handler's `on_call` answer a call of `size` bytes, in a task; refuse the call if too many are under way."""
+        """Run the handler's `on_call` in a task for a call of `size` bytes, or refuse it if too many run."""
         bounds, caller = self._server.limits, self.caller_id
         if self._transport is None:
             self.respond_error(request_id, UnavailableError("the caller is gone"))  # only counts the answer
@@ -491,7 +491,7 @@ class FrameHandler(Protocol):
         ...
 
     def on_call_now(self, connection: ServerConnection, request_id: int, call: Call, deadline: float) -> bool:
-        """Take a call at once, and return True; or return False, and `on_call` gets the call in a task of its own.
+        """Take a call at once and return True, or return False: `on_call` then gets the call in a task.
 
         A task is a good part of a small call's cost. A handler that takes the call answers it once, now or
         later, or hands it on with `connection.run_call`. `deadline` is when the caller gives up, on the

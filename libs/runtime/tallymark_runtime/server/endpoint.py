@@ -1,4 +1,4 @@
-"""Flow control and limits shared by server connections of every protocol: when reading pauses, and how much output may be unread."""
+"""Flow control of server connections of every protocol: when reading pauses, and how much may be unread."""
 
 from __future__ import annotations
 

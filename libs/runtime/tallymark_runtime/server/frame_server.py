@@ -157,7 +157,9 @@ class FrameServer:
         return list(self._connections.values())
 
     async def start(self, address: str = "127.0.0.1:0") -> str:
-        """Listen on `address` ("host:port", where port 0 takes a free one, or an inherited socket); return it with the real port.
+        """Listen on "host:port" or on an inherited socket. Return the address with the real port.
+
+        Port 0 takes a free port.
 
         Raises:
             OSError: the server can't listen on the address.

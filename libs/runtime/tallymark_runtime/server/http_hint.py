@@ -14,7 +14,8 @@ _BODY: Final = json.dumps(
         "title": "This port has no HTTP API",
         "status": 400,
         "code": "invalid_request",
-        "detail": "this is the gateway's port, for the SDK and the CLI; the HTTP API is at the api role's address, "
+        "detail": "this is the gateway's port, for the SDK and the CLI; "
+        "the HTTP API is at the api role's address, "
         "which `tallymark dev` prints",
     }
 ).encode()

@@ -125,7 +125,10 @@ class StoreConnections:
             self._peers.keep({*self.leaders.addresses(), *self.nodes.addresses("store")})
 
     def doubt(self, error: TallymarkError | None = None) -> None:
-        """Ask the coordinator for the leaders, because the watch may be behind; not after an error that says nothing about them."""
+        """Ask the coordinator for the leaders, because the watch may be behind.
+
+        An error that says nothing about leaders causes no request.
+        """
         is_doubtful = error is None or error.code in _DOUBTS
         if is_doubtful and self._catching_up is None and not self._is_closed:
             self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())

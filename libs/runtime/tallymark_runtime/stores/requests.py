@@ -56,7 +56,7 @@ _MAY_PASS: Final = {
 
 
 def less_margin(left_s: float) -> float:
-    """Return how much of a caller's time may be spent, for the answer to arrive before the caller gives up."""
+    """Return how much of a caller's time may be spent, if the answer is to arrive before its timeout."""
     return left_s - min(MARGIN_S, left_s * MARGIN_SHARE)
 
 
@@ -196,7 +196,7 @@ class Asking:
             delay = min(delay * 2, RETRY_MAX_S)
 
     def answer_now(self, partition: int, question: Question) -> Message | None:
-        """Return the answer of a partition's leader, where it is in this process and waits for nothing; None: ask it."""
+        """Return the answer of an in-process leader that waits for nothing; None: send the request."""
         peer = self._stores.get(self.leaders.address(partition))
         if peer is None or peer.link is None:
             return None

@@ -83,7 +83,7 @@ class SteadyClock:
 
 
 class TestClock:
-    """Wall time that runs at the machine's pace, at a distance from the machine's time that tests raise (ADR 46).
+    """Wall time that runs at the machine's pace, with an offset that tests raise (ADR 46).
 
     Timeouts and leases go by `monotonic_ns`, which is the machine's.
 
@@ -105,7 +105,7 @@ class TestClock:
 
 
 def machine_clock(clock: Clock) -> Clock:
-    """Return the clock for times that other programs compare with their own, also on a server with a test clock."""
+    """Return the clock for times that other programs compare with their own. It is never a test clock."""
     return clock.machine if isinstance(clock, TestClock) else clock
 
 

@@ -1,4 +1,4 @@
-"""Event loop helpers: uvloop if it is installed, shutdown on SIGTERM and SIGINT, busy polling, and tasks shared by several callers."""
+"""Event loop helpers: uvloop if installed, shutdown on SIGTERM and SIGINT, busy polling, and shared tasks."""
 
 from __future__ import annotations
 

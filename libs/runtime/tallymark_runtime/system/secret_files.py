@@ -1,4 +1,4 @@
-"""Secret files that support rotation without a restart: a file can hold several secrets, and is reloaded when it changes."""
+"""Secret files that rotate without a restart: a file holds several secrets, and is reloaded on a change."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _BETWEEN: Final = re.compile(r"\n[ \t\r]*\n\s*")
 
 
 class SecretFile:
-    """The secrets in a file, with an empty line between them: the first is shown to others, and all are accepted.
+    """The secrets in a file, separated by empty lines: the first is shown to others, and all are accepted.
 
     Args:
         path: of the file.

@@ -260,7 +260,9 @@ _OPEN_MAX: Final = (
 _MEMORY_CHECK_SECONDS: Final = 0.02
 
 CAN_FORK_WORKERS: Final = IS_LINUX
-"""Whether a process may go on after a fork without `exec`, and be sent sockets that the sender closes at once.
+"""Whether a process may go on after a fork without `exec`, and receive sockets that are closed at once.
+
+It is the sender that closes its descriptors of these sockets.
 
 On macOS the system's libraries may crash in such a child (CPython's issue 77906), and such a socket may
 arrive closed.

@@ -125,7 +125,7 @@ class SenderCalls:
     # ------------------------------------------------------------ creating
 
     async def create(self, call: SenderCreate) -> SenderInfo:
-        """Create a sender; or return the existing one, with the new secret, start and time of reports if they are others.
+        """Create a sender, or return the existing sender with the given secret, start and time of reports.
 
         Raises:
             InvalidRequestError: an argument is invalid, the metric can't be reported, or there are too many
@@ -231,7 +231,10 @@ class SenderCalls:
         return await self._change(sender_id, call.as_of, **changes)
 
     async def _check_no_unit_decimals(self, code: str) -> None:
-        """Refuse to report a feature's overage in billionths of a dollar, which a price for each dollar would bill a billion times."""
+        """Refuse to report a feature's overage in billionths of a dollar.
+
+        A price for each dollar would bill it a billion times.
+        """
         if kind_of(code) is not MetricKind.OVERAGE:
             return
         item = await self._coordinator.get(feature_key(MetricKind.OVERAGE.name_in(code)))
@@ -381,7 +384,7 @@ class SenderCalls:
 
 
 def _check_scale(other: Sender, scale: int, metric: MetricRecord) -> None:
-    """Refuse to report in other units than another sender does to the same meter: a price fits one of them."""
+    """Refuse to report in other units than another sender to the same meter: a price fits only one."""
     if other.scale != scale:
         raise InvalidRequestError(
             f"{other.event_name!r} gets one unit of {other.metric_code!r} as {other.scale:,} from another "
@@ -394,7 +397,7 @@ def _check_scale(other: Sender, scale: int, metric: MetricRecord) -> None:
 async def _make_ledger(
     client: AsyncClient, sender_id: str, metric: MetricRecord, *, sends_units: bool
 ) -> None:
-    """Make the metric that is a sender's report log, or give an earlier one the decimals that the metric has got since."""
+    """Create the metric that is a sender's report log, or give it the reported metric's new decimals."""
     schema = report_log_schema(sender_id, metric.schema, sends_units=sends_units)
     try:
         await make_metric(client, schema)

@@ -36,7 +36,7 @@ class Kind(abc.ABC):
         """Interpret the endpoint's response."""
 
     def lock_name(self, _report: Report, _sender: Sender) -> tuple[str, ...] | None:
-        """Return a name shared by reports that must not be sent concurrently; None if there is no such rule."""
+        """Return a name common to reports that must not be sent concurrently; None without such a rule."""
         return None
 
     def is_test_secret(self, _secret: str) -> bool:

@@ -31,7 +31,10 @@ LEDGER_DELETED: Final = (
     "a start from which "
     "nothing was reported yet"
 )
-RESTORED: Final = "the cluster was restored from a backup, and doesn't know what was reported after it: resume the sender with a start"
+RESTORED: Final = (
+    "the cluster was restored from a backup, and doesn't know what was reported after it: "
+    "resume the sender with a start"
+)
 
 
 RAW_DAYS_MIN: Final = limits.SENDER_AGE_DAYS_MAX + 2

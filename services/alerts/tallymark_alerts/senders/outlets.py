@@ -1,4 +1,4 @@
-"""The HTTP connection to a sender's endpoint, with the same address checks, DNS lookups and limits as webhooks."""
+"""The HTTP connection to a sender's endpoint, with the address checks, DNS lookups and limits of webhooks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ERROR_CHARACTERS_MAX: Final = 300
 
 
 class Turns:
-    """Serialises the calls of a process's senders per customer and meter, because Stripe allows only one at a time."""
+    """Serialises a process's calls by customer and meter, because Stripe allows only one at a time."""
 
     def __init__(self) -> None:
         self._locks: WeakValueDictionary[tuple[str, ...], asyncio.Lock] = WeakValueDictionary()

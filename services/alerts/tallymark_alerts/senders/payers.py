@@ -1,4 +1,4 @@
-"""Decides which account a report names, when the account that received the events is or was joined into another account. Pure.
+"""Decides which account a report names, when the events' account is or was joined into another. Pure.
 
 New usage goes to the account whose bill covers its hour. A correction goes to the account whose reports
 contain the usage. The report log records amounts and not events, so if usage of one hour was reported for two

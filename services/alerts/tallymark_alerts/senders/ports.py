@@ -76,11 +76,14 @@ class SenderUsage(Protocol):
         ...
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
-        """Return the days or hours of a span (`unit`) in which an account has usage or entries in the report log. Otherwise as `totals`."""
+        """Return the days or hours (`unit`) of a span in which an account has usage or report log entries.
+
+        Otherwise as `totals`.
+        """
         ...
 
     def payers(self, account_id: int) -> Payers | None:
-        """Return who may pay for an account that `totals` has returned; None where the account was never joined."""
+        """Return who may pay for an account that `totals` has returned; None if it was never joined."""
         ...
 
     async def month_ends(self, account_id: int, span: Period) -> list[int]:
@@ -88,7 +91,10 @@ class SenderUsage(Protocol):
         ...
 
     async def voided(self, code: str, span: Period) -> dict[int, int]:
-        """Return how many of their events accounts lost by corrections; `code` is that of the metric with copies of these events."""
+        """Return how many events accounts lost by corrections.
+
+        `code` is that of the metric with the copies of these events.
+        """
         ...
 
     async def take_corrections(self) -> int:

@@ -74,7 +74,7 @@ class Marks(NamedTuple):
         return self.planned - self.ended
 
     def add(self, step: str | None, count: int, amount: int) -> Marks:
-        """Return these marks with further events of one step; None: of one that the dimension doesn't name."""
+        """Return a copy with further events of one step; None: of a step that the dimension doesn't name."""
         return Marks(
             self.amount + amount,
             self.planned + (count if step == Step.PLANNED else 0),
@@ -279,7 +279,7 @@ def identifier_of(sender_id: str, ledger_uid: int, plan: PlannedReport) -> str:
 
 
 def parse_identifier(sender_id: str, ledger_uid: int, identifier: str) -> tuple[int, int, int]:
-    """Return the account, the start of the hour in nanoseconds, and the number of the report with an identifier.
+    """Return the account, the hour's start in nanoseconds, and the report's number in an identifier.
 
     Raises:
         InvalidRequestError: the sender has made no such identifier.

@@ -63,7 +63,7 @@ def _unless_too_old() -> Iterator[None]:
 
 @contextmanager
 def _unless_unlisted() -> Iterator[None]:
-    """End a block that reads the list of uninvoiced reports, if the list doesn't exist: its first entry creates it."""
+    """End a block that reads the list of uninvoiced reports if no entry has created that list yet."""
     try:
         yield
     except TallymarkError as error:
@@ -154,7 +154,7 @@ class ClusterUsage:
         return self._terms.get(account_id, [])
 
     def payers(self, account_id: int) -> Payers | None:
-        """Return who may pay for an account that `totals` has returned; None where the account was never joined."""
+        """Return who may pay for an account that `totals` has returned; None if it was never joined."""
         return self._payers.get(account_id)
 
     async def month_ends(self, account_id: int, span: Period) -> list[int]:
@@ -169,7 +169,7 @@ class ClusterUsage:
         return [end_ns for end_ns in ends[1:] if end_ns < span.end_ns]
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
-        """Return the days or hours of a span (`unit`) in which an account has usage or entries in the report log."""
+        """Return the days or hours (`unit`) of a span in which an account has usage or report log entries."""
         steps = await self._client.breakdown(
             account_id,
             self._ledger,

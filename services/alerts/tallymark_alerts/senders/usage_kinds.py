@@ -1,4 +1,4 @@
-"""The usage readers of the metrics whose reports aren't plain totals: overage, amounts over time, and adjustments."""
+"""The usage readers for reports that aren't plain totals: overage, amounts over time, and adjustments."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _READS_MAX: Final = 8  # of one account's overage, while its withheld part chang
 
 
 class OverageUsage(ClusterUsage):
-    """The usage reader for a feature's payable overage: all its overage, minus the sum of its alerts metric (ADR 48).
+    """The usage reader for payable overage: a feature's overage minus the sum of its alerts metric (ADR 48).
 
     A record may change both metrics between two reads. The withheld overage is therefore read before and
     after the overage.

@@ -159,7 +159,7 @@ class Webhooks:
         )
 
     def problem(self) -> str:
-        """Return in a sentence why webhooks and alert readers should use another instance; "" if this one works."""
+        """Return why webhooks and alert readers should use another instance; "" if this instance works."""
         if not self.owners.has_lease:
             return "has no lease for delivering to webhooks"
         return "is cut off from leaders that another instance reaches" if self.owners.is_behind else ""

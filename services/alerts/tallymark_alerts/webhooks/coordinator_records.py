@@ -100,7 +100,7 @@ class Pending(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """A webhook's progress: each matching alert below its partition's position is delivered, pending or dead."""
+    """A webhook's progress: a matching alert below its partition's position is delivered, pending or dead."""
 
     positions: dict[int, int]
     pending: list[Pending] = []
@@ -251,7 +251,7 @@ class InstanceCatalog(RecordCatalog):
         super().__init__(coordinator, INSTANCES, Instance, on_change)
 
     def able(self) -> set[str]:
-        """Return the instances that should own webhooks: those that reach all leaders, or all instances if none does."""
+        """Return the instances that should own webhooks: those that reach all leaders, or else all."""
         able = set()
         for name, (_, instance) in self.found.items():
             assert isinstance(instance, Instance), "decoded as one"

@@ -310,7 +310,7 @@ class Endpoint:
         queue.append(delivery)
 
     async def _find(self, outbox: Outbox, partition: int, queue: deque[Delivery]) -> None:
-        """Read a partition's alerts, one after another, until no delivery needs one or nothing may be tried."""
+        """Read a partition's alerts in order, until no delivery needs one or nothing may be tried."""
         try:
             while queue and not self._is_held(outbox):
                 if not await self._find_next(outbox, queue):

@@ -78,7 +78,7 @@ class AlertMessage(msgspec.Struct, frozen=True):
 
 
 def body_of(alert: AlertRecord) -> bytes:
-    """Return the body of an alert: the same bytes at every attempt, unless the account's name is forgotten meanwhile."""
+    """Return an alert's body: the same bytes at every attempt, unless the account's name is forgotten."""
     raised = utc_text(alert.triggered_at_ns)
     data = AlertData(
         id=alert.id,

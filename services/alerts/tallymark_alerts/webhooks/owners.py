@@ -1,4 +1,4 @@
-"""Webhook ownership: this instance claims, releases and takes over webhooks through keys attached to its lease.
+"""Webhook ownership: an instance claims, releases and takes over webhooks by keys attached to its lease.
 
 An instance has a lease, with one key that shows that it is alive and an owner key for each of its webhooks.
 When the instance dies or can't renew the lease, the keys are deleted, and its webhooks are **free** for other
@@ -149,7 +149,7 @@ class Owners:
         return since_ns is not None and self._clock.monotonic_ns() - since_ns >= BEHIND_S * 1e9
 
     def falls_here(self, name: str) -> bool:
-        """Return whether this instance does a piece of work that two instances may do for a while without harm.
+        """Return whether this instance does some work that two instances may briefly do without harm.
 
         Of the instances that may own webhooks, a hash chooses one, so nothing is claimed.
         """

@@ -107,7 +107,7 @@ class ProgressWriter:
 
     @property
     def may_write_last(self) -> bool:
-        """Return whether the progress may be written now, as the last write before the webhook is given up."""
+        """Return whether the progress may be written now, a last time before the webhook is given up."""
         is_ahead = self._paid_ns - self._shared.clock.now_ns() > write_quota.AHEAD_NS
         return bool(self._shared.database.share) and not is_ahead
 

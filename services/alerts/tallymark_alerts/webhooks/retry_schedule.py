@@ -89,7 +89,7 @@ def failure(kind: OutcomeKind, error: str) -> Outcome:
 
 
 def retry_after_ns(value: str, now_ns: int) -> int:
-    """Return how long a `Retry-After` header asks to wait: seconds or an HTTP date (RFC 9110, section 10.2.3).
+    """Return how long a `Retry-After` header asks to wait: seconds or an HTTP date (RFC 9110, 10.2.3).
 
     The wait is at most `RETRY_AFTER_NS_MAX`; 0 for a header that is absent, malformed or about the past.
     """
@@ -131,7 +131,7 @@ class Throttle:
         return self._in_a_row > 0
 
     def slow_down(self, *, began_ns: int, now_ns: int, wait_ns: int) -> None:
-        """Take a throttling answer to an attempt that began at `began_ns`; it asked for `wait_ns` (0: for none)."""
+        """Note a throttling response to an attempt begun at `began_ns`. It asked for `wait_ns` (0: none)."""
         if began_ns >= self._noted_ns:
             self._in_a_row += 1
         self._noted_ns = now_ns

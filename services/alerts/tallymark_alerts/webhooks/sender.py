@@ -1,4 +1,4 @@
-"""Posts to an endpoint over HTTP, with limits on time, bytes and connections, and only to validated addresses.
+"""Posts to an endpoint over HTTP: only to validated addresses, with limits on time, bytes and connections.
 
 Each webhook has its own client session, so that no endpoint can exhaust another's connections. The host name
 is resolved for each connection; simultaneous connections share one lookup. All of its addresses must be
@@ -310,7 +310,7 @@ class HttpSender:
 
 
 async def _read_to_end(response: aiohttp.ClientResponse) -> bytes | None:
-    """Return an answer's body; None if it doesn't end within limits, so that its connection can't be used again."""
+    """Return a response's body; None if it doesn't end within limits: its connection is then unusable."""
     content = bytearray()
     try:
         async with asyncio.timeout(_BODY_S):

@@ -29,7 +29,7 @@ class Scene:
 
     def __init__(self) -> None:
         self.coordinator = MemoryCoordinator(ManualClock())
-        self.calls = SenderCalls(self.coordinator, None, ManualClock(), allow_private=True)  # type: ignore[arg-type]
+        self.calls = SenderCalls(self.coordinator, None, ManualClock(), allow_private=True)
 
     async def store(self) -> None:
         """Store the sender as a call does that resumes it, or creates it."""

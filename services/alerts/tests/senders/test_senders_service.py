@@ -106,7 +106,7 @@ async def test_a_sender_moves_with_the_instances(coordinator: MemoryCoordinator)
     scene = Scene(coordinator)
     await scene.store()
     here = [False, True]
-    instances = [scene.instance(lambda _, number=number: here[number]) for number in range(2)]  # type: ignore[misc]
+    instances = [scene.instance(lambda _, number=number: here[number]) for number in range(2)]
     for instance in instances:
         await instance.start()
     await until(lambda: len(scene.sent) == 1)

@@ -1,1 +1,1 @@
-"""Request processing before the handler runs: origin and permission checks, validation, and idempotency keys."""
+"""Request processing before the handler: origin and permission checks, validation, and idempotency keys."""

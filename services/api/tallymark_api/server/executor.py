@@ -292,7 +292,7 @@ async def _check_cluster(context: ApiContext, meant: str) -> None:
 
 
 def _identity(request: Request, call: Call) -> bytes:
-    """Return what makes a request the same one: its sender, its key and what it asks for, however its JSON is written."""
+    """Return what identifies a request: its sender, its key and its content, however its JSON is written."""
     parts = (
         request.method.encode(),
         request.target.encode("utf-8", "surrogateescape"),
@@ -309,7 +309,7 @@ def _with_text_keys(document: object) -> object:
 
 
 def _encoded(answer: Answer) -> Answer:
-    """Return an answer with its document as bytes, or a long one in pieces, which a slow reader gets one by one."""
+    """Return an answer with its document as bytes, or if it is long in pieces for a slow reader."""
     status, body, media = answer
     if body is None:
         return answer

@@ -1,4 +1,4 @@
-"""`/v1/gate/METRIC`: answers the sub-request of a proxy, by taking one unit for the account that a header names (ADR 55).
+"""`/v1/gate/METRIC`: answers a proxy's sub-request by taking a unit for the account in a header (ADR 55).
 
 A proxy may pass on its customer's method, path, query and headers. The gate therefore reads only the headers
 `Tallymark-…` below, and is no entry of the route table, whose requests are validated as a whole. A page of
@@ -136,7 +136,9 @@ class Gate:
         await self._client.close(timeout=timeout)
 
     def allow_again(self, request: Request, permissions: Permissions, now_ns: int) -> bytes | None:
-        """Allow a sub-request that equals an earlier one from a share, and return the response's headers; None if `answer` has to decide.
+        """Allow from a share a sub-request that equals an earlier sub-request.
+
+        Returns the response's headers; None if `answer` has to decide.
 
         Raises:
             TallymarkError: as `track`.

@@ -1,4 +1,6 @@
-"""Stores responses so that retries with the same `Idempotency-Key` get them again, for requests that aren't idempotent by content.
+"""Stores responses, so that a retry with the same `Idempotency-Key` gets the same response.
+
+Only requests that aren't idempotent by their content need this.
 
 The coordinator keeps the responses for a day, in a fixed number of slots. Each response is encrypted with
 what only the caller knows: the idempotency key, the credential and the request's content. A secret in a

@@ -97,7 +97,7 @@ def without_others(
     said: bytes,
     is_metric: Callable[[str], bool],
 ) -> Problem:
-    """Return the problem of an error, with no metric but the covered ones, and those that the caller has `said` itself.
+    """Return an error's problem, naming only covered metrics and those that the caller has `said` itself.
 
     The role makes its calls as a node, and nodes are told everything.
     """

@@ -14,7 +14,7 @@ _TEXT_MAX: Final = 300
 
 
 def reason_of(error: msgspec.ValidationError, kind: Any) -> str:
-    """Return what is wrong with a document of type `kind`; where its field takes one of some values, with these."""
+    """Return what is wrong with a document of type `kind`, with the field's allowed values if it has any."""
     text = str(error)[:_TEXT_MAX]
     found = _CHOICE.fullmatch(str(error))
     choices = [] if found is None else _choices(inspect.type_info(kind), found["path"])

@@ -96,7 +96,7 @@ class StripeAccount(Objects):
         prorates: bool = True,
         **fields: Any,
     ) -> None:
-        """Change a subscription's prices or fields, such as `cancel_at_period_end`, `cancel_at` or `pause_collection`.
+        """Change a subscription's prices or fields: `cancel_at_period_end`, `cancel_at`, `pause_collection`….
 
         `restarts` resets the billing cycle anchor, and ends a trial. Without `prorates`, `proration_behavior`
         is `none`. A test may also force a `status`.
@@ -170,7 +170,7 @@ class StripeAccount(Objects):
         self.emit("checkout.session.async_payment_succeeded", checkout)
 
     def refund(self, bought: Object, percent: int = 100) -> None:
-        """Refund a part of the payment of a checkout or of a subscription's latest invoice, or what is left of it."""
+        """Refund a part, or the rest, of the payment of a checkout or a subscription's latest invoice."""
         self.catch_up()
         paid = self._charge_of(bought)
         amount = min(paid["amount"] * percent // 100, paid["amount"] - paid["amount_refunded"])

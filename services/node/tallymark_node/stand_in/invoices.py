@@ -82,7 +82,7 @@ class Invoices:
         }
 
     def add_pending(self, subscription: Object, line: Object) -> None:
-        """Count a metered line now, and create an invoice item that puts it on the subscription's next invoice."""
+        """Count a metered line now, and create an invoice item for the subscription's next invoice."""
         self._count(subscription["customer"], line)
         self._pending[subscription["id"]].append(line)
         item = {name: line[name] for name in ("amount", "period", "pricing", "quantity")}

@@ -122,7 +122,7 @@ class Objects:
         return made
 
     def shown(self, found: Object, expanded: Sequence[str] = ()) -> Object:
-        """Return an object as a response has it: `line_items` only on request, and ids in place of unexpanded objects."""
+        """Return an object as a response has it: `line_items` only on request, unexpanded objects as ids."""
         shown = {name: value for name, value in found.items() if name != "line_items" or name in expanded}
         for field in {path.partition(".")[0] for path in expanded} & set(_LINKS):
             below = [path.partition(".")[2] for path in expanded if path.partition(".")[0] == field]
@@ -144,7 +144,7 @@ class Objects:
 
     @contextlib.contextmanager
     def updating(self, kind: str, about: Object, *, always: bool = False) -> Iterator[None]:
-        """Create an event with the previous values of the fields that the block changes, if it changes any or `always`."""
+        """Create an event with the old values of the fields that the block changes, if any or `always`."""
         before = self._snapshot(about)
         yield
         previous = {

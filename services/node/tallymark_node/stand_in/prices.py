@@ -1,4 +1,7 @@
-"""The prices of an account at Stripe, and their lookup keys (https://docs.stripe.com/products-prices/manage-prices)."""
+"""The prices of a Stripe account, and their lookup keys.
+
+See https://docs.stripe.com/products-prices/manage-prices.
+"""
 
 from __future__ import annotations
 

@@ -301,7 +301,7 @@ class Subscriptions:
         self._set_timer(subscription)
 
     def _renew(self, subscription: Object, prices: Mapping[str, int] | None) -> Object | None:
-        """Renew the items whose period is over, change to the `prices` of a new phase, and return the invoice, if any."""
+        """Renew the items whose period is over, change to a new phase's `prices`, and return any invoice."""
         if prices and self._changes_interval(subscription, prices):
             return self._restart(subscription, prices, "subscription_cycle")
         now_s = self._stored.time_s

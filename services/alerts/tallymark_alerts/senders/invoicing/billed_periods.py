@@ -197,7 +197,7 @@ class History:
 
 
 def _restart_ns(before: Snapshot, after: Snapshot, item: Item) -> int:
-    """Return the start of the period that a change begins in place of an item's; 0 if the change is inside that period."""
+    """Return the start of the period with which a change replaces an item's; 0 if inside that period."""
     if after.time_ns >= item.period.end_ns:
         return item.period.end_ns
     if after.anchor_ns == before.anchor_ns or (before.is_trial and after.is_trial):
@@ -222,7 +222,7 @@ def _starts_after(before: Snapshot, after: Snapshot, starts: dict[str, int]) -> 
 
 
 def reason_of(periods: Sequence[BilledPeriod], *, time_ns: int, sent_ns: int) -> Reason | None:
-    """Return why a report is on no invoice, given a customer's periods on the report's meter; None if it is on one."""
+    """Return why a report is on no invoice, given its customer's periods on its meter; else None."""
     deadlines = [one.deadline_ns for one in periods if one.start_ns <= time_ns < one.end_ns]
     if not deadlines:
         return Reason.NO_PRICE

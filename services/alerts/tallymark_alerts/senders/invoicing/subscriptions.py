@@ -178,7 +178,7 @@ class _Event(msgspec.Struct):
 
 
 def subscriptions_path(renewed: Period | None, after: str) -> str:
-    """Return the path of a page of all subscriptions, or of those whose current period has begun within a span."""
+    """Return the path of a page of all subscriptions, or of those whose current period began in a span."""
     asked: dict[str, object] = {"status": "all"}
     if renewed is not None:
         asked["current_period_start[gt]"] = renewed.start_ns // SECOND_NS - 1

@@ -1,4 +1,4 @@
-"""Sends reports as fast as the endpoint accepts them, and skips accounts whose reports are refused or fail."""
+"""Sends reports as fast as the endpoint accepts them, and skips accounts with refused or failed reports."""
 
 from __future__ import annotations
 

@@ -170,7 +170,12 @@ class Reporter:
         if await self._feedback.poll_rejections(self._clock.now_ns()):
             self._dispatch.is_halted = True
 
-    async def run(self, corrections: Corrections = Corrections(), *, sender_count: int = 1) -> Tally:  # noqa: B008
+    async def run(
+        self,
+        corrections: Corrections = Corrections(),  # noqa: B008
+        *,
+        sender_count: int = 1,
+    ) -> Tally:
         """Run the sender once, and return what it found.
 
         Args:
@@ -232,7 +237,7 @@ class Reporter:
         )
 
     async def _learn_refusals(self, surveyed: Surveyed) -> None:
-        """Leave accounts alone whose reports Stripe has rejected later, also where an earlier process has found that."""
+        """Skip accounts whose reports Stripe has rejected later, also if an earlier process found that."""
         scan, tasks = surveyed
         for account_id, task in tasks.items():
             count = task.used.marks.rejected
@@ -272,7 +277,7 @@ class Reporter:
         return None
 
     async def _close_early(self, now_ns: int) -> None:
-        """Report usage up to the end of a billing period at once: its invoice may be final before the hour is over."""
+        """Report usage up to a billing period's end at once: its invoice may be final within the hour."""
         hour = hour_of(now_ns - DELAY_NS, self._zone)
         past = Period(hour.start_ns, now_ns - DELAY_NS)
         ended = Period(past.start_ns, past.end_ns + 1)  # with a period that ends at `past.end_ns`
@@ -382,7 +387,7 @@ class Reporter:
         return is_done and not due
 
     def _customer(self, tally: Tally, account_id: int) -> str | None:
-        """Return whom new usage of an account goes to; None where nobody is known, or the endpoint refuses the account."""
+        """Return the payer of an account's new usage; None if it is unknown, or the endpoint refuses it."""
         return self._customer_of(
             tally, account_id, tally.stayed.get(account_id, account_id), tally.names[account_id]
         )
@@ -398,7 +403,7 @@ class Reporter:
         return None if self._dispatch.is_held(account_id, customer) else customer
 
     async def _learn_month_ends(self, scan: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
-        """Find the months of an account's payer that end within one of some hours, as those of a zone like India's do."""
+        """Find the months of an account's payer that end within one of some hours, as they do in India."""
         self._month_ends.pop(account_id, None)
         if hours and not scan.is_expired:
             span = Period(hours[0].span.start_ns, hours[-1].span.end_ns)

@@ -1,4 +1,4 @@
-"""What a sender learns from Stripe: customers, the meter, billing periods, and reports that Stripe rejects after accepting them."""
+"""What a sender learns from Stripe: customers, the meter, billing periods, and reports rejected later."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class StripeFeedback(Feedback):
         return bool(self._rejections.stopped)
 
     async def prepare(self, tally: Tally, *, has_work: bool, sender_count: int) -> None:
-        """Read the meter and the billing periods if that is due, and check the reports that the news concerns."""
+        """Read the meter and the billing periods if that is due, and check the affected reports."""
         now_ns = tally.seen_ns
         if not self._run_ns:
             await self._meter.follow(now_ns)
@@ -123,7 +123,10 @@ class StripeFeedback(Feedback):
             self._payers.setdefault(customer, set()).add(account_id)
 
     def is_shared(self, customer: str) -> bool:
-        """A meter event names only the customer, so each of the customer's subscriptions bills the usage of all its accounts.
+        """Return whether a customer's usage would be billed by several subscriptions.
+
+        A meter event names only the customer, so each of the customer's subscriptions bills the usage of all
+        its accounts.
 
         With exactly one subscription, that is the intended invoice.
         """

@@ -53,7 +53,7 @@ class InvoiceChecks:
         self._delayed_ns: dict[str, int] = {}
 
     def is_near_deadline(self, plan: PlannedReport, now_ns: int) -> bool:
-        """Return whether a report has to wait, because its time wouldn't show whether it has missed its invoice."""
+        """Return whether a report has to wait, as its time wouldn't show whether it missed its invoice."""
         periods = self._periods.of(plan.customer, self._meter.id) or ()
         return any(
             one.meter

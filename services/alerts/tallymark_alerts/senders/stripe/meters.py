@@ -55,9 +55,11 @@ class Meter(msgspec.Struct):
     def wrong_key(self) -> str:
         """What the meter looks for in vain in reports; "" if it finds everything."""
         if self.customer_mapping.event_payload_key != CUSTOMER_KEY:
-            return f"the customer under {self.customer_mapping.event_payload_key}, and reports have it under {CUSTOMER_KEY}"
+            key = self.customer_mapping.event_payload_key
+            return f"the customer under {key}, and reports have it under {CUSTOMER_KEY}"
         if self.value_settings is not None and self.value_settings.event_payload_key != VALUE_KEY:
-            return f"the value under {self.value_settings.event_payload_key}, and reports have it under {VALUE_KEY}"
+            key = self.value_settings.event_payload_key
+            return f"the value under {key}, and reports have it under {VALUE_KEY}"
         return ""
 
 
@@ -94,7 +96,10 @@ def fault_of(meters: Sequence[Meter], event_name: str) -> str:
         return f"Stripe's meter {event_name} looks for {meter.wrong_key}: create another meter"
     formula = meter.default_aggregation.formula
     if formula != "sum":
-        return f"Stripe's meter {event_name} aggregates by {formula}, and reports need a sum: create another meter"
+        return (
+            f"Stripe's meter {event_name} aggregates by {formula}, and reports need a sum: "
+            "create another meter"
+        )
     return ""
 
 

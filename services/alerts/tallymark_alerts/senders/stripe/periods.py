@@ -1,4 +1,4 @@
-"""Follows the billing periods of Stripe's customers: usage before and after the end of a period belongs on different invoices.
+"""Follows the billing periods of Stripe's customers: usage on either side of an end has its own invoice.
 
 The first poll lists all subscriptions, and the events that Stripe has kept. Each later poll reads only the
 new events. A subscription shows when its period will end, so a renewal needs no poll.

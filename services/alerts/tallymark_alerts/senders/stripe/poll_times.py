@@ -1,4 +1,6 @@
-"""Decides when a sender reads from Stripe, which limits an account's reads (https://docs.stripe.com/rate-limits). Pure.
+"""Decides when a sender reads from Stripe. Pure.
+
+Stripe limits an account's reads (https://docs.stripe.com/rate-limits).
 
 A sender reads when it has usage. An idle sender that has reported before only looks for changes that drop
 reported usage.
@@ -18,12 +20,15 @@ _REJECTIONS_NS_MAX: Final = 1_800 * SECOND_NS  # between two polls of rejections
 
 
 def idle_pause_ns(idle_ns: int, *, sender_count: int, is_failing: bool) -> int:
-    """Return the pause between two polls of billing periods, for a sender that has been idle for some time."""
+    """Return the pause between two polls of billing periods, given how long the sender has been idle."""
     return max(_IDLE_NS * sender_count, idle_ns // 4 if is_failing else 0)
 
 
 class RejectionPolls:
-    """Spaces the polls for rejected reports: most rejections come within seconds, so the pauses double after each hour's reports."""
+    """Spaces the polls for rejected reports.
+
+    Most rejections come within seconds, so the pauses double after each hour's reports.
+    """
 
     def __init__(self) -> None:
         self._reported_ns = 0  # when the last report was sent

@@ -1,4 +1,4 @@
-"""Records in the report log the usage that Stripe accepted and later rejected, so that the usage is due again.
+"""Records in the report log the usage that Stripe accepted and later rejected, so that it is due again.
 
 Stripe is polled for its error reports (`error_reports`) after reports: polling needs no setup, and also finds
 errors from a time when no sender was running. An error report names some of the rejected identifiers, and
@@ -151,7 +151,10 @@ class Rejections:
                 self._unresolved[report.id] = report
                 self._untold = str(error)
         if self._unresolved:
-            self.problem = f"Stripe rejects reports without naming them all, and doesn't say which customers and meters it has: {self._untold}"
+            self.problem = (
+                "Stripe rejects reports without naming them all, and doesn't say which customers and "
+                f"meters it has: {self._untold}"
+            )
         if end_ns > start_ns:
             self._done = {one.id for one in found}
             self._listed_ns = end_ns
