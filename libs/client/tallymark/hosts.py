@@ -162,14 +162,14 @@ def collect_garbage(monotonic_ns: Callable[[], int]) -> bool:
 # ---------------------------------------------------------------- forks
 
 
-class ForkMark(Protocol):
+class ForkDetector(Protocol):
     """Tells a process from its children, whoever forks them."""
 
     def __getitem__(self, index: int, /) -> int:
-        """Return at index 0 whether this is the process that made the mark."""
+        """Return at index 0 whether this is the process that made the detector."""
 
 
-class _PidMark:
+class _PidDetector:
     def __init__(self) -> None:
         self._pid = os.getpid()
 
@@ -177,14 +177,14 @@ class _PidMark:
         return self._pid == os.getpid()
 
 
-def new_fork_mark() -> ForkMark:
-    """Return a mark of this process.
+def new_fork_detector() -> ForkDetector:
+    """Return a fork detector for this process.
 
     On Linux it is memory that a child gets zeroed, because `getpid` would add an eighth to each `track`.
     """
     page = page_wiped_on_fork()
     if page is None:
-        return _PidMark()
+        return _PidDetector()
     page[0] = 1
     return page
 
@@ -193,7 +193,7 @@ class _Process:
     """What this module knows of the running process."""
 
     def __init__(self) -> None:
-        self.is_own = new_fork_mark()
+        self.is_own = new_fork_detector()
         self.in_child: list[Callable[[], None]] = []
         self.in_uwsgi_worker: dict[Callable[[], None], None] = {}
         self.at_exit: dict[object, Callable[[], None]] = {}
@@ -223,7 +223,7 @@ def _enter_child() -> None:
     _process.at_exit = {}
     for reset in _process.in_child:
         reset()
-    _process.is_own = new_fork_mark()
+    _process.is_own = new_fork_detector()
 
 
 def may_fork_in_c() -> bool:

@@ -248,7 +248,7 @@ async def test_not_connected_after_a_failed_connect():
     client.close()
 
 
-def refuse_for_room(client, monkeypatch, events) -> None:
+def refuse_for_capacity(client, monkeypatch, events) -> None:
     """Have a call fail before anything of it is sent."""
     monkeypatch.setattr("tallymark.events.sender.FLIGHTS_MAX", 0)
     with pytest.raises(BackpressureError):
@@ -316,12 +316,12 @@ def test_a_forked_child_waits_for_a_gateway(client, gateway):
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_chunk_that_found_no_room_has_one_identity_in_parent_and_child(client, gateway, monkeypatch):
+def test_a_chunk_that_found_no_capacity_has_one_identity_in_parent_and_child(client, gateway, monkeypatch):
     """If parent and child send the events of the same waiting chunk, the second is refused, and each event
     counts once.
     """
     first, second = Event(1, "m"), Event(2, "m")
-    refuse_for_room(client, monkeypatch, [first, second])
+    refuse_for_capacity(client, monkeypatch, [first, second])
 
     def work():
         assert client.ingest(second).n_stored == 1
@@ -394,7 +394,7 @@ def test_a_chunk_under_way_at_a_fork(client, gateway, monkeypatch):
     the parent.
     """
     first, second = Event(1, "m"), Event(2, "m")
-    refuse_for_room(client, monkeypatch, [first, second])
+    refuse_for_capacity(client, monkeypatch, [first, second])
     gateway.script.append(fake.hold)
     with ThreadPoolExecutor(1) as pool:
         resumed = pool.submit(client.ingest, first)
@@ -422,7 +422,7 @@ def test_a_late_resumption_after_a_fork_is_refused(client, gateway, monkeypatch)
     try.
     """
     left = Event(1, "m")
-    refuse_for_room(client, monkeypatch, left)
+    refuse_for_capacity(client, monkeypatch, left)
 
     def work():
         assert client.ingest(left).n_stored == 1

@@ -115,7 +115,7 @@ def test_repeats_and_positions_that_go_back_are_ignored():
     assert [feed.take().account_id, feed.take().account_id, feed.take()] == [1, 2, None]
 
 
-def test_answers_without_matches_leave_one_mark():
+def test_answers_without_matches_leave_one_marker():
     """Many answers without matches leave only one mark, so the feed stays bounded."""
     feed = Feed(2, {})
     for position in range(1, 1_000):

@@ -424,8 +424,8 @@ async def test_cancelled_when_the_call_has_failed(client, gateway):
     assert (await client.ingest(sent)).n_stored == 1
 
 
-@pytest.mark.parametrize("waits_for_room", [False, True])
-async def test_exceptions_need_no_garbage_collector(client, gateway, monkeypatch, waits_for_room):
+@pytest.mark.parametrize("waits_for_capacity", [False, True])
+async def test_exceptions_need_no_garbage_collector(client, gateway, monkeypatch, waits_for_capacity):
     """An exception and its receipt may be large, so they are freed as soon as nobody uses them."""
 
     async def fail():
@@ -436,7 +436,7 @@ async def test_exceptions_need_no_garbage_collector(client, gateway, monkeypatch
 
     monkeypatch.setattr(sender, "FLIGHTS_MAX", 1)
     first = None
-    if waits_for_room:
+    if waits_for_capacity:
         gateway.script.append(fake.hold)
         first = asyncio.create_task(client.ingest(events(1)))
         await until(lambda: gateway.held)

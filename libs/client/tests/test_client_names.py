@@ -95,7 +95,7 @@ async def test_events_of_an_account_keep_their_order_however_it_is_named(client,
 
 
 @pytest.mark.parametrize("retries", [True, False])
-async def test_a_home_without_a_leader_holds_up_its_own_events_only(client, gateway, retries):
+async def test_a_names_partition_without_a_leader_holds_up_its_own_events_only(client, gateway, retries):
     """The other events are stored at once.
 
     The exception's retry stores the rest, and so does the same call again.
@@ -120,7 +120,7 @@ async def test_a_home_without_a_leader_holds_up_its_own_events_only(client, gate
 
 
 @pytest.mark.parametrize("code", [ErrorCode.NOT_LEADER, ErrorCode.OVERLOADED])
-async def test_queries_wait_for_a_name_whose_home_does_not_answer(client, gateway, monkeypatch, code):
+async def test_queries_wait_for_a_name_whose_partition_does_not_answer(client, gateway, monkeypatch, code):
     """As they do for the partition of a number."""
     monkeypatch.setitem(globals(), "AWAY", WireError(int(code), True, "partition 1 has no leader"))
     gateway.registry.away = {0, 1, 2, 3}
@@ -276,7 +276,7 @@ async def test_a_call_that_is_cancelled_while_it_learns_a_name_leaves_its_events
     await asyncio.gather(call, return_exceptions=True)
 
 
-async def test_chunks_of_a_new_name_that_find_no_room_stay_with_their_call(client, gateway, monkeypatch):
+async def test_chunks_of_a_new_name_that_find_no_capacity_stay_with_their_call(client, gateway, monkeypatch):
     """The exception's receipt has all events, and its retry stores them."""
     monkeypatch.setattr(sender, "FLIGHTS_MAX", 1)
     monkeypatch.setattr(limits, "REQUEST_EVENTS_MAX", 2)

@@ -45,7 +45,7 @@ def test_a_payload_has_the_event_with_an_id_and_a_time(event):
     assert kept_files.entry_in(kept_files.line_of(entry)) == entry
 
 
-def test_a_kept_event_needs_no_more_room_than_it_had_in_its_segment():
+def test_a_kept_event_needs_no_more_space_than_it_had_in_its_segment():
     """Otherwise an outbox that is full couldn't keep all its events."""
     payload = payload_of(Event("acme", "calls"), NOW, NOW, f"{2**95:024x}-100000")
     assert len(kept_files.line_of(entry_of(payload))) <= len(record_of(payload, SEED))

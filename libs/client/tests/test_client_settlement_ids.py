@@ -12,6 +12,8 @@ def test_properties_with_the_same_short_digest_get_longer_ids(monkeypatch):
         return {event.id for event in reservations.usage_events(1, used, aggregations, "job")}
 
     assert [len(one) for one in ids()] == [20, 20]
-    mark = reservations._mark
-    monkeypatch.setattr(reservations, "_mark", lambda items, size=8: "/0" if size == 8 else mark(items, size))
+    mark = reservations._properties_tag
+    monkeypatch.setattr(
+        reservations, "_properties_tag", lambda items, size=8: "/0" if size == 8 else mark(items, size)
+    )
     assert [len(one) for one in ids()] == [36, 36]

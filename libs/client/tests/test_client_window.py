@@ -104,7 +104,7 @@ async def test_bytes_under_way_are_bounded(client, gateway, monkeypatch):
     assert [(await call).n_stored for call in calls] == [50, 50]
 
 
-async def test_cancelled_while_waiting_for_room(client, gateway, monkeypatch):
+async def test_cancelled_while_waiting_for_capacity(client, gateway, monkeypatch):
     """A caller that gives up in the queue leaves no trace, and the next one gets its turn."""
     monkeypatch.setattr(sender_module, "FLIGHTS_MAX", 1)
     gateway.script.append(fake.hold)
@@ -149,8 +149,10 @@ async def test_close_does_not_wait_for_ever(gateway):
     await client.close()
 
 
-async def test_close_sends_nothing_that_waited_for_room(gateway, monkeypatch):
-    """Closing the client refuses chunks that wait for room at once, and none of their events is stored."""
+async def test_close_sends_nothing_that_waited_for_capacity(gateway, monkeypatch):
+    """Closing the client refuses chunks that wait for capacity at once, and none of their events is
+    stored.
+    """
     monkeypatch.setattr(sender_module, "FLIGHTS_MAX", 1)
     gateway.default = fake.silent_after
     client = await AsyncClient([gateway.address], timeout=60).connect()
@@ -164,7 +166,7 @@ async def test_close_sends_nothing_that_waited_for_room(gateway, monkeypatch):
 
 
 async def test_each_caller_waits_for_as_long_as_it_said(client, gateway, monkeypatch):
-    """Each caller waits for its own timeout, also if a more patient caller gets the room."""
+    """Each caller waits for its own timeout, also if a more patient caller gets the capacity."""
     monkeypatch.setattr(sender_module, "FLIGHTS_MAX", 2)
     gateway.default = fake.silent
     calls = [
@@ -187,7 +189,9 @@ async def test_chunks_of_gone_callers_are_not_kept_for_a_gateway(client, gateway
 
 
 async def test_a_caller_that_goes_leaves_the_chunk_to_others(client, gateway, monkeypatch):
-    """If one caller of a chunk gives up, the chunk goes on for the others, also while it waits for room."""
+    """If one caller of a chunk gives up, the chunk goes on for the others, also while it waits for
+    capacity.
+    """
     first, second = Event(1, "m"), Event(2, "m")
     gateway.script.append(fake.silent)
     with pytest.raises(UnavailableError):

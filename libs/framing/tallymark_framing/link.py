@@ -44,8 +44,8 @@ _EARLY_BYTES: Final = 64 * 1024
 class LinkOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of a link."""
 
-    in_flight_bytes_max: int = 64 * 1024 * 1024  # of requests without an answer; see `Link.has_room`
-    requests_max: int = 65_536  # without an answer; see `Link.has_room`
+    in_flight_bytes_max: int = 64 * 1024 * 1024  # of requests without an answer; see `Link.has_capacity`
+    requests_max: int = 65_536  # without an answer; see `Link.has_capacity`
     ping_after_s: float = 1.0  # the silence after which a peer that owes an answer is sent a PING
     silence_max_s: float = 3.0  # for the answer to a PING, or until the peer takes more bytes
     pings_always: bool = False  # whether a peer that owes no answer is sent a PING as well
@@ -226,7 +226,7 @@ class Link(FramedProtocol):
 
     # ------------------------------------------------------------ requests
 
-    def has_room(self, size: int) -> bool:
+    def has_capacity(self, size: int) -> bool:
         """Whether a request of `size` bytes fits the limits in flight. A single request always does."""
         options = self._options
         return not self.pending or (
@@ -235,7 +235,7 @@ class Link(FramedProtocol):
         )
 
     async def wait_answers(self) -> None:
-        """Wait until a request was answered, or has failed: there may be room then."""
+        """Wait until a request was answered, or has failed: there may be capacity then."""
         if self._answers is None:
             self._answers = self._loop.create_future()
         await shield(self._answers)

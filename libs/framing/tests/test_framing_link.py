@@ -155,7 +155,7 @@ class Leaving(LinkOwner):
 
 
 async def test_no_request_is_sent_over_a_link_once_its_goaway_was_read() -> None:
-    """One read may bring the answer that makes room for a request, and behind it the peer's GOAWAY."""
+    """One read may bring the answer that makes capacity for a request, and behind it the peer's GOAWAY."""
     link, server = await linked()
     link._owner = owner = Leaving()
     owner.link = link
@@ -203,13 +203,13 @@ async def test_a_link_outlives_a_standstill_of_its_own_loop() -> None:
     assert not link.is_open, "the loop listened for as long as that"
 
 
-async def test_room_comes_with_an_answer_or_with_the_end() -> None:
+async def test_capacity_comes_with_an_answer_or_with_the_end() -> None:
     """Both wake those who wait for answers."""
     link, server = await linked(in_flight_bytes_max=10)
     waiter, other = Waiter(), Waiter()
     link.request(waiter, FrameType.INGEST, bytes(8), timeout_s=9.0)
     link.request(other, FrameType.INGEST, bytes(2), timeout_s=9.0)
-    assert not link.has_room(1)
+    assert not link.has_capacity(1)
     link.flush()
     waiting = asyncio.ensure_future(link.wait_answers())
     await asyncio.sleep(0)
@@ -218,7 +218,7 @@ async def test_room_comes_with_an_answer_or_with_the_end() -> None:
     link.data_received(server.connection.send(FrameType.ERROR, error, request_id=refused))
     await waiting
     assert waiter.outcome == ("refused", ErrorCode.OVERLOADED)
-    assert link.has_room(8)
+    assert link.has_capacity(8)
     waiting = asyncio.ensure_future(link.wait_answers())
     await asyncio.sleep(0)
     link.abort("the test ends")

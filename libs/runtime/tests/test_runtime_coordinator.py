@@ -129,7 +129,7 @@ async def next_of(iterator):
 
 
 async def test_the_coordinators_size_is_reported_with_its_quota(coordinator):
-    """The size grows with writes. Each may also fill room that earlier tests have left in etcd's file."""
+    """The size grows with writes. Each may also fill space that earlier tests have left in etcd's file."""
     before = await coordinator.size()
     async with asyncio.timeout(10):
         while (await coordinator.size()).used_bytes < before.used_bytes + 100_000:
@@ -485,7 +485,7 @@ def test_the_history_is_dropped_by_whole_revisions(monkeypatch):
 
 
 def test_the_coordinators_state_is_bounded(monkeypatch):
-    """A put beyond the bound is refused. A deletion makes room for it."""
+    """A put beyond the bound is refused. A deletion makes space for it."""
     monkeypatch.setattr(limits, "COORDINATOR_STATE_BYTES_MAX", 1_000)
     state = CoordinatorState()
     state.txn([], [Put(b"a", bytes(500))], [], leases=None)
@@ -606,8 +606,8 @@ class FullDisk:
         monkeypatch.setattr(state_file, "_write_file", write_over)
 
 
-async def test_a_full_disk_has_room_for_every_start(tmp_path, monkeypatch):
-    """Whatever callers have stored by then: the last room is kept for keys under leases."""
+async def test_a_full_disk_has_space_for_every_start(tmp_path, monkeypatch):
+    """Whatever callers have stored by then: the last space is kept for keys under leases."""
     nodes = [b"nodes/%d" % number for number in range(20)]
 
     async def start(address):
@@ -738,7 +738,7 @@ async def test_a_change_is_visible_once_it_is_on_disk(tmp_path, monkeypatch):
 async def test_a_change_that_cannot_be_written_is_refused(tmp_path, monkeypatch, refusal, code):
     """Nobody sees the refused change.
 
-    The next change succeeds if there is room again, or files can be opened again.
+    The next change succeeds if there is space again, or files can be opened again.
     """
     coordinator = FileCoordinator(tmp_path, ManualClock())
     write = state_file._write_file
@@ -760,7 +760,7 @@ async def test_a_change_that_cannot_be_written_is_refused(tmp_path, monkeypatch,
 async def test_a_full_disk_does_not_keep_a_server_from_stopping(tmp_path, monkeypatch):
     """The server gives its lease back and is refused at once.
 
-    The lease's keys are deleted when there is room.
+    The lease's keys are deleted when there is space.
     """
     coordinator = FileCoordinator(tmp_path, ManualClock())
     lease = await coordinator.lease_grant(10)

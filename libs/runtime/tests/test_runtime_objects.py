@@ -150,7 +150,7 @@ def test_files_of_a_dead_writer_are_removed(tmp_path: Path) -> None:
     assert FolderTarget(tmp_path).names("a") == ["two"]
 
 
-def test_a_target_that_names_no_place_is_refused() -> None:
+def test_a_target_that_names_no_location_is_refused() -> None:
     """The URL has an unknown scheme or an unknown option."""
     for place in ("nowhere://bucket/folder", "s3://bucket/folder?nothing=1"):
         with pytest.raises(InvalidRequestError, match="not a valid storage location"):

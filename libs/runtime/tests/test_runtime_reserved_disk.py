@@ -26,15 +26,15 @@ def test_a_files_file_system_is_found_by_its_mount(mount: int, expected: str) ->
     assert file_system_of(FDINFO.format(mount), MOUNTINFO) == expected
 
 
-def test_a_real_disk_reports_its_room_for_overwrites(tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_a_real_disk_reports_its_space_for_overwrites(tmp_path) -> None:  # type: ignore[no-untyped-def]
     """It is unlimited, or limited to the free bytes."""
-    room = RealDisk(tmp_path).overwrite_bytes()
-    assert room is None or room > 0
+    space = RealDisk(tmp_path).overwrite_bytes()
+    assert space is None or space > 0
     assert MemoryDisk(capacity=5).overwrite_bytes() is None
 
 
-def test_overwriting_takes_room_on_a_copy_on_write_disk() -> None:
-    """Overwritten blocks are free again after the sync. Zeros take no room."""
+def test_overwriting_takes_space_on_a_copy_on_write_disk() -> None:
+    """Overwritten blocks are free again after the sync. Zeros take no space."""
     disk = MemoryDisk(capacity=4 * BLOCK, is_copy_on_write=True)
     file = disk.create("a")
     file.write(0, [bytes(100 * BLOCK)])
@@ -67,7 +67,7 @@ def full_disk() -> tuple[MemoryDisk, Reserve, ReservedDisk]:
 
 
 def test_only_overwrites_may_use_the_reserve() -> None:
-    """New bytes are refused on a full disk. The reserve is filled again when there is room."""
+    """New bytes are refused on a full disk. The reserve is filled again when there is space."""
     disk, reserve, reserved = full_disk()
     with pytest.raises(DiskFullError):
         reserved.create("b").write(0, [b"new"])

@@ -30,7 +30,7 @@ def test_without_a_synced_write_a_sync_follows_all_bytes(file, monkeypatch):
     assert synced == [b"\0\0abcdefghijklmnopqr"]
 
 
-def test_a_sync_that_lacks_room_is_no_error_that_may_pass(file, monkeypatch):
+def test_a_sync_that_lacks_space_is_no_error_that_may_pass(file, monkeypatch):
     def fail(_):
         raise OSError(errno.ENOSPC, "full")
 

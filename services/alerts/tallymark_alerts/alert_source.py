@@ -440,15 +440,15 @@ class _Reader:
             first = turn % len(order)
             order = order[first:] + order[:first]
         for number in order:
-            room = self.limit - len(self.found)
-            if room <= 0:
+            space = self.limit - len(self.found)
+            if space <= 0:
                 return
             window = windows.get(number)
             if window is None or positions[number] >= window.end:
                 continue
             if positions[number] < window.reach:
-                room -= self._take_page(number, room)
-                if room <= 0:
+                space -= self._take_page(number, space)
+                if space <= 0:
                     return
             if window.reach <= positions[number] < window.start:
                 positions[number] = window.start
@@ -458,18 +458,18 @@ class _Reader:
                 continue
             if position >= window.end:
                 continue
-            found, positions[number] = window.find(wanted, position, room)
+            found, positions[number] = window.find(wanted, position, space)
             self.found += found
 
-    def _take_page(self, number: int, room: int) -> int:
-        """Take up to `room` alerts of a page that has been read. Return how many."""
+    def _take_page(self, number: int, space: int) -> int:
+        """Take up to `space` alerts of a page that has been read. Return how many."""
         pages, position = self._source.pages, self._positions[number]
         page = self._asked.get(number) or pages.find(number, position, self.wanted)
         if page is None or page.answer is None:
             return 0
         self._asked.pop(number, None)
         self._failed.pop(number, None)
-        taken = pages.take(page, self.waiter, room)
+        taken = pages.take(page, self.waiter, space)
         self._positions[number] = taken.next_position
         self._has_read = True
         self.found += taken.alerts

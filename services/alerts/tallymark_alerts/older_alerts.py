@@ -3,7 +3,7 @@
 A few reads per partition run concurrently, and the rest are queued. A page is identified by its partition,
 its start position and its filter; readers that want the same page share it. A page isn't tied to a call:
 under load a reader gets alerts from other partitions before its page arrives, and calls again. A page, or its
-place in the queue, is therefore kept for a while after its last reader leaves, and the reader's next call
+position in the queue, is therefore kept for a while after its last reader leaves, and the reader's next call
 finds it. The number of retained pages is limited; the page that has been unused longest is evicted first.
 
 If a partition's leader has been unresponsive for a long time, readers get an error at once instead of being

@@ -112,8 +112,8 @@ class Window:
     def forget_name(self, account_id: int) -> None:
         """Take an account's name out of its records."""
         for position in self._by_account.get(account_id, ()):
-            place = position - self.start
-            self._records[place] = msgspec.structs.replace(self._records[place], account="")
+            index = position - self.start
+            self._records[index] = msgspec.structs.replace(self._records[index], account="")
 
     def record(self, position: int) -> AlertRecord:
         """Return the record at a position in [start, end)."""

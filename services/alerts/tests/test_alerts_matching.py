@@ -41,7 +41,7 @@ def test_everybody_who_wants_a_record_is_found(
                 matching.add(wanted, waiter)
             except BackpressureError:
                 named = {one.key: one.name_count for one in waiting.values()}
-                assert sum(named.values()) + wanted.name_count > 60, "only where there is no room"
+                assert sum(named.values()) + wanted.name_count > 60, "only where there is no space"
             else:
                 waiting[waiter] = wanted
         else:
@@ -67,7 +67,7 @@ def test_a_filter_stays_for_those_who_come_back() -> None:
         matching.remove(wanted, "one")
     assert matching.filter_count() == 1
     assert matching.name_count == 8
-    # It goes when there is no room for others, the longest idle first.
+    # It goes when there is no space for others, the longest idle first.
     matching.add(Filter(range(20, 25), (), Partitioning(4)), "other")
     assert matching.filter_count() == 1
     assert not list(matching.waiting([record(0, 0, 3)]))

@@ -106,8 +106,8 @@ def test_a_page_waits_for_its_reader() -> None:
     scene(body)
 
 
-def test_what_there_is_no_room_for_is_kept() -> None:
-    """Alerts without room in an answer are kept, and the reader's next call gets them."""
+def test_what_there_is_no_space_for_is_kept() -> None:
+    """Alerts without space in an answer are kept, and the reader's next call gets them."""
 
     async def body(s: Scene) -> None:
         reader = Reader()
@@ -129,7 +129,7 @@ def test_what_there_is_no_room_for_is_kept() -> None:
     scene(body)
 
 
-def test_a_place_in_line_is_kept() -> None:
+def test_a_position_in_line_is_kept() -> None:
     """A reader that is answered meanwhile and comes back keeps its place in line; one that doesn't come back
     loses it.
     """

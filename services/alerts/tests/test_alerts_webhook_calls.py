@@ -32,7 +32,7 @@ from .alerts_webhook_fakes import SECRET, Alerts, make_webhooks
 URL = "https://example.org/hook"
 
 
-class Place:
+class Scene:
     """Instances that answer calls and deliver nothing: what is at the coordinator stays as it is put
     there.
     """
@@ -57,8 +57,8 @@ class Place:
 
 
 @pytest.fixture
-async def place() -> AsyncIterator[Place]:
-    made = Place()
+async def scene() -> AsyncIterator[Scene]:
+    made = Scene()
     yield made
     await made.coordinator.close()
 
@@ -70,72 +70,72 @@ async def create(webhooks: Webhooks, url: str = URL, **more: Any) -> Any:
     return info
 
 
-async def test_a_secret_is_made_and_told_once(place: Place) -> None:
+async def test_a_secret_is_made_and_told_once(scene: Scene) -> None:
     """A new secret has 32 bytes after the prefix, and only the creation's answer has it."""
-    info = await create(place.one, description="billing", metric_codes=["b", "a", "b"], account_ids=[9, 3, 9])
+    info = await create(scene.one, description="billing", metric_codes=["b", "a", "b"], account_ids=[9, 3, 9])
     key = base64.b64decode(info.secret.removeprefix("whsec_"), validate=True)
     assert info.secret.startswith("whsec_")
     assert len(key) == 32
     assert is_id(info.id)
     assert (info.metric_codes, info.account_ids, info.description) == (["a", "b"], [3, 9], "billing")
-    second = await create(place.one)
+    second = await create(scene.one)
     assert second.id != info.id
     assert second.secret != info.secret
-    listed = await place.other.answer(WebhookList())
+    listed = await scene.other.answer(WebhookList())
     assert isinstance(listed, WebhooksResult)
     assert [one.id for one in listed.webhooks] == [info.id, second.id]
     assert [one.secret for one in listed.webhooks] == ["", ""]
     assert listed.webhooks[0] == msgspec.structs.replace(info, secret="")
 
 
-async def test_a_repeated_creation_finds_the_first(place: Place) -> None:
+async def test_a_repeated_creation_finds_the_first(scene: Scene) -> None:
     """A repeated creation, also at another instance, returns the first webhook; another filter makes another
     webhook.
     """
     made = await asyncio.gather(
         *(
             create(webhooks, secret=SECRET, metric_codes=["a"])
-            for webhooks in (place.one, place.other, place.one, place.other)
+            for webhooks in (scene.one, scene.other, scene.one, scene.other)
         )
     )
     assert {one.id for one in made} == {made[0].id}
     assert {one.secret for one in made} == {SECRET}
-    assert (await create(place.one, secret=SECRET, metric_codes=["b"])).id != made[0].id
-    total = await place.coordinator.get(coordinator_records.TOTAL)
+    assert (await create(scene.one, secret=SECRET, metric_codes=["b"])).id != made[0].id
+    total = await scene.coordinator.get(coordinator_records.TOTAL)
     assert total is not None
     assert msgspec.msgpack.decode(total.value, type=Total).count == 2
 
 
-async def test_a_late_deletion_leaves_a_webhook_that_was_created_anew(place: Place) -> None:
+async def test_a_late_deletion_leaves_a_webhook_that_was_created_anew(scene: Scene) -> None:
     """Such a webhook has the same id. A deletion of an early client names no revision."""
-    info = await create(place.one, secret=SECRET)
-    known = await place.one.answer(WebhookList())
+    info = await create(scene.one, secret=SECRET)
+    known = await scene.one.answer(WebhookList())
     assert isinstance(known, WebhooksResult)
-    await place.one.answer(WebhookDelete(info.id, known.revision))
-    assert (await create(place.other, secret=SECRET)).id == info.id
+    await scene.one.answer(WebhookDelete(info.id, known.revision))
+    assert (await create(scene.other, secret=SECRET)).id == info.id
     with pytest.raises(NotFoundError, match="recreated"):
-        await place.one.answer(WebhookDelete(info.id, known.revision))
-    await place.one.answer(WebhookDelete(info.id))
+        await scene.one.answer(WebhookDelete(info.id, known.revision))
+    await scene.one.answer(WebhookDelete(info.id))
     with pytest.raises(NotFoundError, match="no webhook has the id"):
-        await place.one.answer(WebhookDelete(info.id))
+        await scene.one.answer(WebhookDelete(info.id))
 
 
-async def test_it_begins_at_the_ends_as_they_are(place: Place) -> None:
+async def test_it_begins_at_the_ends_as_they_are(scene: Scene) -> None:
     """A webhook begins at the ends fixed before the answer, or at the first alert."""
-    place.alerts.add(0, 5)
-    fresh, whole = await create(place.one), await create(place.one, from_start=True)
+    scene.alerts.add(0, 5)
+    fresh, whole = await create(scene.one), await create(scene.one, from_start=True)
     for info, positions in ((fresh, {0: 5, 1: 0}), (whole, {})):
-        item = await place.coordinator.get(coordinator_records.progress_key(info.id))
+        item = await scene.coordinator.get(coordinator_records.progress_key(info.id))
         assert item is not None
         assert msgspec.msgpack.decode(item.value, type=Progress) == Progress(positions)
 
 
-async def test_nothing_is_made_where_the_ends_are_not_known(place: Place) -> None:
+async def test_nothing_is_made_where_the_ends_are_not_known(scene: Scene) -> None:
     """If a partition's end is unknown, no webhook is created."""
-    place.alerts.fault = UnavailableError("no leader")
+    scene.alerts.fault = UnavailableError("no leader")
     with pytest.raises(UnavailableError):
-        await create(place.one)
-    assert (await place.coordinator.range(b"webhook")).items == []
+        await create(scene.one)
+    assert (await scene.coordinator.range(b"webhook")).items == []
 
 
 @pytest.mark.parametrize(
@@ -154,11 +154,11 @@ async def test_nothing_is_made_where_the_ends_are_not_known(place: Place) -> Non
         ({"description": "ü" * 513}, "at most 1024 bytes"),
     ],
 )
-async def test_what_is_refused(place: Place, more: dict[str, Any], reason: str) -> None:
+async def test_what_is_refused(scene: Scene, more: dict[str, Any], reason: str) -> None:
     """An invalid argument gives an error that says why, and no webhook."""
     with pytest.raises(InvalidRequestError, match=reason):
-        await create(place.one, **more)
-    assert (await place.coordinator.range(b"webhook")).items == []
+        await create(scene.one, **more)
+    assert (await scene.coordinator.range(b"webhook")).items == []
 
 
 @pytest.mark.parametrize(
@@ -189,56 +189,56 @@ def test_secrets_of_the_specification(count: int) -> None:
     check_secret("whsec_" + base64.b64encode(bytes(range(count))).decode())
 
 
-async def test_there_are_never_more_than_allowed(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_there_are_never_more_than_allowed(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """There are never more webhooks than allowed, also if two instances create the last one; a deletion makes
-    room.
+    space.
     """
     monkeypatch.setattr(limits, "WEBHOOKS_MAX", 3)
     results = await asyncio.gather(
-        *(create((place.one, place.other)[i % 2], f"https://example.org/{i}") for i in range(6)),
+        *(create((scene.one, scene.other)[i % 2], f"https://example.org/{i}") for i in range(6)),
         return_exceptions=True,
     )
     made = [one for one in results if not isinstance(one, BaseException)]
     assert len(made) == 3
     assert all(isinstance(one, InvalidRequestError) for one in results if one not in made)
-    await place.one.answer(WebhookDelete(made[0].id))
-    await create(place.other, "https://example.org/another")
+    await scene.one.answer(WebhookDelete(made[0].id))
+    await create(scene.other, "https://example.org/another")
     with pytest.raises(InvalidRequestError, match="3 webhooks already"):
-        await create(place.one, "https://example.org/more")
+        await create(scene.one, "https://example.org/more")
 
 
-async def test_their_records_have_a_bound_together(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_their_records_have_a_bound_together(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """All webhooks' records have a common limit in bytes, which large filters use up."""
     monkeypatch.setattr(calls, "WEBHOOKS_BYTES_MAX", 10_000)
-    await create(place.one, account_ids=[2**63 + i for i in range(1_000)])
+    await create(scene.one, account_ids=[2**63 + i for i in range(1_000)])
     with pytest.raises(InvalidRequestError, match="at most 10000 bytes"):
-        await create(place.one, account_ids=[2**62 + i for i in range(1_000)])
+        await create(scene.one, account_ids=[2**62 + i for i in range(1_000)])
 
 
-async def test_deletion_leaves_nothing_and_other_webhooks_alone(place: Place) -> None:
+async def test_deletion_leaves_nothing_and_other_webhooks_alone(scene: Scene) -> None:
     """A deletion removes progress, owner, letters and requests in one step, and no other webhook's."""
-    info, other = await create(place.one), await create(place.one, "https://example.org/other")
+    info, other = await create(scene.one), await create(scene.one, "https://example.org/other")
     for one in (info, other):
-        await place.letters(one.id, 2)
-        await place.put(coordinator_records.owner_key(one.id), Owner("one", "one.1"))
-        await place.coordinator.put(coordinator_records.request_key(one.id, None), b"")
-    before = (await place.coordinator.range(b"webhook")).items
-    result = await place.other.answer(WebhookDelete(info.id))
+        await scene.letters(one.id, 2)
+        await scene.put(coordinator_records.owner_key(one.id), Owner("one", "one.1"))
+        await scene.coordinator.put(coordinator_records.request_key(one.id, None), b"")
+    before = (await scene.coordinator.range(b"webhook")).items
+    result = await scene.other.answer(WebhookDelete(info.id))
     assert isinstance(result, WebhooksResult)
     assert result.webhooks[0].id == info.id
     assert result.webhooks[0].dead == 2
-    left = {item.key for item in (await place.coordinator.range(b"webhook")).items}
+    left = {item.key for item in (await scene.coordinator.range(b"webhook")).items}
     assert left == {item.key for item in before if info.id.encode() not in item.key}
     with pytest.raises(NotFoundError, match="no webhook"):
-        await place.one.answer(WebhookDelete(info.id))
+        await scene.one.answer(WebhookDelete(info.id))
 
 
 @pytest.mark.parametrize(
     "webhook_id", ["", "wh_", "wh_../../metrics", "wh_0123456789abcdef01234567", "x" * 5_000]
 )
-async def test_ids_that_are_of_no_webhook(place: Place, webhook_id: str) -> None:
+async def test_ids_that_are_of_no_webhook(scene: Scene, webhook_id: str) -> None:
     """An id of no webhook is not found, whatever its form, and no other key is touched."""
-    await place.put(b"metrics/a", Total(1, 1))
+    await scene.put(b"metrics/a", Total(1, 1))
     for call in (
         WebhookDelete(webhook_id),
         WebhookDeadLetters(webhook_id),
@@ -246,30 +246,30 @@ async def test_ids_that_are_of_no_webhook(place: Place, webhook_id: str) -> None
     ):
         assert isinstance(call, WEBHOOK_CALLS)
         with pytest.raises(NotFoundError):
-            await place.one.answer(call)
-    assert [item.key for item in (await place.coordinator.range(b"")).items] == [b"metrics/a"]
+            await scene.one.answer(call)
+    assert [item.key for item in (await scene.coordinator.range(b"")).items] == [b"metrics/a"]
 
 
-async def test_dead_letters_are_told_the_oldest_first(place: Place) -> None:
+async def test_dead_letters_are_told_the_oldest_first(scene: Scene) -> None:
     """Dead letters come with their alerts, the oldest first, and with the number of all letters."""
-    info = await create(place.one)
-    ids = await place.letters(info.id, 5)
-    result = await place.other.answer(WebhookDeadLetters(info.id, limit=3))
+    info = await create(scene.one)
+    ids = await scene.letters(info.id, 5)
+    result = await scene.other.answer(WebhookDeadLetters(info.id, limit=3))
     assert isinstance(result, DeadLettersResult)
     assert [letter.alert.id for letter in result.letters] == list(reversed(ids))[:3]
     assert result.count == 5
     assert result.letters[0].attempts == 29
     for limit in (0, -1, limits.WEBHOOK_DEAD_LETTERS_MAX + 1):
         with pytest.raises(InvalidRequestError, match="limit is 1 to 1000"):
-            await place.one.answer(WebhookDeadLetters(info.id, limit=limit))
+            await scene.one.answer(WebhookDeadLetters(info.id, limit=limit))
 
 
 async def test_when_one_letter_cannot_be_read_no_others_are(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If one letter's alert can't be read, the call fails with that error, and stops the other reads."""
-    info = await create(place.one)
-    await place.letters(info.id, 200)
+    info = await create(scene.one)
+    await scene.letters(info.id, 200)
     under_way, asked = 0, 0
 
     async def alert(partition: int, position: int) -> None:
@@ -284,9 +284,9 @@ async def test_when_one_letter_cannot_be_read_no_others_are(
         finally:
             under_way -= 1
 
-    monkeypatch.setattr(place.alerts, "alert", alert)
+    monkeypatch.setattr(scene.alerts, "alert", alert)
     with pytest.raises(UnavailableError, match="no leader"):
-        await place.one.answer(WebhookDeadLetters(info.id, limit=200))
+        await scene.one.answer(WebhookDeadLetters(info.id, limit=200))
     assert under_way == 0
     before = asked
     for _ in range(50):
@@ -294,28 +294,28 @@ async def test_when_one_letter_cannot_be_read_no_others_are(
     assert asked == before <= 17
 
 
-async def test_letters_become_requests_in_one_step_each(place: Place) -> None:
+async def test_letters_become_requests_in_one_step_each(scene: Scene) -> None:
     """Each letter becomes a request in one step, over several transactions, and a repeated call changes
     nothing.
     """
-    info = await create(place.one)
-    ids = await place.letters(info.id, 130)
-    result = await place.one.answer(WebhookRedeliver(info.id, [*ids[:3], "unknown"]))
+    info = await create(scene.one)
+    ids = await scene.letters(info.id, 130)
+    result = await scene.one.answer(WebhookRedeliver(info.id, [*ids[:3], "unknown"]))
     assert isinstance(result, WebhooksResult)
     assert result.webhooks[0].dead == 127
     results = await asyncio.gather(
-        place.one.answer(WebhookRedeliver(info.id)), place.other.answer(WebhookRedeliver(info.id))
+        scene.one.answer(WebhookRedeliver(info.id)), scene.other.answer(WebhookRedeliver(info.id))
     )
     assert all(isinstance(one, WebhooksResult) and one.webhooks[0].dead == 0 for one in results)
     prefix = coordinator_records.requests_prefix(info.id)
-    asked = [item.key[len(prefix) :] for item in (await place.coordinator.range(prefix)).items]
+    asked = [item.key[len(prefix) :] for item in (await scene.coordinator.range(prefix)).items]
     assert sorted(asked) == sorted([b"0/%d" % i for i in range(130)] + [b"resume"])
-    assert (await place.coordinator.range(coordinator_records.LETTERS)).items == []
+    assert (await scene.coordinator.range(coordinator_records.LETTERS)).items == []
 
 
-async def test_what_is_told_of_a_webhook(place: Place) -> None:
+async def test_what_is_told_of_a_webhook(scene: Scene) -> None:
     """A webhook's description has its failed deliveries, why it is paused, and its owner."""
-    info = await create(place.one)
+    info = await create(scene.one)
     pending = [
         coordinator_records.Pending(0, 1, 0, 0, 0),
         coordinator_records.Pending(0, 2, 3, 1, 2),
@@ -324,20 +324,20 @@ async def test_what_is_told_of_a_webhook(place: Place) -> None:
     progress = Progress(
         {0: 3}, pending, 0, "the endpoint answered 410 Gone", "the endpoint answered 410 Gone"
     )
-    await place.put(coordinator_records.progress_key(info.id), progress)
-    await place.put(coordinator_records.owner_key(info.id), Owner("alerts-2", "alerts-2.1"))
+    await scene.put(coordinator_records.progress_key(info.id), progress)
+    await scene.put(coordinator_records.owner_key(info.id), Owner("alerts-2", "alerts-2.1"))
 
     async def told() -> Any:
-        return (await place.other.calls.describe_all())[0]
+        return (await scene.other.calls.describe_all())[0]
 
     described = await told()
     assert (described.pending, described.owner) == (2, "alerts-2")
     assert described.paused == described.last_error == "the endpoint answered 410 Gone"
-    await place.put(
+    await scene.put(
         coordinator_records.progress_key(info.id), Progress({0: 3}, [], limits.WEBHOOK_DEAD_LETTERS_MAX)
     )
     assert (await told()).paused == "there are 1000 dead letters; redeliver them to resume the webhook"
-    await place.coordinator.put(coordinator_records.progress_key(info.id), b"nonsense")
+    await scene.coordinator.put(coordinator_records.progress_key(info.id), b"nonsense")
     assert (await told()).paused == "its progress can't be read"
-    await place.coordinator.put(coordinator_records.webhook_key("wh_" + "0" * 24), b"nonsense")
-    assert [one.id for one in await place.other.calls.describe_all()] == [info.id]
+    await scene.coordinator.put(coordinator_records.webhook_key("wh_" + "0" * 24), b"nonsense")
+    assert [one.id for one in await scene.other.calls.describe_all()] == [info.id]

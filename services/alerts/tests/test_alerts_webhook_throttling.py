@@ -179,7 +179,7 @@ def test_an_endpoint_that_is_overloaded_gets_one_message_at_a_time(status: int) 
 
 
 def test_a_request_to_go_on_ends_the_wait() -> None:
-    """A redelivery call ends the wait, because its operator knows that the endpoint has room."""
+    """A redelivery call ends the wait, because its operator knows that the endpoint has space."""
 
     async def body(made: Scene) -> None:
         info, sender = await made.create(

@@ -16,8 +16,8 @@ from tallymark_alerts.webhooks.telemetry import WebhooksTelemetry
 from tallymark_alerts.webhooks.write_quota import (
     LESS,
     WRITTEN_BYTES_PER_HOUR,
+    fraction_of,
     paid_ns,
-    share_of,
     stored_bytes,
 )
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
@@ -161,7 +161,7 @@ def test_requests_that_come_while_others_are_granted_are_heeded() -> None:
 
 def test_a_full_database_gets_no_progress_and_loses_no_alert(caplog: pytest.LogCaptureFixture) -> None:
     """With a full database alerts are still delivered, new owners repeat some, and progress is written when
-    there is room.
+    there is space.
     """
     caplog.set_level(logging.INFO, "tallymark_alerts")
 
@@ -266,13 +266,13 @@ def test_a_coordinator_that_refuses_to_tell_its_size_is_reported(caplog: pytest.
     ],
 )
 def test_less_is_written_the_fuller_the_database_is(size: Size, share: float) -> None:
-    """The share falls with the used bytes, because free room in the file is used again, and with a file near
+    """The share falls with the used bytes, because free space in the file is used again, and with a file near
     the quota.
     """
-    assert share_of(size) == share
+    assert fraction_of(size) == share
 
 
-def test_a_record_counts_for_the_room_that_it_takes() -> None:
+def test_a_record_counts_for_the_space_that_it_takes() -> None:
     """A record counts as a part of a page or as whole pages, and never less than measured with etcd 3.4."""
     key = b"k" * 53
     for size, measured in ((200, 352), (2_000, 4_115), (26_000, 26_788)):
@@ -284,9 +284,9 @@ def test_bytes_are_paid_by_time() -> None:
     """An hour pays for a webhook's share of an hour's bytes; unpaid time adds up."""
     part = WRITTEN_BYTES_PER_HOUR // 32
     hour_ns = 3_600 * 10**9
-    assert paid_ns(now_ns=5, before_ns=0, size_bytes=part, webhooks=32, share=1.0) == 5 + hour_ns
-    assert paid_ns(now_ns=5, before_ns=hour_ns, size_bytes=part, webhooks=32, share=1.0) == 2 * hour_ns
-    assert paid_ns(now_ns=0, before_ns=0, size_bytes=part, webhooks=64, share=0.5) == 4 * hour_ns
+    assert paid_ns(now_ns=5, before_ns=0, size_bytes=part, webhooks=32, fraction=1.0) == 5 + hour_ns
+    assert paid_ns(now_ns=5, before_ns=hour_ns, size_bytes=part, webhooks=32, fraction=1.0) == 2 * hour_ns
+    assert paid_ns(now_ns=0, before_ns=0, size_bytes=part, webhooks=64, fraction=0.5) == 4 * hour_ns
 
 
 def test_progress_of_other_versions_is_read_whole() -> None:

@@ -58,7 +58,7 @@ def test_it_finds_what_a_look_at_all_does(
         matching = [one for one in everything[position - start :] if wanted.matches(one)]
         assert found == matching[:limit]
         if not wanted.is_all:
-            # Past what doesn't match, and before the first match that there was no room for.
+            # Past what doesn't match, and before the first match that there was no space for.
             assert after == (found[-1].position + 1 if len(found) == limit else window.end)
         else:
             assert after == position + len(found)

@@ -385,7 +385,7 @@ class GatewayServer(HandlerBase):
             attempt = _Attempt(self, append)
             if link.hand_over(attempt):
                 return
-            if not link.has_room(append.size):
+            if not link.has_capacity(append.size):
                 raise BackpressureError(f"too much is in flight to {link.address}")
             link.request(
                 attempt,

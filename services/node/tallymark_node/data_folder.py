@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-_MARK: Final = ".needed"
+_MARKER_SUFFIX: Final = ".needed"
 
 
 def store_folder(data_dir: Path, number: int) -> Path:
@@ -36,7 +36,7 @@ def store_count(data_dir: Path) -> int:
 
 
 def _noted_count(data_dir: Path) -> int:
-    return _highest(mark.stem for mark in data_dir.glob(f"coordinator/store-*{_MARK}"))
+    return _highest(marker.stem for marker in data_dir.glob(f"coordinator/store-*{_MARKER_SUFFIX}"))
 
 
 def _highest(names: Iterable[str]) -> int:
@@ -56,12 +56,12 @@ def missing_stores(data_dir: Path) -> list[Path]:
 
 def note_store_count(data_dir: Path, count: int) -> None:
     """Name the last store beside the coordinator's state, so that the loss of its folder is noticed."""
-    (data_dir / "coordinator" / f"store-{count}{_MARK}").touch()
+    (data_dir / "coordinator" / f"store-{count}{_MARKER_SUFFIX}").touch()
 
 
 def is_put_back(data_dir: Path) -> bool:
     """Return whether an operator has declared, by an empty file, that a data directory was rolled back."""
     from tallymark_store.engine import histories  # here: the command line starts without the store
 
-    mark = store_folder(data_dir, 1) / histories.NAME
-    return mark.is_file() and not mark.read_bytes().strip()
+    marker = store_folder(data_dir, 1) / histories.NAME
+    return marker.is_file() and not marker.read_bytes().strip()

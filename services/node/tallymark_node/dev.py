@@ -51,8 +51,8 @@ from tallymark_store import service as store
 _INNER = "127.0.0.1:0"  # where a role listens that only this machine needs to reach
 
 
-class Place(msgspec.Struct, frozen=True):
-    """The place of a process among the processes of one server."""
+class ProcessSlot(msgspec.Struct, frozen=True):
+    """Which of a server's processes this is, and what it has in common with the others."""
 
     number: int  # from 1 on; only the first process has the alerts role
     secret: str  # by which the processes know each other
@@ -159,21 +159,23 @@ async def running(settings: Settings, report: Callable[[str], None] = lambda _: 
             f"the data in {settings.data_dir} has several stores: serve it with `tallymark dev`"
         )
     check_replication(settings, 1)
-    place = Place(1, new_secret(), join_address(settings.host, settings.port), api_listen(settings, report))
+    slot = ProcessSlot(
+        1, new_secret(), join_address(settings.host, settings.port), api_listen(settings, report)
+    )
     coordinator = open_coordinator(settings)
     try:
         settings = await with_stored_name(settings, coordinator)
     except BaseException:
         await coordinator.close()
         raise
-    async with roles_running(settings, place, coordinator, report) as node:
+    async with roles_running(settings, slot, coordinator, report) as node:
         yield node
 
 
 @contextlib.asynccontextmanager
 async def roles_running(
     settings: Settings,
-    place: Place,
+    slot: ProcessSlot,
     coordinator: FileCoordinator | RemoteCoordinator,
     report: Callable[[str], None],
     drained: Callable[[], Awaitable[None]] | None = None,
@@ -182,7 +184,7 @@ async def roles_running(
 
     Args:
         settings: of this process.
-        place: of this process.
+        slot: of this process.
         coordinator: this process's own, or its parent's.
         report: takes sentences for the operator.
         drained: awaited at the end, between the stop of the gateway and the stop of the store.
@@ -199,7 +201,7 @@ async def roles_running(
         stack.push_async_callback(coordinator.close)
         if isinstance(coordinator, FileCoordinator):
             clock = await open_clock(settings, coordinator, clock, report)
-        protection = await stack.enter_async_context(protected(settings, place.secret))
+        protection = await stack.enter_async_context(protected(settings, slot.secret))
         monitor = await stack.enter_async_context(
             monitored(settings, clock, protection.context, protection.admission)
         )
@@ -221,11 +223,11 @@ async def roles_running(
         stack.push_async_callback(keys.close)
         for_callers, for_nodes = protection.guards(keys, clock)
         for role in ROLES:
-            if role != "alerts" or place.number == 1:
+            if role != "alerts" or slot.number == 1:
                 monitor.readiness.starting(role)
         stores = await store.serve(
             store_config(alone, _INNER),
-            RealDisk(store_folder(Path(settings.data_dir), place.number)),
+            RealDisk(store_folder(Path(settings.data_dir), slot.number)),
             monitor.counted("store", fenced),
             clock,
             rng,
@@ -238,13 +240,13 @@ async def roles_running(
         stack.push_async_callback(stores.close)
         monitor.watch_store(stores)
         counted = monitor.counted("query", fenced)
-        told, listen = _role_addresses(settings, place.number)
+        told, listen = _role_addresses(settings, slot.number)
         queries, query_task = await start_query(told, counted, clock, rng, listen, for_callers)
         stack.push_async_callback(queries.close)
         monitor.watch_query(queries)
         stack.push_async_callback(end, query_task)
         alerting = None
-        if place.number == 1:
+        if slot.number == 1:
             counted = monitor.counted("alerts", fenced)
             told, listen = _role_addresses(settings, 0)
             alerting, alerts_task = await start_alerts(told, counted, clock, rng, listen, for_callers)
@@ -255,7 +257,7 @@ async def roles_running(
             stack.push_async_callback(drained)
         counted = monitor.counted("ingest", fenced)
         gateway, gateway_task = await start_gateway(
-            settings, counted, clock, rng, place.gateway_listen, for_callers, moving
+            settings, counted, clock, rng, slot.gateway_listen, for_callers, moving
         )
         stack.push_async_callback(gateway.close)
         stack.push_async_callback(end, gateway_task)
@@ -270,7 +272,7 @@ async def roles_running(
             ),
             counted,
             clock,
-            place.api_listen,
+            slot.api_listen,
             [gateway.address],
             for_callers,
             moving,
@@ -285,7 +287,7 @@ async def roles_running(
             work = partial(do_due_work, clock, stores, gateway, alerting, http)
             if failure := await gateway.test_clock.start(work):
                 report(f"warning: the test clock has finished its last move, but {failure}")
-        if place.number == 1:
+        if slot.number == 1:
             warn_if_open(keys, gateway.address, report)
         failed = (stores.failed, *coordinator_failed)
         alerts_address = "" if alerting is None else alerting.address

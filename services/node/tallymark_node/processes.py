@@ -27,7 +27,7 @@ from tallymark_node.data_folder import (
     store_count,
     store_folder,
 )
-from tallymark_node.dev import Place, api_listen, check_replication
+from tallymark_node.dev import ProcessSlot, api_listen, check_replication
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, new_secret, protected
 from tallymark_node.roles import LEASE_TTL_S, open_coordinator
@@ -127,7 +127,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
             guard=protection.guards(keys, clock)[1],
         )
         shared = msgspec.structs.replace(
-            _share_of(settings, count),
+            _portion_of(settings, count),
             coordinator=f"tcp://{await server.start()}",
             partition_count=await _partition_count(settings, count, coordinator, report),
         )
@@ -143,7 +143,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
             lifeline, held = os.pipe()
             stack.callback(os.close, lifeline)
             stack.callback(os.close, held)
-            plan = WorkerSpec(_settings_of(shared, number), Place(number, secret, *listens), lifeline)
+            plan = WorkerSpec(_settings_of(shared, number), ProcessSlot(number, secret, *listens), lifeline)
             workers.append(Worker(plan, (gateway.fileno(), api.fileno(), lifeline), report))
         stack.push_async_callback(_stop, workers)
         addresses, *_ = await asyncio.gather(*(worker.ready for worker in workers))
@@ -186,18 +186,18 @@ async def _partition_count(
     return wanted
 
 
-def _share_of(settings: Settings, count: int) -> Settings:
-    """Return the settings with one worker's share of memory and disk."""
+def _portion_of(settings: Settings, count: int) -> Settings:
+    """Return the settings with one worker's portion of memory and disk."""
 
-    def share(size: int) -> int:
+    def portion(size: int) -> int:
         return math.ceil(size / count) if size > 0 else size
 
     return msgspec.structs.replace(
         settings,
-        memory_bytes=share(memory_budget.memory_of(settings.memory_bytes) or memory_budget.UNBOUNDED),
-        log_bytes_max=share(settings.log_bytes_max),
-        archive_cache_bytes=share(settings.archive_cache_bytes),
-        archive_lag_bytes_max=share(settings.archive_lag_bytes_max),
+        memory_bytes=portion(memory_budget.memory_of(settings.memory_bytes) or memory_budget.UNBOUNDED),
+        log_bytes_max=portion(settings.log_bytes_max),
+        archive_cache_bytes=portion(settings.archive_cache_bytes),
+        archive_lag_bytes_max=portion(settings.archive_lag_bytes_max),
         # No other store could take a partition over sooner.
         lease_ttl_seconds=max(settings.lease_ttl_seconds, LEASE_TTL_S),
     )

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from tallymark_node.config import Settings
-from tallymark_node.dev import Place
+from tallymark_node.dev import ProcessSlot
 from tallymark_protocol.errors import UnavailableError
 
 _PAUSE_FIRST_S: Final = 0.1  # before the next start; doubles while starts fail
@@ -56,7 +56,7 @@ class Worker:
         await self._task
 
     async def _keep_running(self) -> None:
-        name = f"process {self._plan.place.number}"
+        name = f"process {self._plan.slot.number}"
         try:
             while not self._stopping.is_set():
                 status = await self._live()
@@ -125,5 +125,5 @@ class WorkerSpec(msgspec.Struct, frozen=True):
     """What a worker is to run."""
 
     settings: Settings
-    place: Place
+    slot: ProcessSlot
     lifeline: int  # the descriptor of a pipe whose other end only the parent has

@@ -27,7 +27,7 @@ from tallymark_runtime.system.system_calls import end_with
 
 async def _work(plan: WorkerSpec, stop: asyncio.Event) -> int:
     def report(text: str) -> None:
-        click.echo(f"process {plan.place.number}: {text}", err=True)
+        click.echo(f"process {plan.slot.number}: {text}", err=True)
 
     async def drained() -> None:
         click.echo(DRAINED)
@@ -35,7 +35,7 @@ async def _work(plan: WorkerSpec, stop: asyncio.Event) -> int:
 
     settings = plan.settings
     coordinator = RemoteCoordinator(settings.coordinator.removeprefix("tcp://"), rng=new_random())
-    async with roles_running(settings, plan.place, coordinator, report, drained) as node:
+    async with roles_running(settings, plan.slot, coordinator, report, drained) as node:
         settle()
         click.echo(READY + node.addresses(settings))
         return await until(stop, node.failed, report)

@@ -661,7 +661,7 @@ def test_a_backup_succeeds_once_its_manifest_is_written() -> None:
     target = Silent()
     assert layout.write_manifest(target, manifest_of("a"))[0] == 1
     assert layout.load_newest(target, [1]).cluster.cluster_id == "a"
-    full = Silent(room_bytes=0)
+    full = Silent(capacity_bytes=0)
     with pytest.raises(OSError, match="object store is full"):
         layout.write_manifest(full, manifest_of("a"))
 

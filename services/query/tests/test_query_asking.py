@@ -148,7 +148,7 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     too.
     """
     monkeypatch.setattr(asking_module, "MARGIN_S", 1_000.0)
-    monkeypatch.setattr(asking_module, "MARGIN_SHARE", 0.9)
+    monkeypatch.setattr(asking_module, "MARGIN_FRACTION", 0.9)
 
 
 async def wait_until(condition: Any) -> None:
@@ -178,7 +178,9 @@ async def test_the_leader_answers_unless_a_stale_answer_will_do(world: World) ->
 
 
 async def test_every_kind_of_question_carries_its_consistency(world: World) -> None:
-    """Every kind of question carries its consistency to the store; the answer names the partitions that lag."""
+    """Every kind of question carries its consistency to the store; the answer names the partitions that
+    lag.
+    """
     world.stores[0].error = UnavailableError("dead")
     for store in world.stores[1:]:
         store.lag = 40
@@ -202,7 +204,9 @@ async def test_every_kind_of_question_carries_its_consistency(world: World) -> N
 
 @pytest.mark.usefixtures("hasty")
 async def test_a_stale_answer_needs_no_leader(world: World) -> None:
-    """A stale answer needs no leader: failing, damaged and missing copies are skipped, down to the last one."""
+    """A stale answer needs no leader: failing, damaged and missing copies are skipped, down to the last
+    one.
+    """
     for partition in range(COUNT):
         await world.coordinator.delete(leader_key(partition))
     world.stores[0].error = UnavailableError("damaged", code=ErrorCode.PARTITION_DAMAGED, retriable=False)

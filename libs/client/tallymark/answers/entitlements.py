@@ -50,7 +50,7 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     current day, month or year; a one-time grant has a single window.
     """
 
-    allowed: bool  # whether the grants, and the caps on the whole account, have room now
+    allowed: bool  # whether the grants, and the caps on the whole account, allow more now
     left: int | None  # the remaining amount; None if unlimited
     used: int  # the amount used from the active grants in their current windows
     held: int  # what reservations hold of the active grants; not included in `left`
@@ -92,8 +92,8 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     is_certain: bool = True  # False if the server didn't respond, and `allowed` is the caller's `otherwise`
     over: int = 0  # the account's overage in the current window, after the event
     cap: str | None = None  # the code of the cap that refused the event
-    cap_left: int | None = None  # what is left of that cap in its window, if it refused for lack of room
-    retry_at: dt.datetime | None = None  # when a refused event may find room; None if waiting won't help
+    cap_left: int | None = None  # what is left of that cap in its window, if it refused for lack of units
+    retry_at: dt.datetime | None = None  # when a refused event may be allowed; None if waiting won't help
     retry_after: int | None = None  # the same in whole seconds from now, for a `Retry-After` header
 
     def __bool__(self) -> bool:
@@ -245,7 +245,7 @@ def checked(answer: Taken, metric_code: str) -> Taken:
 
     Raises:
         NotFoundError: there is no such metric.
-        InvalidRequestError: the event is refused for another fault than a lack of room.
+        InvalidRequestError: the event is refused for another fault than a lack of units.
     """
     if answer.reason is Reason.UNKNOWN_METRIC:
         raise unknown_metric(metric_code)
@@ -255,7 +255,7 @@ def checked(answer: Taken, metric_code: str) -> Taken:
 
 
 def without_index(message: str) -> str:
-    """Return a rejection's sentence without the event's place in the call."""
+    """Return a rejection's sentence without the event's position in the call."""
     return re.sub(r"^event \d+: ", "", message)
 
 

@@ -296,7 +296,7 @@ class Receipt:
     def _reasons(self) -> Counter[int] | None:
         """How many events have an outcome of their own, by its reason; None if only the details tell.
 
-        A repeated load has nothing but duplicates, and to count them is far cheaper than to place each.
+        A repeated load has nothing but duplicates, and to count them is far cheaper than to locate each.
         """
         chunks = [part.chunk for part in self._parts]
         if (
@@ -376,8 +376,8 @@ def _read(part: ChunkPositions, details: _Details, events: Sequence[Event] | Non
         partition = known.get(account)
         if partition is None:
             partition = known[account] = partition_of(account, partition_count)
-        place = seen.get(partition, 0)
-        seen[partition] = place + 1
+        position_in_run = seen.get(partition, 0)
+        seen[partition] = position_in_run + 1
         index = wanted.get(position)
         if index is None:
             continue
@@ -390,10 +390,10 @@ def _read(part: ChunkPositions, details: _Details, events: Sequence[Event] | Non
             _sort_in(details, index, outcome, event)
             continue
         run = chunk.runs.get(partition)
-        if run is None or place >= run.count:
+        if run is None or position_in_run >= run.count:
             raise RemoteProtocolError(f"the receipt has no offset for event {index}")
         details.stored += 1
-        details.offsets[index] = (partition, run.base_offset + place)
+        details.offsets[index] = (partition, run.base_offset + position_in_run)
 
 
 def _sort_in(details: _Details, index: int, outcome: EventOutcome, event: Event | None) -> None:

@@ -128,7 +128,7 @@ class NameCache:
 
         Raises:
             InvalidRequestError: the account is neither a number nor a name.
-            UnavailableError: the name's home has no leader now, or didn't answer until the deadline.
+            UnavailableError: the name's partition has no leader now, or didn't answer until the deadline.
         """
         if not isinstance(account, str):
             return check_account_id(account)

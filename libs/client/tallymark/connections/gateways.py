@@ -308,7 +308,7 @@ class Gateways(LinkOwner):
         while self._loop.time() < deadline:
             sent = False
             try:
-                link = self._standing_link(attempt, role) or await self._call_link(deadline, attempt, role)
+                link = self._existing_link(attempt, role) or await self._call_link(deadline, attempt, role)
                 reply = Reply(self._loop)
                 link.request(reply, _CALL, body, timeout_s=deadline - self._loop.time())
                 sent = True
@@ -370,7 +370,7 @@ class Gateways(LinkOwner):
             return []
         return self.topology.query if role == "query" else self.topology.alerts
 
-    def _standing_link(self, attempt: int, role: Role) -> Link | None:
+    def _existing_link(self, attempt: int, role: Role) -> Link | None:
         """Return the open link to the node of an attempt; None if there is none, or the node isn't known."""
         known = self._nodes(role)
         if known:

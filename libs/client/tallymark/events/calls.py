@@ -91,7 +91,7 @@ class _Call:
         adopted = []
         for newcomers, indices in self.newcomers.items():
             for flight, positions in newcomers.flights:
-                if mine := {place: indices.pop(at) for place, at in enumerate(positions) if at in indices}:
+                if mine := {slot: indices.pop(at) for slot, at in enumerate(positions) if at in indices}:
                     adopted.append(flight)
                     self.parts.append(ChunkPositions(flight.chunk, mine))
             self.bad += [at_index(bad, indices.pop(at)) for at, bad in newcomers.bad.items() if at in indices]
@@ -503,10 +503,10 @@ class AsyncIngestCalls(AsyncCalls):
             refused, error = await _Aside(attempt).run(
                 self._names.learn(_names_of(call.unnamed), deadline, error)
             )
-            # Every event belongs to the call's flights before the first of them waits for room, which may
+            # Every event belongs to the call's flights before the first of them waits for capacity, which may
             # fail.
             for newcomers, indices in call.newcomers.items():
-                newcomers.place(indices, self._names.numbers, refused, flight_of)
+                newcomers.assign_flights(indices, self._names.numbers, refused, flight_of)
             for flight in call.adopt():
                 await self._start(attempt, deadline, flight)
             if not call.unnamed:
@@ -543,7 +543,7 @@ class AsyncIngestCalls(AsyncCalls):
         return attempt
 
     async def _start(self, attempt: _Attempt, deadline: float, flight: Flight) -> None:
-        """Send or resume a flight, as soon as there is room for it."""
+        """Send or resume a flight, as soon as there is capacity for it."""
         if not self._sender.start(flight, deadline, attempt):
             await self._sender.start_later(flight, deadline, attempt)
 
@@ -618,9 +618,9 @@ class AsyncIngestCalls(AsyncCalls):
             placed = indices if isinstance(indices, Mapping) else dict(enumerate(indices))
             by_position = {position: events[index] for position, index in placed.items()}
             self._unresolved.add(flight, by_position, now)
-        for newcomers, places in call.newcomers.items():
+        for newcomers, positions in call.newcomers.items():
             self._unresolved.add(
-                newcomers, {position: events[index] for position, index in places.items()}, now
+                newcomers, {position: events[index] for position, index in positions.items()}, now
             )
 
 

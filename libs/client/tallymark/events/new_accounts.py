@@ -33,7 +33,7 @@ class Newcomers:
         self.bad: dict[int, BadEvent] = {}
         self._waiting = dict(events)  # without a flight, by position
 
-    def place(
+    def assign_flights(
         self,
         positions: Iterable[int],
         numbers: Mapping[str, int],

@@ -336,8 +336,8 @@ class Sender:
     def start(self, flight: Flight, deadline: float, landing: Landing) -> bool:
         """Send a flight that is NEW or PARKED, and have `landing` wait for it.
 
-        Return False if there is no room for it. A flight that has ended stays as it is, and one that another
-        call has resumed goes on.
+        Return False if there is no capacity for it. A flight that has ended stays as it is, and one that
+        another call has resumed goes on.
         """
         if self.gateways.delegation is not None:
             self.gateways.delegation.check_chunk(flight.kind, flight.chunk.body)
@@ -372,10 +372,10 @@ class Sender:
         self._send(flight, now)
 
     async def start_later(self, flight: Flight, deadline: float, landing: Landing) -> None:
-        """Wait for room, then do what `start` has refused.
+        """Wait for capacity, then do what `start` has refused.
 
         Raises:
-            BackpressureError: there was no room until the deadline; the flight is unchanged.
+            BackpressureError: there was no capacity until the deadline; the flight is unchanged.
             UnavailableError: the client is closed.
         """
         if self._closed:
@@ -383,7 +383,7 @@ class Sender:
         admission = _Admission(self.loop, flight, deadline, landing)
         self._admissions.append(admission)
         # `asyncio.timeout_at` would cancel the call.
-        timer = self.loop.call_at(deadline, _refuse_room, admission)
+        timer = self.loop.call_at(deadline, _refuse_waiting, admission)
         try:
             await admission
         finally:
@@ -393,7 +393,7 @@ class Sender:
                 self._grant()
 
     def _grant(self) -> None:
-        """Admit the flights that have waited longest, as long as there is room."""
+        """Admit the flights that have waited longest, as long as there is capacity."""
         while self._admissions:
             admission = self._admissions[0]
             flight = admission.flight
@@ -550,8 +550,8 @@ class Sender:
         """Stop a call's wait for a flight, and park the flight unless another call waits for it too."""
         if flight.state in _ENDED:
             return
-        # A flight that never found room gets an identity, too: after a fork parent and child may both resume
-        # it.
+        # A flight that never found capacity gets an identity, too: after a fork parent and child may both
+        # resume it.
         if flight.producer is None:
             self._identify(flight, self.loop.time())
         if landing in flight.landings:
@@ -599,7 +599,7 @@ class Sender:
         """Park all active flights, and refuse new ones."""
         self._closed = True
         error = UnavailableError("the client was closed", code=ErrorCode.CLOSED, retriable=False)
-        # Refuse the waiting flights first, because parking makes room that they would get.
+        # Refuse the waiting flights first, because parking frees capacity that they would get.
         for admission in self._admissions:
             if not admission.done():
                 admission.set_exception(error)
@@ -611,8 +611,8 @@ class Sender:
             self._sweep = None
 
 
-def _refuse_room(admission: _Admission) -> None:
-    """Refuse a flight that found no room until its deadline."""
+def _refuse_waiting(admission: _Admission) -> None:
+    """Refuse a flight that found no capacity until its deadline."""
     if not admission.done():
         error = BackpressureError(
             "too many chunks await their receipts: no capacity for another became free before the timeout"

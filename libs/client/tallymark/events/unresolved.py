@@ -30,7 +30,7 @@ Carrier = Flight | Newcomers
 
 
 class Claim(NamedTuple):
-    """An event's place: its position in a flight's chunk, or among newcomers."""
+    """An event's position in a flight's chunk, or among newcomers."""
 
     flight: Carrier
     position: int
@@ -88,7 +88,7 @@ class UnresolvedEvents:
         if not isinstance(claim.flight, Flight) or claim.flight.state is not FAILED:
             self.release(claim.flight, [claim.position])
         elif len(claims) > 1:
-            claims.rotate(-1)  # each occurrence of the object gets its own place
+            claims.rotate(-1)  # each occurrence of the object gets its own position
         return claim
 
     def release(self, flight: Carrier, positions: list[int]) -> None:

@@ -234,12 +234,13 @@ def amounts_of(used: Usage) -> list[tuple[str, Properties, int]]:
 def digest_of(used: Usage) -> str:
     """Return a digest of the usage, which tells a repeated settlement from a different settlement."""
     text = "\n".join(
-        f"{metric} {value}{_mark(properties)}" for metric, properties, value in sorted(amounts_of(used))
+        f"{metric} {value}{_properties_tag(properties)}"
+        for metric, properties, value in sorted(amounts_of(used))
     )
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
-def _mark(properties: Properties, size: int = 8) -> str:
+def _properties_tag(properties: Properties, size: int = 8) -> str:
     """Return a text that tells usage with these properties from the metric's other usage; "" without any."""
     return f"/{hashlib.blake2b(property_set(properties), digest_size=size).hexdigest()}" if properties else ""
 
@@ -258,10 +259,13 @@ def usage_events(
         InvalidRequestError: a metric takes no such numbers.
     """
     events, amounts = [], amounts_of(used)
-    marks = Counter((metric, _mark(items)) for metric, items, _ in amounts)
+    tags = Counter((metric, _properties_tag(items)) for metric, items, _ in amounts)
     for metric, items, value in amounts:
         # Ids stay those that a retry by an earlier release has, unless two of them would be equal.
-        properties, name = dict(items), prefix + _mark(items, 8 if marks[metric, _mark(items)] == 1 else 16)
+        properties, name = (
+            dict(items),
+            prefix + _properties_tag(items, 8 if tags[metric, _properties_tag(items)] == 1 else 16),
+        )
         if metric not in aggregations:
             raise unknown_metric(metric)
         if aggregations[metric].counts_distinct:

@@ -80,7 +80,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
 
         Returns a `Taken`, which is truthy if the event is stored. A refusal is a result, not an exception.
         The check is atomic, so concurrent takes never exceed the limit. A soft limit also allows overage,
-        which the result reports as `over`. The event also needs room in each of the account's caps.
+        which the result reports as `over`. The event also has to fit each of the account's caps.
 
         Args:
             account: the account's name or number.

@@ -32,7 +32,7 @@ class Feed:
         assert size >= 1, "a buffer holds at least one alert"
         self.dropped = 0  # how often an alert was dropped, to be read again
         self._size = size
-        self._items: deque[AlertRecord | dict[int, int]] = deque()  # alerts, and marks
+        self._items: deque[AlertRecord | dict[int, int]] = deque()  # alerts, and markers of covered positions
         self._held = 0  # alerts among them, at most `size`
         self._reading: dict[int, int] | None = None if since is None else dict(since)
         self._covered: dict[int, int] | None = None if since is None else dict(since)
@@ -67,8 +67,8 @@ class Feed:
         """Return how many alerts to ask for now; 0 means none until the consumer takes more."""
         if not self._is_behind:
             return min(self._size, ASK_MAX)
-        room = self._size - self._held
-        return min(room, ASK_MAX) if 2 * room >= self._size else 0
+        free = self._size - self._held
+        return min(free, ASK_MAX) if 2 * free >= self._size else 0
 
     def add(self, batch: AlertsBatch, wanted: int) -> None:
         """Add the answer to a request for `wanted` alerts from the reading cursor on."""
@@ -100,7 +100,7 @@ class Feed:
         if reached != self._reading:
             self._reading = reached
             if self._items and isinstance(self._items[-1], dict):
-                self._items.pop()  # no alert lies between the two marks, and the new one is further on
+                self._items.pop()  # no alert lies between the two markers, and the new one is further on
             self._items.append(reached)
 
     def take(self) -> AlertRecord | None:
@@ -120,8 +120,8 @@ class Feed:
         return alert
 
     def _cover(self) -> None:
-        """Pass the mark at the front, once every alert before it is covered."""
+        """Pass the marker at the front, once every alert before it is covered."""
         if self._handed is None:
-            while self._items and isinstance(mark := self._items[0], dict):
-                self._covered = dict(mark)
+            while self._items and isinstance(marker := self._items[0], dict):
+                self._covered = dict(marker)
                 self._items.popleft()

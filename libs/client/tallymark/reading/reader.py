@@ -69,7 +69,7 @@ class Reader:
         self._news = news
         self._process_id = os.getpid()
         self._task: asyncio.Task[None] | None = None
-        self._room = asyncio.Event()  # set when the consumer has made room
+        self._has_space = asyncio.Event()  # set when the consumer has made space
         self._attempt = 0  # counts requests, to choose the instance
         self._is_early = False  # whether the last answer came long before the end of the wait
 
@@ -137,8 +137,8 @@ class Reader:
             )
 
     def wake(self) -> None:
-        """Read on, because the feed has room. Call this on the loop."""
-        self._room.set()
+        """Read on, because the feed has space. Call this on the loop."""
+        self._has_space.set()
 
     def stop(self, end: TallymarkError) -> None:
         """Stop reading, and withhold the alerts still in the feed. Call this on the loop."""
@@ -170,8 +170,8 @@ class Reader:
                 wanted = self._feed.wanted()
                 since = self._feed.reading
             if not wanted:
-                self._room.clear()
-                await self._room.wait()
+                self._has_space.clear()
+                await self._has_space.wait()
                 continue
             try:
                 batch = await self._ask(since, wanted)

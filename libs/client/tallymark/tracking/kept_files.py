@@ -1,8 +1,8 @@
 """Kept entries: those that the server has refused for a cause that can pass.
 
 `tallymark outbox resend` sends them again. All three clients write the same files (`file_names`), with a JSON
-value on each line. An event is an array, so that it takes about as much room as it did in its segment. Fields
-at the end are left out if they have their defaults::
+value on each line. An event is an array, so that it takes about as much space as it did in its segment.
+Fields at the end are left out if they have their defaults::
 
     [account, metric, value, id, time, properties, operation, when it was tracked]
 

@@ -91,7 +91,7 @@ class Outbox:
             segment = self._segments[-1]
             record = records.record_of(payload, segment.seed)
             size = segment.size + len(record)
-            if size + self._others_bytes > self._bytes_max and not self._make_room(size):
+            if size + self._others_bytes > self._bytes_max and not self._free_space(size):
                 raise OutboxFullError(
                     f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self.folder}: the "
                     "server is away or too slow; call track again later, or raise outbox_bytes"
@@ -121,7 +121,7 @@ class Outbox:
                     spare += [(found.st_mtime_ns, name, found.st_size)] if is_spare else []
         self._others_bytes, self._spare = total, sorted(spare, reverse=True)
 
-    def _make_room(self, size: int) -> bool:
+    def _free_space(self, size: int) -> bool:
         """Delete spare files, the oldest first, until the last segment can have a size.
 
         Return whether it can.
@@ -165,7 +165,7 @@ class Outbox:
         """
         with held_briefly(self._lock):
             if len(self._segments) == 1 and self._segments[0].size:
-                if self._segments[0].is_finished:  # first, because a full disk has no room for another file
+                if self._segments[0].is_finished:  # first, because a full disk has no space for another file
                     self._segments.pop().remove()
                 self._begin_segment()
             self._remove_finished()
@@ -253,7 +253,7 @@ class Outbox:
                 ),
                 default=0,
             )
-            self._make_room((self._segments[-1].size if self._segments else 0) - sending)
+            self._free_space((self._segments[-1].size if self._segments else 0) - sending)
 
     def add_refused(self, lines: bytes) -> None:
         """Append to the file of refused events, which replaces the older one when it is full.

@@ -2,11 +2,11 @@
 
 In a file, each payload of `entries` is a **record**::
 
-    0      2          6          10
-    | mark | length   | CRC-32   | payload
+    0       2          6          10
+    | magic | length   | CRC-32   | payload
 
 The checksum covers the payload, and starts from that of the file's name. So an event's text can't pass for a
-record when a reader looks for the next mark after damage.
+record when a reader looks for the next magic number after damage.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from tallymark_protocol import limits
 
 PAYLOAD_BYTES_MAX: Final = 2 * limits.PROPERTIES_BYTES_MAX  # above that of any valid event
-_MARK: Final = b"\xc1\x01"  # no UTF-8 text has the first byte; the second one is the format's version
+_MAGIC: Final = b"\xc1\x01"  # no UTF-8 text has the first byte; the second one is the format's version
 _HEADER: Final = struct.Struct("<2sII")
 RECORD_BYTES_MAX: Final = _HEADER.size + PAYLOAD_BYTES_MAX
 
@@ -30,7 +30,7 @@ def seed_of(segment: str) -> int:
 
 def record_of(payload: bytes, seed: int) -> bytes:
     """Return a payload as a record."""
-    return _HEADER.pack(_MARK, len(payload), zlib.crc32(payload, seed)) + payload
+    return _HEADER.pack(_MAGIC, len(payload), zlib.crc32(payload, seed)) + payload
 
 
 class Parsed(NamedTuple):
@@ -61,9 +61,9 @@ def parse(data: bytes, seed: int, *, is_end: bool, most: int) -> Parsed:
         if not is_end and len(data) - at < RECORD_BYTES_MAX:
             break  # the record may go on behind `data`
         end = len(data) if is_end else len(data) - RECORD_BYTES_MAX + 1
-        following = data.find(_MARK, at + 1, end + 1)
+        following = data.find(_MAGIC, at + 1, end + 1)
         while following >= 0 and _payload_at(data, following, seed) is None:
-            following = data.find(_MARK, following + 1, end + 1)
+            following = data.find(_MAGIC, following + 1, end + 1)
         damaged += (end if following < 0 else following) - at
         at = end if following < 0 else following
     return Parsed(payloads, at, damaged)
@@ -73,8 +73,8 @@ def _payload_at(data: bytes, at: int, seed: int) -> bytes | None:
     start = at + _HEADER.size
     if start > len(data):
         return None
-    mark, length, checksum = _HEADER.unpack_from(data, at)
-    if mark != _MARK or not 0 < length <= PAYLOAD_BYTES_MAX:
+    magic, length, checksum = _HEADER.unpack_from(data, at)
+    if magic != _MAGIC or not 0 < length <= PAYLOAD_BYTES_MAX:
         return None
     payload = data[start : start + length]
     return payload if len(payload) == length and zlib.crc32(payload, seed) == checksum else None

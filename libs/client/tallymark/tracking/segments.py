@@ -81,7 +81,7 @@ class Segment:
         self.size += len(data)
 
     def undo_write(self) -> NoReturn:
-        """Cut off a write for which the disk had too little room, and raise OSError."""
+        """Cut off a write for which the disk had too little space, and raise OSError."""
         os.ftruncate(self.descriptor, self.size)
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

@@ -123,7 +123,7 @@ class Tracker:
         memory: MemoryQueue,
     ) -> None:
         self.lock = hosts.new_lock()
-        self.is_own = hosts.new_fork_mark()
+        self.is_own = hosts.new_fork_detector()
         self.loop = loop
         self.appended = memory.count
         self.finished = 0

@@ -75,7 +75,7 @@ class _Flow:
         self.counts[i][choice.group_of[best]] += 1
 
     def arcs(self) -> list[tuple[int, int, int, int, str]]:
-        """Return the arcs with room: (from, to, cost, choice or -1, taker or group or "")."""
+        """Return the arcs with capacity left: (from, to, cost, choice or -1, taker or group or "")."""
         arcs: list[tuple[int, int, int, int, str]] = []
         for name in self.takers:
             vertex, load = self.number[name], self.loads[name]

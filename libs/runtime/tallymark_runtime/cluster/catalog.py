@@ -19,7 +19,7 @@ from tallymark_protocol.errors import NotFoundError, RemoteProtocolError, Tallym
 from tallymark_runtime.cluster.assignments import ASSIGNMENTS, Assignment, assignment_key
 from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES, Leader, Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator, EventKind, Get, KeyValue, Snapshot, follow
-from tallymark_runtime.system.loops import share
+from tallymark_runtime.system.loops import shared_task
 
 _log = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ class Catalog:
             UnavailableError: the coordinator cannot be reached.
         """
         if self._question is None:
-            self._question = share(self._ask())
+            self._question = shared_task(self._ask())
         await shield(self._question)
 
     async def renew(self) -> None:

@@ -13,7 +13,7 @@ Pure and deterministic. The rules, in order of priority:
 7. All stores are the preferred leader (the first node of an assignment) of the same number of partitions, as
    far as the placement allows; as few leaderships move as possible.
 
-`rebalanced` applies all rules, and gives a new store its share. `drained` and `replaced` move only the
+`rebalanced` applies all rules, and gives a new store its portion. `drained` and `replaced` move only the
 replicas of the stores in question, because the operator requested no other moves.
 """
 
@@ -38,7 +38,7 @@ class StoreNode(msgspec.Struct, frozen=True):
 
     @property
     def is_eligible(self) -> bool:
-        """Whether the store may get copies."""
+        """Whether the store may get replicas."""
         return self.is_alive and not self.is_draining
 
 
@@ -89,11 +89,11 @@ def replaced(
 ) -> dict[int, Assignment]:
     """Return the assignments with a store's replicas moved to its successor, or to stores chosen by rule.
 
-    Copies of partitions of which the successor has a copy already go to other stores.
+    Replicas of partitions of which the successor has a replica already go to other stores.
 
     Raises:
         NotFoundError: the successor is not registered.
-        InvalidRequestError: the successor may not be given copies, or there are too few stores left.
+        InvalidRequestError: the successor may not be given replicas, or there are too few stores left.
     """
     if successor:
         _check_successor(nodes, node_id, successor)
@@ -144,8 +144,8 @@ def _plan(
     known = {node.node_id: node for node in nodes}
     zones = _zones(known, current)
     eligible = sorted(name for name, node in known.items() if node.is_eligible)
-    staying: dict[int, list[str]] = {}  # copies that are not to be moved
-    counts: dict[int, int] = {}  # copies to find for each partition
+    staying: dict[int, list[str]] = {}  # replicas that are not to be moved
+    counts: dict[int, int] = {}  # replicas to find for each partition
     for partition in sorted(current):
         before = current[partition].nodes
         if leaving is not None:
@@ -219,23 +219,23 @@ def _zones(known: Mapping[str, StoreNode], current: Mapping[int, Assignment]) ->
 def _bounds(
     candidates: Sequence[str], staying: Sequence[str], count: int, zones: Mapping[str, str]
 ) -> dict[str, tuple[int, int]]:
-    """Return how many copies each zone gets beside its staying copies, for the most even spread over zones.
+    """Return how many replicas each zone gets beside those that stay, for the most even spread over zones.
 
     The zones are filled like connected vessels: to one level, but for zones with too few stores or too many
-    staying copies. Where the level lies between two whole numbers, a zone may get either.
+    staying replicas. Where the level lies between two whole numbers, a zone may get either.
     """
-    room: dict[str, int] = {}  # copies a zone can have in all
-    held: dict[str, int] = {}  # copies that stay there
+    capacity: dict[str, int] = {}  # replicas a zone can have in all
+    held: dict[str, int] = {}  # replicas that stay there
     for name in candidates:
-        room[zones[name]] = room.get(zones[name], 0) + 1
+        capacity[zones[name]] = capacity.get(zones[name], 0) + 1
     for name in staying:
-        if zones[name] in room:
+        if zones[name] in capacity:
             held[zones[name]] = held.get(zones[name], 0) + 1
     for zone, copies in held.items():
-        room[zone] += copies
+        capacity[zone] += copies
 
     def filled(level: int) -> dict[str, int]:
-        return {z: max(held.get(z, 0), min(level, room[z])) - held.get(z, 0) for z in sorted(room)}
+        return {z: max(held.get(z, 0), min(level, capacity[z])) - held.get(z, 0) for z in sorted(capacity)}
 
     level = 0
     while sum(filled(level).values()) < count:

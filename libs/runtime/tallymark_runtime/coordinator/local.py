@@ -244,7 +244,7 @@ class MemoryCoordinator:
         """End a lease; see the port.
 
         If a full disk keeps the lease's keys from being deleted, the call fails at once, because a stopping
-        node can't wait for room.
+        node can't wait for space.
         """
         self._check_usable()
         self._leases.remove(lease)
@@ -266,7 +266,7 @@ class MemoryCoordinator:
             try:
                 await self._mutate(_deletion(leases))
             except UnavailableError as error:
-                # The leases have ended, so their keys must be deleted as soon as there is room to write.
+                # The leases have ended, so their keys must be deleted as soon as there is space to write.
                 if not error.retriable or self._fault is not None:
                     raise
                 await asyncio.sleep(_RETRY_S)

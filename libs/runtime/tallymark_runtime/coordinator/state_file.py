@@ -59,7 +59,7 @@ _NEW_NAME: Final = "coordinator.state.new"
 _OLD_NAME: Final = "coordinator.state.old"  # the state before, while the names are being swapped
 _MARKER_NAME: Final = "coordinator.created"
 _LOCK_NAME: Final = "coordinator.lock"
-_NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class DamagedStateError(ServerError):
@@ -71,8 +71,8 @@ class NotStoredError(OSError):
 
     @property
     def is_full(self) -> bool:
-        """Whether there was no room."""
-        return self.errno in _NO_ROOM
+        """Whether there was no space."""
+        return self.errno in _NO_SPACE
 
 
 class StateFile:
@@ -137,7 +137,7 @@ class StateFile:
         if not self._is_marked:
             _make_marker(self._folder)
             self._is_marked = True
-        self._keep_room()
+        self._reserve_space()
 
     def _write_new(self, image: Image) -> None:
         """Write a state into the second file, beside the present one."""
@@ -146,15 +146,15 @@ class StateFile:
         wanted = -(-(least + KEPT_BYTES) // _BLOCK_BYTES) * _BLOCK_BYTES
         if wanted <= present <= _SHRINK * wanted:
             wanted = present
-        # A value that gets some digits more leaves the kept room nearly as it is.
+        # A value that gets some digits more leaves the kept space nearly as it is.
         is_larger = self.image is None or _lasting_bytes(image) > _lasting_bytes(self.image) + ITEM_BYTES
         try:
             self._write_padded(image, least, wanted)
         except OSError as error:
-            room = _length(self._folder / _NEW_NAME)
-            if error.errno not in _NO_ROOM or is_larger or room < least:
+            space = _length(self._folder / _NEW_NAME)
+            if error.errno not in _NO_SPACE or is_larger or space < least:
                 raise
-            self._write_padded(image, least, room)
+            self._write_padded(image, least, space)
 
     def _write_padded(self, image: Image, least: int, size: int) -> None:
         """Write a state of `least` bytes into a file of `size`, or up to `_PADDING_HEAD_BYTES` less."""
@@ -164,8 +164,8 @@ class StateFile:
         try:
             _write_file(new, data)
         except OSError as error:
-            if error.errno not in _NO_ROOM:
-                new.unlink(missing_ok=True)  # its place on the disk may be bad
+            if error.errno not in _NO_SPACE:
+                new.unlink(missing_ok=True)  # its blocks on the disk may be bad
                 raise
             if not self._has_released():
                 raise
@@ -187,8 +187,8 @@ class StateFile:
         with contextlib.suppress(OSError):
             old.rename(new)
 
-    def _keep_room(self) -> None:
-        """Have the second file take as much room as the first one, as far as there is some."""
+    def _reserve_space(self) -> None:
+        """Have the second file take as much space as the first one, as far as there is some."""
         new, size = self._folder / _NEW_NAME, _length(self._folder / _STATE_NAME)
         with contextlib.suppress(OSError, DiskError):
             if _length(new) < size:

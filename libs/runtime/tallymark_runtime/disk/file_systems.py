@@ -36,7 +36,7 @@ def file_system_of(fdinfo: str, mountinfo: str) -> str:
     return ""
 
 
-def overwrites_take_room(descriptor: int) -> bool:
+def overwrites_take_space(descriptor: int) -> bool:
     """Return whether an open file is on a copy-on-write file system."""
     device = os.fstat(descriptor).st_dev
     known = _known.get(device)

@@ -27,11 +27,11 @@ class _Inode:
         self.durable = np.zeros(0, np.uint8)  # the bytes that survive a crash
         self.pending: list[tuple[int, bytes] | int] = []  # writes (position, bytes) and new lengths, in order
         self.is_removed = False
-        self._block_bytes = -1  # the room of the durable bytes on a copy-on-write disk; -1: not counted yet
+        self._block_bytes = -1  # the space of the durable bytes on a copy-on-write disk; -1: not counted yet
 
     @property
     def block_bytes(self) -> int:
-        """Return the room that the file takes on a copy-on-write disk."""
+        """Return the space that the file takes on a copy-on-write disk."""
         if self._block_bytes < 0:
             whole = _resized(self.durable, blocks_of(len(self.durable)))
             self._block_bytes = int(whole.reshape(-1, BLOCK_BYTES).any(axis=1).sum()) * BLOCK_BYTES
@@ -148,7 +148,7 @@ class MemoryFile:
         """Write `parts` durably. Earlier unsynced writes elsewhere in the file stay unsynced."""
         try:
             self._memory.check("sync", self._name)
-        except DiskFullError as error:  # after a sync, a lack of room is a failure like any other
+        except DiskFullError as error:  # after a sync, a lack of space is a failure like any other
             raise DiskError(error.operation, error.name, error.errno) from error
         self.write(position, parts)
         inode = self._inode
@@ -194,7 +194,7 @@ class MemoryDisk:
     """An in-memory disk that simulates crashes, a full disk, I/O errors and corruption.
 
     `capacity` bounds the bytes of all its files; None means no bound, and can be changed at any time. With
-    `is_copy_on_write` overwriting takes room, too.
+    `is_copy_on_write` overwriting takes space, too.
     """
 
     def __init__(self, capacity: int | None = None, *, is_copy_on_write: bool = False) -> None:
@@ -279,7 +279,7 @@ class MemoryDisk:
         return 1 << 60 if capacity is None else max(0, capacity - self._memory.used())
 
     def overwrite_bytes(self) -> int | None:
-        """Return how many stored bytes can still be overwritten; None if overwriting takes no room."""
+        """Return how many stored bytes can still be overwritten; None if overwriting takes no space."""
         return self.free_bytes() if self._memory.is_copy_on_write else None
 
     def lock(self, name: str) -> None:

@@ -101,7 +101,7 @@ class File(Protocol):
         """Write like `write`, and return only when these bytes are durable.
 
         Raises:
-            DiskFullError: there was no room for these bytes, and nothing was synced. They may be written
+            DiskFullError: there was no space for these bytes, and nothing was synced. They may be written
                 again.
             FileMissingError: the file was removed, so its bytes would be lost with the process.
             DiskError: the file's content is unknown.
@@ -172,7 +172,7 @@ class Disk(Protocol):
         ...
 
     def overwrite_bytes(self) -> int | None:
-        """Return how many stored bytes can still be overwritten; None if overwriting takes no room."""
+        """Return how many stored bytes can still be overwritten; None if overwriting takes no space."""
         ...
 
     def lock(self, name: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from tallymark_framing.system_calls import sync_folder
-from tallymark_runtime.disk.file_systems import overwrites_take_room
+from tallymark_runtime.disk.file_systems import overwrites_take_space
 from tallymark_runtime.disk.mappings import map_file
 from tallymark_runtime.disk.port import ByteArray, BytesLike, DiskError, DiskFullError, mapped, raise_error
 from tallymark_runtime.system.system_calls import SYNCED_WRITE, has_name, read_at, sync_data, write_at
@@ -30,7 +30,7 @@ class RealFile:
     def __init__(self, descriptor: int, name: str) -> None:
         self._descriptor = descriptor
         self._name = name
-        self._takes_room: bool | None = None  # whether overwriting takes room; None until asked
+        self._takes_space: bool | None = None  # whether overwriting takes space; None until asked
 
     @property
     def name(self) -> str:
@@ -51,17 +51,17 @@ class RealFile:
 
         `SYNCED_WRITE` does the write and its sync in one system call, so a thread that does nothing else
         releases the interpreter lock once instead of twice. It doesn't tell which of the two has failed. So
-        if a lack of room is likely, and may pass, there are two calls, as on a system without that flag.
+        if a lack of space is likely, and may pass, there are two calls, as on a system without that flag.
         """
-        if self._takes_room is None:
+        if self._takes_space is None:
             with mapped("stat", self._name):
-                self._takes_room = overwrites_take_room(self._descriptor)
-        takes_room = self._takes_room
-        flags = 0 if takes_room else SYNCED_WRITE
+                self._takes_space = overwrites_take_space(self._descriptor)
+        takes_space = self._takes_space
+        flags = 0 if takes_space else SYNCED_WRITE
         try:
             self._write(position, parts, flags)
         except DiskFullError as error:
-            if takes_room:
+            if takes_space:
                 raise
             raise DiskError(error.operation, error.name, error.errno) from error
         if not flags:
@@ -149,7 +149,7 @@ def _skip(parts: Sequence[Any], count: int) -> list[memoryview]:
 class RealDisk:
     """A folder of the operating system; created when it is missing."""
 
-    _takes_room: bool | None = None  # whether overwriting takes room; None until asked
+    _takes_space: bool | None = None  # whether overwriting takes space; None until asked
 
     def __init__(self, root: Path, *, is_lazy: bool = False) -> None:
         """Create the folder: now, or with `is_lazy` at its first use."""
@@ -217,15 +217,15 @@ class RealDisk:
             return status.f_bavail * status.f_frsize
 
     def overwrite_bytes(self) -> int | None:
-        """Return how many stored bytes can still be overwritten; None if overwriting takes no room."""
-        if self._takes_room is None:
+        """Return how many stored bytes can still be overwritten; None if overwriting takes no space."""
+        if self._takes_space is None:
             with mapped("stat", str(self._root)):
                 descriptor = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
-                    self._takes_room = overwrites_take_room(descriptor)
+                    self._takes_space = overwrites_take_space(descriptor)
                 finally:
                     os.close(descriptor)
-        return self.free_bytes() if self._takes_room else None
+        return self.free_bytes() if self._takes_space else None
 
     def lock(self, name: str) -> None:
         """Take the folder for this process."""

@@ -38,8 +38,8 @@ class Reserve:
         self._disk = disk
         self._size = size
         self._lock = threading.Lock()
-        self.held_bytes = 0  # the room that the file holds now
-        self.releases = 0  # how often overwrites got its room
+        self.held_bytes = 0  # the space that the file holds now
+        self.releases = 0  # how often overwrites got its space
         if NAME in disk.list():
             file = disk.open(NAME)
             self.held_bytes = file.size()
@@ -47,11 +47,11 @@ class Reserve:
 
     @property
     def is_whole(self) -> bool:
-        """Whether the file holds all its room."""
+        """Whether the file holds all its space."""
         return self.held_bytes >= self._size
 
     def release(self) -> bool:
-        """Give the room to overwrites; return False where there is none. Raises DiskError."""
+        """Give the space to overwrites; return False where there is none. Raises DiskError."""
         with self._lock:
             if not self.held_bytes:
                 return False
@@ -67,7 +67,7 @@ class Reserve:
         Waits for the disk.
 
         Raises:
-            DiskError: the disk failed otherwise than by a lack of room.
+            DiskError: the disk failed otherwise than by a lack of space.
         """
         with self._lock:
             end = min(self._size, self.held_bytes + self._disk.free_bytes() - self._size // 4)
@@ -93,7 +93,7 @@ class Reserve:
 
 
 async def keep(reserve: Reserve, offload: Callable[..., Awaitable[bool]]) -> None:
-    """Restore a reserve whenever it was used and the disk has room again.
+    """Restore a reserve whenever it was used and the disk has space again.
 
     `offload` runs calls that wait for the disk.
     """
@@ -128,7 +128,7 @@ class ReservedFile:
         try:
             self._file.write(position, parts)
         except DiskFullError:
-            if not self._has_room_since(releases, position, parts):
+            if not self._has_space_since(releases, position, parts):
                 raise
             self._file.write(position, parts)
 
@@ -138,12 +138,12 @@ class ReservedFile:
         try:
             self._file.write_sync(position, parts)
         except DiskFullError:
-            if not self._has_room_since(releases, position, parts):
+            if not self._has_space_since(releases, position, parts):
                 raise
             self._file.write_sync(position, parts)
 
-    def _has_room_since(self, releases: int, position: int, parts: Sequence[BytesLike]) -> bool:
-        """Return whether the reserve has given its room to overwrites, now or in another thread meanwhile."""
+    def _has_space_since(self, releases: int, position: int, parts: Sequence[BytesLike]) -> bool:
+        """Return whether the reserve has given its space to overwrites, now or in another thread."""
         if position + sum([len(part) for part in parts]) > self._file.size():
             return False
         return self._reserve.release() or self._reserve.releases > releases
@@ -213,8 +213,8 @@ class ReservedDisk:
 
         None where overwriting takes no space.
         """
-        room = self._disk.overwrite_bytes()
-        return None if room is None else room + self._reserve.held_bytes
+        space = self._disk.overwrite_bytes()
+        return None if space is None else space + self._reserve.held_bytes
 
     def lock(self, name: str) -> None:
         """Take the folder for this process."""

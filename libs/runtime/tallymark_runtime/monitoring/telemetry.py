@@ -78,7 +78,7 @@ class Scrape:
         An existing series stays as it is: two sources of one process may both add it.
         """
         assert family.kind != "histogram", "histograms are added by add_histogram"
-        metric = self._place(family, labels)
+        metric = self._family_for(family, labels)
         if metric is not None:
             values = dict(zip(family.labels, labels, strict=True))
             metric.add_sample(family.name, values, value * family.scale)
@@ -86,7 +86,7 @@ class Scrape:
     def add_histogram(self, family: Family, histogram: Histogram, *labels: str) -> None:
         """Add one histogram's series."""
         assert family.kind == "histogram", "others are added by add"
-        metric = self._place(family, labels)
+        metric = self._family_for(family, labels)
         if metric is None:
             return
         values = dict(zip(family.labels, labels, strict=True))
@@ -103,7 +103,7 @@ class Scrape:
         """Return the gathered families, by name."""
         return [metric for _, metric in sorted(self._metrics.items())]
 
-    def _place(self, family: Family, labels: tuple[str, ...]) -> Metric | None:
+    def _family_for(self, family: Family, labels: tuple[str, ...]) -> Metric | None:
         """Return the family for a new series; None where the series exists, or the family is full."""
         metric = self._metrics.get(family.name)
         if metric is None:

@@ -84,7 +84,9 @@ class PeerClient(LinkOwner):
         self._connecting: asyncio.Task[Link] | None = None
         self._failures = 0  # attempts to connect that failed since the last that didn't
         self._retry_at = 0.0  # loop time before which no attempt is made
-        self._line = asyncio.Lock()  # the request that holds it waits for room, and the others for their turn
+        self._line = (
+            asyncio.Lock()
+        )  # the request that holds it waits for capacity, and the others for their turn
         self._in_line = 0  # how many requests wait
         self._closed = False
 
@@ -201,7 +203,7 @@ class PeerClient(LinkOwner):
         if link is None:
             self._start_connecting()
             raise UnavailableError(f"not connected to {self.address}", code=ErrorCode.CLOSED)
-        if self._in_line or not link.has_room(sum([len(part) for part in parts])):
+        if self._in_line or not link.has_capacity(sum([len(part) for part in parts])):
             raise BackpressureError(f"too much is in flight to {self.address}")
         link.request(waiter, kind, *parts, timeout_s=timeout_s)
 
@@ -220,11 +222,11 @@ class PeerClient(LinkOwner):
         await self._wait_link(timeout_s)
         reply = Reply(loop)
         size = sum([len(part) for part in parts])
-        if self._in_line or not self._standing_link().has_room(size):
+        if self._in_line or not self._existing_link().has_capacity(size):
             self._in_line += 1
             try:
                 async with asyncio.timeout_at(deadline), self._line:
-                    while not (link := self._standing_link()).has_room(size):
+                    while not (link := self._existing_link()).has_capacity(size):
                         await link.wait_answers()
                     link.request(reply, kind, *parts, timeout_s=max(deadline - loop.time(), 0.001))
             except TimeoutError:
@@ -232,7 +234,7 @@ class PeerClient(LinkOwner):
             finally:
                 self._in_line -= 1
         else:
-            link = self._standing_link()
+            link = self._existing_link()
             link.request(reply, kind, *parts, timeout_s=max(deadline - loop.time(), 0.001))
         return await reply.future
 
@@ -241,7 +243,7 @@ class PeerClient(LinkOwner):
         frame = await self.request(FrameType.CALL, encode(call), timeout_s=timeout_s)
         return decode(kind, frame.body)
 
-    def _standing_link(self) -> Link:
+    def _existing_link(self) -> Link:
         """Return the link; fail where it was lost since the caller waited for it."""
         if self._closed:
             raise _closed()

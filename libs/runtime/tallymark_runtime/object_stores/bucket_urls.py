@@ -48,7 +48,7 @@ _RETRY_MAX: Final = timedelta(seconds=20)  # from the first attempt to the start
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 
 
-class Place(NamedTuple):
+class BucketLocation(NamedTuple):
     """The parts of a URL, as settings of a client."""
 
     client: Callable[..., BucketStore]  # a class of `obstore`
@@ -60,20 +60,20 @@ class Place(NamedTuple):
 
 
 def open_bucket(url: str, inside: str = "", *, tell: Callable[[str], None] = lambda _: None) -> BucketTarget:
-    """Return the place in a bucket that a URL names, or a folder inside of that place.
+    """Return the location in a bucket that a URL names, or a folder inside of that location.
 
     Raises:
         InvalidRequestError: the URL makes no sense.
     """
     try:
-        place = read_url(url)
-        retry = {"max_retries": _RETRIES, "retry_timeout": _RETRY_MAX, **place.retry}
-        prefix = "/".join(part for part in (place.folder, inside) if part) or None
+        location = read_url(url)
+        retry = {"max_retries": _RETRIES, "retry_timeout": _RETRY_MAX, **location.retry}
+        prefix = "/".join(part for part in (location.folder, inside) if part) or None
 
         def connect(**timeouts: str) -> BucketStore:
-            http = {**place.http, **timeouts}
-            return place.client(
-                place.bucket, prefix=prefix, client_options=http, retry_config=retry, **place.settings
+            http = {**location.http, **timeouts}
+            return location.client(
+                location.bucket, prefix=prefix, client_options=http, retry_config=retry, **location.settings
             )
 
         return BucketTarget(
@@ -86,15 +86,15 @@ def open_bucket(url: str, inside: str = "", *, tell: Callable[[str], None] = lam
         ) from None
 
 
-def read_url(url: str) -> Place:
+def read_url(url: str) -> BucketLocation:
     """Take a URL apart. Raises ValueError, and OSError where the region of a bucket can't be looked up."""
     parts = urlsplit(url)
     if not parts.netloc.rpartition("@")[2]:
         raise ValueError("it names no bucket")
-    place = _KINDS[parts.scheme](parts)
-    if not place.bucket:
+    location = _KINDS[parts.scheme](parts)
+    if not location.bucket:
         raise ValueError("it names no bucket")
-    return place
+    return location
 
 
 def _folder(parts: SplitResult) -> str:
@@ -121,8 +121,8 @@ def _boolean(options: dict[str, str], name: str, default: bool) -> bool:
 
 def _endpoint(options: dict[str, str], scheme: str = "https") -> str:
     """Return the `endpoint_override` of a URL with its scheme; "" where there is none."""
-    place = options.get("endpoint_override", "")
-    return place if not place or "://" in place else f"{options.get('scheme', scheme)}://{place}"
+    location = options.get("endpoint_override", "")
+    return location if not location or "://" in location else f"{options.get('scheme', scheme)}://{location}"
 
 
 def _user(parts: SplitResult) -> tuple[str, str, str]:
@@ -132,7 +132,7 @@ def _user(parts: SplitResult) -> tuple[str, str, str]:
     return unquote(name), unquote(password), unquote(host)
 
 
-def _s3(parts: SplitResult) -> Place:
+def _s3(parts: SplitResult) -> BucketLocation:
     options = _options(
         parts, "region", "scheme", "endpoint_override", "allow_bucket_creation", "tls_verify_certificates",
         "tls_ca_file_path", "tls_ca_dir_path",
@@ -164,7 +164,7 @@ def _s3(parts: SplitResult) -> Place:
         http["root_certificate"] = certificates
     if _boolean(options, "allow_bucket_creation", default=False):
         _make_bucket(parts.geturl(), bucket)
-    return Place(S3Store, bucket, _folder(parts), config, http, {})
+    return BucketLocation(S3Store, bucket, _folder(parts), config, http, {})
 
 
 def _region(bucket: str) -> str:
@@ -205,7 +205,7 @@ def _make_bucket(url: str, bucket: str) -> None:
         fs.FileSystem.from_uri(url)[0].create_dir(bucket, recursive=False)
 
 
-def _gcs(parts: SplitResult) -> Place:
+def _gcs(parts: SplitResult) -> BucketLocation:
     options = _options(
         parts, "scheme", "endpoint_override", "retry_limit_seconds",
         "location", "project_id",  # for making buckets
@@ -229,12 +229,12 @@ def _gcs(parts: SplitResult) -> Place:
         if not 0 < seconds < math.inf:
             raise ValueError(f"retry_limit_seconds must be above 0, not {seconds}")
         retry["retry_timeout"] = timedelta(seconds=seconds)
-    return Place(
+    return BucketLocation(
         GCSStore, bucket, _folder(parts), config, {"allow_http": endpoint.startswith("http://")}, retry
     )
 
 
-def _azure(parts: SplitResult) -> Place:
+def _azure(parts: SplitResult) -> BucketLocation:
     given = dict(parse_qsl(parts.query, keep_blank_values=True))
     signature = ""
     if "sig" in given:  # a shared access signature is a list of options, appended to the URL as it is
@@ -266,7 +266,7 @@ def _azure(parts: SplitResult) -> Place:
         "endpoint": endpoint,
         **_azure_credentials(options, key, signature),
     }
-    return Place(AzureStore, container, path, config, {"allow_http": scheme == "http"}, {})
+    return BucketLocation(AzureStore, container, path, config, {"allow_http": scheme == "http"}, {})
 
 
 _AZURE_OPTIONS: Final = (
@@ -306,7 +306,7 @@ def _azure_credentials(options: dict[str, str], key: str, signature: str) -> dic
     return kinds[kind]()
 
 
-_KINDS: Final[dict[str, Callable[[SplitResult], Place]]] = {
+_KINDS: Final[dict[str, Callable[[SplitResult], BucketLocation]]] = {
     "s3": _s3,
     "gs": _gcs,
     "gcs": _gcs,

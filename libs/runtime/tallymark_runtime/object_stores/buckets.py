@@ -63,11 +63,11 @@ def _reached(store: BucketStore) -> Iterator[None]:
 
 
 class BucketTarget:
-    """A place in a bucket.
+    """A location in a bucket.
 
     Args:
         store: a client whose names begin there.
-        sending: a client for the same place that waits longer for an answer: it sends contents.
+        sending: a client for the same location that waits longer for an answer: it sends contents.
         tell: told in a sentence if the service knows no conditional writes.
     """
 
@@ -256,7 +256,7 @@ class _Upload:
             self._error = error
         finally:
             self._ended.set()
-            with contextlib.suppress(queue.Empty):  # a writer that waits for room in the queue goes on
+            with contextlib.suppress(queue.Empty):  # a writer that waits for space in the queue goes on
                 self._pieces.get_nowait()
 
     def _take(self) -> Iterator[bytes]:
@@ -269,7 +269,7 @@ class _Upload:
             yield piece
 
     def send(self, data: bytes) -> None:
-        """Hand over a piece, once there is room in memory for it. Raises OSError."""
+        """Hand over a piece, once there is space in memory for it. Raises OSError."""
         for position in range(0, len(data), PART_BYTES):
             if not self._ended.is_set():
                 self._pieces.put(data[position : position + PART_BYTES])

@@ -92,9 +92,9 @@ def without_secrets(url: str) -> str:
     start, found, rest = url.partition("://")
     if not found:
         return url
-    place, mark, _ = rest.partition("?")
-    user, at, host = place.rpartition("@")
-    return f"{start}://{user.partition(':')[0]}{at}{host}{mark and '?…'}"
+    location, question, _ = rest.partition("?")
+    user, at, host = location.rpartition("@")
+    return f"{start}://{user.partition(':')[0]}{at}{host}{question and '?…'}"
 
 
 class FolderTarget:
@@ -204,7 +204,7 @@ class MemoryTarget:
     """Objects in memory.
 
     Args:
-        room_bytes: of all objects; the service refuses further bytes, also in the midst of an object.
+        capacity_bytes: of all objects; the service refuses further bytes, also in the midst of an object.
         shows_early: an object is visible, and empty, from the start of its upload, as with some clients of
             Azure. A writer that dies leaves an empty object. `add` shows no object early.
 
@@ -212,9 +212,9 @@ class MemoryTarget:
         objects: by name; tests may change them.
     """
 
-    def __init__(self, *, room_bytes: int | None = None, shows_early: bool = False) -> None:
+    def __init__(self, *, capacity_bytes: int | None = None, shows_early: bool = False) -> None:
         self.objects: dict[str, bytes] = {}
-        self._room_bytes = room_bytes
+        self._capacity_bytes = capacity_bytes
         self._shows_early = shows_early
         self._adding = threading.Lock()
 
@@ -231,15 +231,15 @@ class MemoryTarget:
         with self._adding:
             if name in self.objects:
                 return False
-            self.check_room(len(data))
+            self.check_capacity(len(data))
             self.objects[name] = data
             return True
 
-    def check_room(self, more_bytes: int) -> None:
-        """Refuse bytes that there is no room for. Raises OSError."""
-        if self._room_bytes is None:
+    def check_capacity(self, more_bytes: int) -> None:
+        """Refuse bytes that there is no space for. Raises OSError."""
+        if self._capacity_bytes is None:
             return
-        if sum(map(len, self.objects.values())) + more_bytes > self._room_bytes:
+        if sum(map(len, self.objects.values())) + more_bytes > self._capacity_bytes:
             raise OSError(errno.EDQUOT, "the object store is full")
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -271,7 +271,7 @@ class _MemoryWriter:
             self._objects[name] = b""
 
     def write(self, data: bytes) -> None:
-        self._target.check_room(len(self._data) + len(data))
+        self._target.check_capacity(len(self._data) + len(data))
         self._data += data
 
     def commit(self) -> None:
@@ -289,7 +289,7 @@ class ArrowTarget:
     It can rename, as a folder can.
 
     Args:
-        url: of the place.
+        url: of the location.
         inside: a folder there.
     """
 

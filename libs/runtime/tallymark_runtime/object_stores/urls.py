@@ -13,20 +13,20 @@ from tallymark_runtime.object_stores.targets import ArrowTarget, FolderTarget, T
 _BUCKETS: Final = frozenset({"s3", "gs", "gcs", "abfs", "abfss"})  # schemes of URLs
 
 
-def open_target(place: str, inside: str = "", *, tell: Callable[[str], None] = lambda _: None) -> Target:
+def open_target(location: str, inside: str = "", *, tell: Callable[[str], None] = lambda _: None) -> Target:
     """Open the target that a command or a setting names, or a folder inside of it.
 
     Args:
-        place: a folder's path, or a URL.
+        location: a folder's path, or a URL.
         inside: the folder inside of it.
         tell: called with a sentence about a feature that an object store lacks.
 
     Raises:
-        InvalidRequestError: `place` names no target.
+        InvalidRequestError: `location` names no target.
     """
-    scheme, mark, path = place.partition("://")
-    if not mark:
-        return FolderTarget(Path(place) / inside)
+    scheme, separator, path = location.partition("://")
+    if not separator:
+        return FolderTarget(Path(location) / inside)
     if scheme == "file":
         return FolderTarget(Path(path) / inside)
     if scheme in _BUCKETS:
@@ -36,5 +36,5 @@ def open_target(place: str, inside: str = "", *, tell: Callable[[str], None] = l
             )
         from tallymark_runtime.object_stores.bucket_urls import open_bucket
 
-        return open_bucket(place, inside, tell=tell)
-    return ArrowTarget(place, inside)
+        return open_bucket(location, inside, tell=tell)
+    return ArrowTarget(location, inside)

@@ -2,7 +2,7 @@
 
 A name that ends in a slash is a prefix. Pure.
 
-A new kind of record needs a place in one of these lists: a recovery brings back no other keys. Keys under a
+A new kind of record must be in one of these lists: a recovery brings back no other keys. Keys under a
 lease are never copied, because their owners write them again. Keys of no kind may belong to a cluster with a
 longer prefix.
 """

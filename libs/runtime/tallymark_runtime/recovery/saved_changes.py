@@ -58,10 +58,10 @@ class SavedCoordinator(ForwardingCoordinator):
 
     async def _is_saved(self, revision: int) -> bool:
         reads = [Get(SAVED, is_prefix=True), Get(node_key("store", ""), is_prefix=True)]
-        marks, stores = (await self._inner.txn([], reads)).results
+        records, stores = (await self._inner.txn([], reads)).results
         if not stores:
-            return not marks  # no store has ever made a copy
-        saved = {item.key: decode_value(Saved, item).revision for item in marks}
+            return not records  # no store has ever made a copy
+        saved = {item.key: decode_value(Saved, item).revision for item in records}
         nodes = [decode_value(Node, item) for item in stores]
         revisions = [saved.get(saved_key(node.node_id), 0) for node in nodes if node.copies_coordinator]
         return 2 * sum(one >= revision for one in revisions) >= len(revisions)

@@ -24,12 +24,15 @@ async def read_alerts(
     page = await asking.ask(call.partition, call, AlertsResult, deadline=deadline)
     moved: defaultdict[int, set[int]] = defaultdict(set)  # accounts by their homes
     for alert in page.alerts if partitioning.moves else ():
-        if alert.account_id >= NAMED_MIN and (home := partitioning.home(alert.account_id)) != call.partition:
-            moved[home].add(alert.account_id)
+        if (
+            alert.account_id >= NAMED_MIN
+            and (partition := partitioning.home(alert.account_id)) != call.partition
+        ):
+            moved[partition].add(alert.account_id)
     names: dict[int, str] = {}
-    for home, accounts in moved.items():
-        question = StoreNameList(home, numbers=sorted(accounts))
-        found = await asking.ask(home, question, AccountsResult, deadline=deadline)
+    for partition, accounts in moved.items():
+        question = StoreNameList(partition, numbers=sorted(accounts))
+        found = await asking.ask(partition, question, AccountsResult, deadline=deadline)
         names |= {one.account_id: one.account for one in found.accounts}
     if not names:
         return page

@@ -46,7 +46,7 @@ RETRY_S: Final = 0.02  # between attempts to reach a partition's leader; doubled
 RETRY_MAX_S: Final = 0.5
 STALE_ATTEMPT_S: Final = 2.0  # for one copy to answer before the next is asked
 MARGIN_S = 0.25  # an answer leaves this long before its caller gives up, or ...
-MARGIN_SHARE = 0.1  # ... this share of the caller's time, if that is less
+MARGIN_FRACTION = 0.1  # ... this fraction of the caller's time, if that is less
 # Codes of errors after which the question is asked again although they aren't retriable. With True, for stale
 # reads: another copy may be undamaged.
 _MAY_PASS: Final = {
@@ -57,7 +57,7 @@ _MAY_PASS: Final = {
 
 def less_margin(left_s: float) -> float:
     """Return how much of a caller's time may be spent, if the answer is to arrive before its timeout."""
-    return left_s - min(MARGIN_S, left_s * MARGIN_SHARE)
+    return left_s - min(MARGIN_S, left_s * MARGIN_FRACTION)
 
 
 class DirectQuestion:

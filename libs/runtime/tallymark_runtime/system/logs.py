@@ -147,7 +147,7 @@ class ThreadedHandler(logging.Handler):
     """Writes lines to a stream in a thread of its own; see the module's docstring. Close it at the end.
 
     Attributes:
-        dropped: lines that were dropped for lack of room, since the last line with their count.
+        dropped: lines that were dropped for lack of space, since the last line with their count.
     """
 
     def __init__(self, stream: TextIO, *, lines_max: int = LINES_MAX) -> None:
@@ -163,7 +163,7 @@ class ThreadedHandler(logging.Handler):
         """Format a record now, and leave the writing to the thread."""
         try:
             if self.dropped:
-                # A field of this line, as there may be no room for another line.
+                # A field of this line, as there may be no space for another line.
                 record.__dict__["dropped_lines"] = self.dropped
             line = self.format(record)
         except Exception:

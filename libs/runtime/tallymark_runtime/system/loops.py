@@ -51,7 +51,7 @@ def polling(window_us: int, clock: Clock) -> Iterator[None]:
         turn.polling = None
 
 
-def share(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def shared_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task for callers that each await it by `shield`.
 
     The task's error counts as seen: when all callers have given up, asyncio would complain about it.

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 from tallymark_alerts.senders.invoicing.uninvoiced import Reasons
 from tallymark_alerts.senders.payers import Payers
-from tallymark_alerts.senders.report_log import NO_MARKS, Filed, Marks, PlannedReport, Refusal, Step
+from tallymark_alerts.senders.report_log import NO_REPORTS, Filed, PlannedReport, Refusal, ReportCounts, Step
 from tallymark_protocol.periods.instants import Period
 
 
@@ -27,14 +27,14 @@ class Used(NamedTuple):
     amount: int = 0
     events: int = 0
     has_negative: bool = False  # whether some values are below 0
-    marks: Marks = NO_MARKS
+    logged: ReportCounts = NO_REPORTS
     into_id: int | None = None  # the account into which the account is joined
     withheld: int = 0  # overage that isn't payable, and that `amount` lacks
 
     @property
     def due(self) -> int:
         """The usage that no report has."""
-        return self.amount - self.marks.amount
+        return self.amount - self.logged.amount
 
 
 class UsageSpan(NamedTuple):
@@ -43,18 +43,20 @@ class UsageSpan(NamedTuple):
     span: Period
     amount: int
     events: int
-    marks: Marks
+    logged: ReportCounts
 
     @property
     def due(self) -> int:
         """The usage that no report has."""
-        return self.amount - self.marks.amount
+        return self.amount - self.logged.amount
 
     def after(self, plan: PlannedReport) -> UsageSpan:
         """Return the hour as it is once the endpoint has taken its next report."""
-        marks = self.marks
-        assert plan.number == marks.planned, "reports of an hour follow each other"
-        return self._replace(marks=Marks(marks.amount + plan.amount, marks.planned + 1, marks.ended + 1))
+        logged = self.logged
+        assert plan.number == logged.planned, "reports of an hour follow each other"
+        return self._replace(
+            logged=ReportCounts(logged.amount + plan.amount, logged.planned + 1, logged.ended + 1)
+        )
 
 
 class SenderUsage(Protocol):

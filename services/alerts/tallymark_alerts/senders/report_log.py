@@ -60,7 +60,7 @@ class Step(enum.StrEnum):
 DECLARED: Final = (Step.PLANNED, Step.ADOPTED, Step.SENT, Step.WITHDRAWN)
 
 
-class Marks(NamedTuple):
+class ReportCounts(NamedTuple):
     """What the report log has for a span of time."""
 
     amount: int = 0  # reported, or open
@@ -73,9 +73,9 @@ class Marks(NamedTuple):
         """The number of reports whose outcome isn't known."""
         return self.planned - self.ended
 
-    def add(self, step: str | None, count: int, amount: int) -> Marks:
+    def add(self, step: str | None, count: int, amount: int) -> ReportCounts:
         """Return a copy with further events of one step; None: of a step that the dimension doesn't name."""
-        return Marks(
+        return ReportCounts(
             self.amount + amount,
             self.planned + (count if step == Step.PLANNED else 0),
             self.ended + (count if step in {Step.SENT, Step.WITHDRAWN} else 0),
@@ -83,7 +83,7 @@ class Marks(NamedTuple):
         )
 
 
-NO_MARKS: Final = Marks()
+NO_REPORTS: Final = ReportCounts()
 
 
 class PlannedReport(NamedTuple):
@@ -167,14 +167,16 @@ def is_in_units(report_log: MetricSchema) -> bool:
     return report_log.description.endswith(_IN_UNITS)
 
 
-def next_plan(account_id: int, hour: Period, marks: Marks, due: int, most: int = VALUE_MAX) -> PlannedReport:
+def next_plan(
+    account_id: int, hour: Period, logged: ReportCounts, due: int, most: int = VALUE_MAX
+) -> PlannedReport:
     """Return the next report of an hour without an open one.
 
     Usage beyond the largest amount follows in further reports.
     """
-    assert marks.open == 0, "an hour has one open report at most"
+    assert logged.open == 0, "an hour has one open report at most"
     assert 0 < most <= VALUE_MAX, "an event holds 64 bits"
-    return PlannedReport(account_id, hour, marks.planned, min(max(due, -most), most))
+    return PlannedReport(account_id, hour, logged.planned, min(max(due, -most), most))
 
 
 def event_of(

@@ -69,7 +69,7 @@ class Tally:
 
     def count(self, account_id: int, used: Used, *, is_expired: bool) -> None:
         """Take an account's figures of one span, whether or not anything is due."""
-        self.has_reports |= used.marks.planned > 0
+        self.has_reports |= used.logged.planned > 0
         if used.amount and not is_expired:
             self.payers[account_id if used.into_id is None else used.into_id] = used.account
         if used.withheld:

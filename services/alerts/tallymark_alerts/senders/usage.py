@@ -19,12 +19,12 @@ from tallymark_alerts.senders.payers import Payers
 from tallymark_alerts.senders.ports import UsageSpan, Used, Written
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.report_log import (
-    NO_MARKS,
+    NO_REPORTS,
     STEP,
     Filed,
-    Marks,
     PlannedReport,
     Refusal,
+    ReportCounts,
     Step,
     event_of,
     filed_in,
@@ -110,7 +110,7 @@ class ClusterUsage:
     async def _totals(self, span: Period, *, has_usage: bool) -> dict[int, Used]:
         # The report log first: the usage must not be older. A majority confirms the leader, so that no
         # deposed one answers.
-        marks: dict[int, Marks] = {}
+        logged: dict[int, ReportCounts] = {}
         found: dict[int, Used] = {}
         version = self._joins_version
         async for page in internal.pages_of_totals(
@@ -118,8 +118,8 @@ class ClusterUsage:
         ):
             version = page.joins
             for row in page.totals:
-                before = marks.get(row.account_id, NO_MARKS)
-                marks[row.account_id] = before.add(_step_of(row), row.value.count, row.value.sum)
+                before = logged.get(row.account_id, NO_REPORTS)
+                logged[row.account_id] = before.add(_step_of(row), row.value.count, row.value.sum)
                 found[row.account_id] = Used(row.account)
         if has_usage:
             found |= await self._usage(span)
@@ -141,7 +141,9 @@ class ClusterUsage:
                 found[account] = found[account]._replace(
                     account=payers.names[join.into_id], into_id=join.into_id
                 )
-        return {account: used._replace(marks=marks.get(account, NO_MARKS)) for account, used in found.items()}
+        return {
+            account: used._replace(logged=logged.get(account, NO_REPORTS)) for account, used in found.items()
+        }
 
     def _payers_of(self, join: JoinInfo, name: str) -> Payers:
         terms = self._terms_of(join.account_id)
@@ -179,18 +181,18 @@ class ClusterUsage:
             consistency="quorum",
             timeout=TIMEOUT_S,
         )
-        marks: dict[Period, Marks] = {}
+        logged: dict[Period, ReportCounts] = {}
         for row in steps:
             assert row.period is not None, "a unit was asked for"
             step = row.group[STEP]
-            before = marks.get(row.period, NO_MARKS)
-            marks[row.period] = before.add(
+            before = logged.get(row.period, NO_REPORTS)
+            logged[row.period] = before.add(
                 step if isinstance(step, str) else None, row.value.count, row.value.sum
             )
         return [
-            UsageSpan(part, amount, events, marks.get(part, NO_MARKS))
+            UsageSpan(part, amount, events, logged.get(part, NO_REPORTS))
             for part, amount, events in await self._series(account_id, span, unit)
-            if events or amount or part in marks
+            if events or amount or part in logged
         ]
 
     async def _usage(self, span: Period) -> dict[int, Used]:

@@ -16,8 +16,8 @@ delivery. At any moment an unfinished delivery is therefore exactly one of the t
 
 **Limits.** The coordinator's capacity is small (an embedded coordinator holds 16 MiB, and leadership needs
 some of it). `limits` sets how many pending deliveries and dead letters one webhook may have, but all webhooks
-together stay within `PENDING_IN_ALL` and `LETTERS_IN_ALL`: if there are many webhooks, each gets a share. A
-webhook that exceeds its share because more webhooks were created keeps its deliveries and dead letters, but
+together stay within `PENDING_IN_ALL` and `LETTERS_IN_ALL`: if there are many webhooks, each gets a portion. A
+webhook that exceeds its portion because more webhooks were created keeps its deliveries and dead letters, but
 gets no more.
 """
 
@@ -172,19 +172,19 @@ def place_of(key: bytes) -> Place | None:
     return None
 
 
-def share(most: int, in_all: int, webhooks: int) -> int:
-    """Return a bound for one webhook: `most`, or its share of `in_all` if there are many webhooks."""
+def _bound_of_one(most: int, in_all: int, webhooks: int) -> int:
+    """Return a bound for one webhook: `most`, or its portion of `in_all` if there are many webhooks."""
     return max(_SHARE_MIN, min(most, in_all // max(webhooks, 1)))
 
 
 def pending_max(webhooks: int) -> int:
     """Return how many pending deliveries a webhook may have, given the number of webhooks."""
-    return share(limits.WEBHOOK_PENDING_MAX, PENDING_IN_ALL, webhooks)
+    return _bound_of_one(limits.WEBHOOK_PENDING_MAX, PENDING_IN_ALL, webhooks)
 
 
 def letters_max(webhooks: int) -> int:
     """Return the number of dead letters that pauses a webhook, given the number of webhooks."""
-    return share(limits.WEBHOOK_DEAD_LETTERS_MAX, LETTERS_IN_ALL, webhooks)
+    return _bound_of_one(limits.WEBHOOK_DEAD_LETTERS_MAX, LETTERS_IN_ALL, webhooks)
 
 
 class RecordCatalog(Catalog):

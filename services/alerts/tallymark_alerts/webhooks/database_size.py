@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Final
 
-from tallymark_alerts.webhooks.write_quota import share_of
+from tallymark_alerts.webhooks.write_quota import fraction_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.coordinator import Coordinator, Size
 from tallymark_runtime.system.clock import Clock
@@ -24,12 +24,12 @@ class Database:
     Attributes:
         size: its size by the coordinator's last answer; None before that, or if the coordinator is too old to
             tell.
-        share: the share of their usual bytes that webhooks may write.
+        fraction: the fraction of their usual bytes that webhooks may write.
     """
 
     def __init__(self, coordinator: Coordinator, clock: Clock) -> None:
         self.size: Size | None = None
-        self.share = 1.0
+        self.fraction = 1.0
         self._coordinator = coordinator
         self._clock = clock
         self._warned_ns: int | None = None  # monotonic; None: never
@@ -49,8 +49,8 @@ class Database:
             level = logging.WARNING if is_refused and self._is_due() else logging.INFO
             _log.log(level, "the size of the coordinator's database can't be read: %s", error)
             return
-        before, self.size, self.share = self.share, size, share_of(size)
-        if self.share < 1 and self._is_due(is_new=self.share != before):
+        before, self.size, self.fraction = self.fraction, size, fraction_of(size)
+        if self.fraction < 1 and self._is_due(is_new=self.fraction != before):
             _log.warning(
                 "the coordinator's database is nearly full: %d MiB are in use, its file has %d MiB, its "
                 "quota is %d MiB. "
@@ -60,9 +60,9 @@ class Database:
                 size.used_bytes // _MIB,
                 size.file_bytes // _MIB,
                 size.quota_bytes // _MIB,
-                "written less often" if self.share else "not written",
+                "written less often" if self.fraction else "not written",
             )
-        elif self.share == 1 and before < 1:
+        elif self.fraction == 1 and before < 1:
             _log.info(
                 "the coordinator's database has free space again: the progress of webhooks is written as "
                 "usual"

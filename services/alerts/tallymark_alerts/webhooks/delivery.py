@@ -73,7 +73,7 @@ class Endpoint:
         self._unread: dict[int, deque[Delivery]] = {}
         self._finding: dict[int, asyncio.Task[None]] = {}
         self._news = asyncio.Event()  # wakes the loop that tries
-        self._room = asyncio.Event()  # wakes the loop that reads
+        self._has_capacity = asyncio.Event()  # wakes the loop that reads
         self._dirty = asyncio.Event()  # wakes the loop that writes
         self._requested = asyncio.Event()  # wakes the same loop at once, for requests
         self._is_finishing = False
@@ -95,7 +95,7 @@ class Endpoint:
     def on_webhooks(self) -> None:
         """Apply the bounds anew, because the number of webhooks has changed."""
         self._news.set()
-        self._room.set()
+        self._has_capacity.set()
 
     async def catch_up(self, outbox: Outbox) -> int:
         """Try all deliveries that are due, including those of unread alerts.
@@ -112,8 +112,10 @@ class Endpoint:
             return bool(self._under_way or self._finding) or next_ns() <= shared.clock.now_ns()
 
         while True:
-            room = 0 if self._is_held(outbox) else pending_max(shared.webhooks) - outbox.outstanding
-            batch = await self._next_batch(outbox, room, wait_s=0.0) if room > 0 else AlertsBatch([], {})
+            capacity = 0 if self._is_held(outbox) else pending_max(shared.webhooks) - outbox.outstanding
+            batch = (
+                await self._next_batch(outbox, capacity, wait_s=0.0) if capacity > 0 else AlertsBatch([], {})
+            )
             outbox.take(batch, shared.clock.now_ns())
             self._wake()
             if self._has_timed_out:
@@ -149,7 +151,7 @@ class Endpoint:
     async def finish(self, wait_s: float) -> None:
         """Start no more attempts, let the running ones end, and write the progress. Cancel `run` afterwards.
 
-        The progress is not written if the coordinator has no room for it, or if this webhook has written too
+        The progress is not written if the coordinator has no space for it, or if this webhook has written too
         much already.
 
         Raises:
@@ -178,13 +180,13 @@ class Endpoint:
         shared = self._shared
         delay_s = RETRY_FIRST_S
         while True:
-            room = pending_max(shared.webhooks) - outbox.outstanding
+            capacity = pending_max(shared.webhooks) - outbox.outstanding
             is_held = self._progress.is_stuck or self._is_held(outbox)
-            if room <= 0 or is_held or not shared.lease.is_valid:
-                await self._wait(self._room, self._poll_s())
+            if capacity <= 0 or is_held or not shared.lease.is_valid:
+                await self._wait(self._has_capacity, self._poll_s())
                 continue
             try:
-                batch = await self._next_batch(outbox, room, wait_s=READ_WAIT_S)
+                batch = await self._next_batch(outbox, capacity, wait_s=READ_WAIT_S)
             except TallymarkError as error:
                 _log.info("no alerts for the webhook %s: %s", self.webhook_id, error)
                 await asyncio.sleep(delay_s)
@@ -200,12 +202,12 @@ class Endpoint:
             if not batch.alerts:
                 await asyncio.sleep(_EMPTY_S)
 
-    async def _next_batch(self, outbox: Outbox, room: int, *, wait_s: float) -> AlertsBatch:
+    async def _next_batch(self, outbox: Outbox, capacity: int, *, wait_s: float) -> AlertsBatch:
         return await self._shared.reader.next_batch(
             account_ids=self._webhook.account_ids,
             metric_codes=self._webhook.metric_codes,
             since=dict(outbox.positions),
-            limit=min(room, READ_MAX),
+            limit=min(capacity, READ_MAX),
             wait_s=wait_s,
         )
 
@@ -255,7 +257,7 @@ class Endpoint:
             _log.error("an attempt for the webhook %s failed", self.webhook_id, exc_info=task.exception())
 
     def _wake(self) -> None:
-        for event in (self._news, self._room, self._dirty):
+        for event in (self._news, self._has_capacity, self._dirty):
             event.set()
 
     async def _attempt(self, outbox: Outbox, delivery: Delivery, alert: AlertRecord) -> None:
@@ -349,7 +351,7 @@ class Endpoint:
             self._requested.clear()
             if await writer.grant(outbox):
                 self._news.set()
-                self._room.set()
+                self._has_capacity.set()
             if not outbox.is_unsaved and not writer.asked():
                 self._dirty.clear()
                 await self._dirty.wait()
@@ -359,7 +361,7 @@ class Endpoint:
                 await self._wait(self._requested, wait_s)
             else:
                 await writer.write(outbox)
-                self._room.set()
+                self._has_capacity.set()
 
     # ------------------------------------------------------------ waiting
 

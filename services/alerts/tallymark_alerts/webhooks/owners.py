@@ -3,8 +3,8 @@
 An instance has a lease, with one key that shows that it is alive and an owner key for each of its webhooks.
 When the instance dies or can't renew the lease, the keys are deleted, and its webhooks are **free** for other
 instances. The instance with the fewest webhooks claims first: an instance waits one step longer for each
-instance that has fewer, checks again, and claims a few. An instance with more than its share releases one
-webhook at a time, after writing the webhook's progress, so that newer instances get their share.
+instance that has fewer, checks again, and claims a few. An instance with more than its portion releases one
+webhook at a time, after writing the webhook's progress, so that newer instances get their portion.
 
 Each instance records in its key whether it is cut off from some partition's leader. If it is and another
 instance isn't, it claims no webhooks, and after a while releases those that it owns. If all instances are cut

@@ -46,7 +46,7 @@ RETRY_MOST_S: Final = 5.0
 _REQUESTS_MAX: Final = 50  # requests deleted in one transaction
 # Failures of one write; then no more alerts are read until it succeeds, as all would be delivered again.
 _STUCK_FAILURES: Final = 5
-_FULL_S: Final = 30.0  # between two checks whether the coordinator has room
+_FULL_S: Final = 30.0  # between two checks whether the coordinator has space
 
 
 class LostError(TallymarkError):
@@ -100,7 +100,7 @@ class ProgressWriter:
 
     def wait_s(self) -> float:
         """Return how long the next write has to wait."""
-        if not self._shared.database.share:
+        if not self._shared.database.fraction:
             return _FULL_S
         left_ns = self._paid_ns - self._shared.clock.now_ns()
         return max(left_ns / 1e9, 0.001) if left_ns > 0 else 0.0
@@ -109,7 +109,7 @@ class ProgressWriter:
     def may_write_last(self) -> bool:
         """Return whether the progress may be written now, a last time before the webhook is given up."""
         is_ahead = self._paid_ns - self._shared.clock.now_ns() > write_quota.AHEAD_NS
-        return bool(self._shared.database.share) and not is_ahead
+        return bool(self._shared.database.fraction) and not is_ahead
 
     # ------------------------------------------------------------ requests
 
@@ -208,8 +208,8 @@ class ProgressWriter:
             before_ns=self._paid_ns,
             size_bytes=size_bytes,
             webhooks=shared.webhooks,
-            share=shared.database.share
-            or write_quota.LESS,  # the share is 0 if the database has become full during the write
+            fraction=shared.database.fraction
+            or write_quota.LESS,  # the fraction is 0 if the database has become full during the write
         )
         paid_ns = max(paid_ns, now_ns + int(shared.save_interval_s * 1e9))
         progress = msgspec.structs.replace(draft, paid_ns=paid_ns)

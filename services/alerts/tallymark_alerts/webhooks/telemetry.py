@@ -69,7 +69,7 @@ DATABASE_QUOTA = Family(
 )
 # 1 usually, less where the coordinator's database is nearly full, 0 where no progress is written
 # (`write_quota`).
-SHARE = Family(
+FRACTION = Family(
     "tallymark_webhook_progress_share",
     "gauge",
     "Allowed fraction of the normal progress write rate.",
@@ -105,7 +105,7 @@ class WebhooksTelemetry:
         scrape.add(LOST, counters.lost)
         scrape.add(LEASE, int(owners.has_lease))
         database = self._webhooks.database
-        scrape.add(SHARE, database.share)
+        scrape.add(FRACTION, database.fraction)
         if database.size is not None:
             scrape.add(DATABASE, database.size.used_bytes)
             scrape.add(DATABASE_FILE, database.size.file_bytes)

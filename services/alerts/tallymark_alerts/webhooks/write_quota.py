@@ -5,14 +5,14 @@ by default) it refuses every change, even a lease grant, so no store can lead. T
 webhooks could fill the database: one record holds 26 bytes for each of up to 1,000 pending deliveries, and is
 rewritten as attempts finish. With 35 webhooks that each write once a second, that is 3 GB an hour.
 
-Each webhook therefore gets an equal share of `WRITTEN_BYTES_PER_HOUR`. A write is **paid** for by waiting:
-the next write is delayed until the share covers the bytes of the previous write, and includes all changes up
-to then. The time at which all writes are paid for is stored in the progress itself (`Progress.paid_ns`), so
-it passes to each new owner of the webhook. The limit holds for any number of instances and takeovers.
+Each webhook therefore gets an equal portion of `WRITTEN_BYTES_PER_HOUR`. A write is **paid** for by waiting:
+the next write is delayed until the portion covers the bytes of the previous write, and includes all changes
+up to then. The time at which all writes are paid for is stored in the progress itself (`Progress.paid_ns`),
+so it passes to each new owner of the webhook. The limit holds for any number of instances and takeovers.
 
 With hourly compaction etcd keeps up to two hours of history, which is at most 128 MiB of progress. If the
-database is nearly full, webhooks write less, and finally nothing (`share_of`). A new owner then resends the
-deliveries made since the last write, and loses none.
+database is nearly full, webhooks write less, and finally nothing (`fraction_of`). A new owner then resends
+the deliveries made since the last write, and loses none.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ _RECORD_BYTES: Final = 128  # of a record, besides its key and value
 # Shares of the quota at which webhooks write less, or nothing.
 LESS_FROM: Final = 0.6
 NOTHING_FROM: Final = 0.9
-FILE_NOTHING_FROM: Final = 0.95  # the share of the quota for the file, which may have free room inside
+FILE_NOTHING_FROM: Final = 0.95  # the fraction of the quota for the file, which may have free space inside
 LESS: Final = 1 / 8
 
 
 def stored_bytes(operation: Put | Delete) -> int:
-    """Return the room that a change takes in etcd's database until the history is compacted."""
+    """Return the space that a change takes in etcd's database until the history is compacted."""
     value = operation.value if isinstance(operation, Put) else b""
     size = _RECORD_BYTES + len(operation.key) + len(value)
     if size > _PAGE_BYTES // 2:
@@ -49,7 +49,7 @@ def stored_bytes(operation: Put | Delete) -> int:
     return _PAGE_BYTES // (_PAGE_BYTES // size)
 
 
-def paid_ns(*, now_ns: int, before_ns: int, size_bytes: int, webhooks: int, share: float) -> int:
+def paid_ns(*, now_ns: int, before_ns: int, size_bytes: int, webhooks: int, fraction: float) -> int:
     """Return the time until which a write's bytes are paid.
 
     Args:
@@ -57,15 +57,15 @@ def paid_ns(*, now_ns: int, before_ns: int, size_bytes: int, webhooks: int, shar
         before_ns: the time until which earlier writes are paid.
         size_bytes: the size of the write.
         webhooks: the number of webhooks in the cluster.
-        share: the share of `WRITTEN_BYTES_PER_HOUR` that may be written.
+        fraction: the fraction of `WRITTEN_BYTES_PER_HOUR` that may be written.
     """
-    assert share > 0, "no progress is written while the share is 0"
-    per_hour = WRITTEN_BYTES_PER_HOUR * share / max(webhooks, 1)
+    assert fraction > 0, "no progress is written while the fraction is 0"
+    per_hour = WRITTEN_BYTES_PER_HOUR * fraction / max(webhooks, 1)
     return max(now_ns, before_ns) + int(size_bytes / per_hour * _HOUR_NS)
 
 
-def share_of(size: Size) -> float:
-    """Return which share of `WRITTEN_BYTES_PER_HOUR` a coordinator of this size may get: 1, `LESS` or 0."""
+def fraction_of(size: Size) -> float:
+    """Return the fraction of `WRITTEN_BYTES_PER_HOUR` for a coordinator of this size: 1, `LESS` or 0."""
     quota = size.quota_bytes
     if (
         size.is_refusing

@@ -17,11 +17,11 @@ from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.ports import Answer, Reply, Report, UsageSpan, Used, Verdict, Written
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.report_log import (
-    NO_MARKS,
+    NO_REPORTS,
     Filed,
-    Marks,
     PlannedReport,
     Refusal,
+    ReportCounts,
     Step,
     event_of,
     filed_in,
@@ -78,7 +78,7 @@ class MemoryUsage:
         )  # and values of events, for parts of hours
         self._negative: set[int] = set()  # accounts with values below 0
         self.used: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # amount and events by hour
-        self._marks: dict[int, dict[int, Marks]] = defaultdict(dict)
+        self._logged: dict[int, dict[int, ReportCounts]] = defaultdict(dict)
         # The report log's events by account and hour, then by id.
         self._entries: dict[tuple[int, int], dict[Any, tuple[Event, int]]] = defaultdict(dict)
         self._voided: dict[int, list[int]] = defaultdict(list)  # hours of voided events
@@ -152,21 +152,21 @@ class MemoryUsage:
         """As in the port."""
         await self.step()
         found = {}
-        for account_id in self.used.keys() | self._marks.keys():
+        for account_id in self.used.keys() | self._logged.keys():
             if span.end_ns - span.start_ns < HOUR:
                 sums = self._within_an_hour(account_id, span)
             else:
                 sums = self._sums_of(account_id, span.start_ns, span.end_ns)
             if sums is not None:
-                amount, events, marks = sums
+                amount, events, logged = sums
                 has_negative = account_id in self._negative
-                found[account_id] = Used(self._names[account_id], amount, events, has_negative, marks)
+                found[account_id] = Used(self._names[account_id], amount, events, has_negative, logged)
         await self.step()
         return found
 
     async def reported(self, span: Period) -> dict[int, Used]:
         """As in the port."""
-        return {one: used for one, used in (await self.totals(span)).items() if used.marks.planned}
+        return {one: used for one, used in (await self.totals(span)).items() if used.logged.planned}
 
     async def list_uninvoiced(self, reasons: Any) -> None:
         """As in the port."""
@@ -205,7 +205,7 @@ class MemoryUsage:
             parts.append(UsageSpan(Period(start, end), *sums))
         return parts
 
-    def _sums_of(self, account_id: int, start: int, end: int) -> tuple[int, int, Marks] | None:
+    def _sums_of(self, account_id: int, start: int, end: int) -> tuple[int, int, ReportCounts] | None:
         known = self._known[account_id]
         sums = known.get((start, end)) or self._sums(account_id, self._hours(account_id, start, end))
         if end - start >= DAY:
@@ -214,30 +214,34 @@ class MemoryUsage:
 
     def _hours(self, account_id: int, start: int, end: int) -> list[int]:
         """Return the starts of a range's hours that have usage or marks, in order."""
-        used, marks = self.used[account_id], self._marks[account_id]
+        used, logged = self.used[account_id], self._logged[account_id]
         if end - start <= DAY:
-            return [hour for hour in range(start, end, HOUR) if hour in used or hour in marks]
-        return sorted([hour for hour in used | marks if start <= hour < end])
+            return [hour for hour in range(start, end, HOUR) if hour in used or hour in logged]
+        return sorted([hour for hour in used | logged if start <= hour < end])
 
-    def _sums(self, account_id: int, hours: list[int]) -> tuple[int, int, Marks] | None:
+    def _sums(self, account_id: int, hours: list[int]) -> tuple[int, int, ReportCounts] | None:
         """Return the amount, the number of events and the marks of some hours; None without an hour."""
-        used, marks = self.used[account_id], self._marks[account_id]
+        used, logged = self.used[account_id], self._logged[account_id]
         if len(hours) <= 1:
-            return (*used.get(hours[0], (0, 0)), marks.get(hours[0], NO_MARKS)) if hours else None
+            return (*used.get(hours[0], (0, 0)), logged.get(hours[0], NO_REPORTS)) if hours else None
         amount, events = map(sum, zip(*map(used.get, hours, repeat((0, 0))), strict=True))
-        return amount, events, Marks(*map(sum, zip(*map(marks.get, hours, repeat(NO_MARKS)), strict=True)))
+        return (
+            amount,
+            events,
+            ReportCounts(*map(sum, zip(*map(logged.get, hours, repeat(NO_REPORTS)), strict=True))),
+        )
 
-    def _within_an_hour(self, account_id: int, span: Period) -> tuple[int, int, Marks] | None:
+    def _within_an_hour(self, account_id: int, span: Period) -> tuple[int, int, ReportCounts] | None:
         """Return the same for a span that is shorter than an hour."""
         within = [value for time, value in self._times[account_id] if span.start_ns <= time < span.end_ns]
-        marks = self._marks[account_id].get(span.start_ns, NO_MARKS)
-        return (sum(within), len(within), marks) if within or marks.planned else None
+        logged = self._logged[account_id].get(span.start_ns, NO_REPORTS)
+        return (sum(within), len(within), logged) if within or logged.planned else None
 
     async def filed(self, account_id: int, span: Period) -> list[Filed]:
         """As in the port."""
         await self.step()
         is_short = span.end_ns - span.start_ns <= HOUR
-        hours = [span.start_ns] if is_short else [*self._marks[account_id]]
+        hours = [span.start_ns] if is_short else [*self._logged[account_id]]
         return filed_in(
             (event_id, event, stored_ns)
             for hour in hours
@@ -275,8 +279,8 @@ class MemoryUsage:
         if known is not None:
             return Written.KNOWN if known[0] == event else Written.CONFLICT
         entries[event.id] = event, self._now_ns()
-        hours = self._marks[event.account_id]
-        before = hours.get(event.timestamp, NO_MARKS)
+        hours = self._logged[event.account_id]
+        before = hours.get(event.timestamp, NO_REPORTS)
         hours[event.timestamp] = before.add(event.properties["step"], 1, event.value)
         self._changed(event.account_id, event.timestamp)
         return Written.STORED

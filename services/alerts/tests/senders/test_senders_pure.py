@@ -16,8 +16,8 @@ from tallymark_alerts.senders.ports import Report, Verdict
 from tallymark_alerts.senders.redaction import without_secrets
 from tallymark_alerts.senders.report_log import (
     DECLARED,
-    NO_MARKS,
-    Marks,
+    NO_REPORTS,
+    ReportCounts,
     Step,
     event_of,
     identifier_of,
@@ -125,7 +125,7 @@ def test_answers_of_others(status: int, verdict: Verdict) -> None:
 
 def test_a_plan_is_read_back_from_its_event() -> None:
     """Events of other steps, and of strangers, are no plans."""
-    plan = next_plan(7, AT, Marks(5, 2, 2), 9)._replace(customer="cus_1", time_ns=AT.start_ns)
+    plan = next_plan(7, AT, ReportCounts(5, 2, 2), 9)._replace(customer="cus_1", time_ns=AT.start_ns)
     event = event_of(SENDER_ID, plan, Step.PLANNED)
     assert plan_of(event.id, event, 3) == plan._replace(stored_ns=3)
     for step in (Step.ADOPTED, Step.SENT, Step.WITHDRAWN):
@@ -137,7 +137,7 @@ def test_a_plan_is_read_back_from_its_event() -> None:
 
 def test_adopting_and_withdrawing_exclude_each_other() -> None:
     """Both have one event id; and so have the two ends of an adopted report."""
-    plan = next_plan(7, AT, NO_MARKS, 9)
+    plan = next_plan(7, AT, NO_REPORTS, 9)
     ids = {
         (step, is_end): event_of(SENDER_ID, plan, step, is_end=is_end).id
         for step in DECLARED
@@ -150,8 +150,8 @@ def test_adopting_and_withdrawing_exclude_each_other() -> None:
 
 def test_due_amounts_beyond_64_bits_are_cut() -> None:
     """The rest is due after the first report."""
-    assert next_plan(7, AT, NO_MARKS, 2**70).amount == VALUE_MAX
-    assert -next_plan(7, AT, NO_MARKS, -(2**70)).amount == VALUE_MAX
+    assert next_plan(7, AT, NO_REPORTS, 2**70).amount == VALUE_MAX
+    assert -next_plan(7, AT, NO_REPORTS, -(2**70)).amount == VALUE_MAX
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_errors_repeat_no_secret(text: str) -> None:
 
 def test_identifiers_are_short_and_can_be_read() -> None:
     """Stripe takes 100 characters."""
-    plan = next_plan(ACCOUNT_ID_MAX, AT, Marks(0, 99_999, 99_999), 1)
+    plan = next_plan(ACCOUNT_ID_MAX, AT, ReportCounts(0, 99_999, 99_999), 1)
     identifier = identifier_of(SENDER_ID, 2**63, plan)
     assert len(identifier) <= 100
     assert parse_identifier(SENDER_ID, 2**63, identifier) == (ACCOUNT_ID_MAX, AT.start_ns, 99_999)

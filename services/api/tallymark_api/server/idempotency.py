@@ -183,7 +183,7 @@ class KeptAnswers:
                 if after is None
                 else [_StoredResponse(request.digest, now_ns, request.sealed(after), request.caller)]
             )
-            value = msgspec.msgpack.encode(_Slot(_with_room(own + others, now_ns)))
+            value = msgspec.msgpack.encode(_Slot(_fitting(own + others, now_ns)))
             condition = as_read(request.slot, item)
             if (await self._coordinator.txn([condition], [Put(request.slot, value)])).succeeded:
                 return None if after is None else (after, before is not None)
@@ -200,8 +200,8 @@ def _slot_of(item: KeyValue | None) -> _Slot:
         return _Slot([])
 
 
-def _with_room(entries: list[_StoredResponse], now_ns: int) -> list[_StoredResponse]:
-    """Return the entries that a slot has room for, the newest first. The first entry always stays."""
+def _fitting(entries: list[_StoredResponse], now_ns: int) -> list[_StoredResponse]:
+    """Return the entries that fit a slot, the newest first. The first entry always stays."""
     found = entries[:1] + [one for one in entries[1:] if now_ns - one.begun_ns <= limits.KEPT_SECONDS * 10**9]
     sizes: Counter[bytes] = Counter()
     for entry in found:

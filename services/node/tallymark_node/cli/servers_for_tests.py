@@ -107,7 +107,7 @@ async def _serve(request: dict[str, Any], folder: str, gateway: socket.socket, a
     dev.check_replication(settings, 1)
     file = None if request["definitions"] is None else read_file(Path(request["definitions"]))
     listens = (inherited_address(os.dup(one.fileno())) for one in (gateway, api))  # the roles close these
-    place = dev.Place(1, new_secret(), *listens)
+    place = dev.ProcessSlot(1, new_secret(), *listens)
     async with dev.roles_running(settings, place, open_coordinator(settings), lambda _: None) as node:
         await wait_served(node.address)
         if file is not None:

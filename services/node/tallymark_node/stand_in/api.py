@@ -188,7 +188,7 @@ def _time_of(found: Object, name: str) -> int:
 
 
 def page_of(found: Iterable[Object], filters: list[Filter], path: str, asked: Mapping[str, str]) -> Object:
-    """Return a page of a list. An object that doesn't meet the filters any more still marks a place in it."""
+    """Return a page of a list. An object that doesn't meet the filters any more still is a valid cursor."""
     limit = _integer(asked.get("limit", "10"))
     if not 1 <= limit <= 100:
         raise RefusalError(400, "The limit must be between 1 and 100", param="limit")

@@ -25,7 +25,7 @@ from tallymark_protocol.messages import (
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.system.clock import Clock
-from tallymark_runtime.system.loops import share
+from tallymark_runtime.system.loops import shared_task
 from tallymark_store.calls.partition_reads import PartitionReads, Read
 from tallymark_store.calls.spilled_reads import check_cells
 from tallymark_store.engine.store import Store
@@ -145,7 +145,7 @@ class ReadCalls:
         key = (partition.partition, generation)
         confirmation = self._confirmations.get(key)
         if confirmation is None:
-            confirmation = self._confirmations[key] = share(self._commit_record(partition, generation))
+            confirmation = self._confirmations[key] = shared_task(self._commit_record(partition, generation))
         await shield(confirmation)
 
     async def _commit_record(self, partition: Partition, generation: int) -> None:

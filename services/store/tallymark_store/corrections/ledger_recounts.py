@@ -13,7 +13,7 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkE
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_runtime.system.loops import share
+from tallymark_runtime.system.loops import shared_task
 from tallymark_store.corrections.usage_rows import DraftMeasurement, Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
@@ -141,7 +141,7 @@ class LedgerRecounts:
             unmeasured, rest, _, unread = self._write(partition, due)
             due = [*unmeasured, *rest, *unread]
         if due:
-            await shield(share(self._recount(partition, due)))
+            await shield(shared_task(self._recount(partition, due)))
 
     def _write(
         self,

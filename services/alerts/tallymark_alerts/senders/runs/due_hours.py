@@ -26,7 +26,7 @@ class Task(NamedTuple):
     @property
     def is_needed(self) -> bool:
         """Whether there is anything to do."""
-        return bool(self.used.due or self.used.marks.open or self.is_thorough)
+        return bool(self.used.due or self.used.logged.open or self.is_thorough)
 
 
 Tasks = dict[int, Task]  # by account
@@ -55,7 +55,7 @@ async def hours_of_one(usage: SenderUsage, scan: ScanSpan, account_id: int, task
         return await usage.parts(account_id, scan.span, "hour")
     hours: list[UsageSpan] = []
     for day in await usage.parts(account_id, scan.span, "day"):
-        if day.due or day.marks.open or task.is_thorough:
+        if day.due or day.logged.open or task.is_thorough:
             hours += await usage.parts(account_id, day.span, "hour")
     return hours
 
@@ -66,15 +66,15 @@ async def hours_of_all(
     """Return the same for many accounts and one day, the oldest hour first."""
     hours: dict[int, list[UsageSpan]] = {account_id: [] for account_id in tasks}
     # What the hours found so far don't explain, by account: usage, and open reports.
-    left = {account_id: (task.used.due, task.used.marks.open) for account_id, task in tasks.items()}
+    left = {account_id: (task.used.due, task.used.logged.open) for account_id, task in tasks.items()}
     is_thorough = any(task.is_thorough for task in tasks.values())
     for hour in reversed(buckets(day.start_ns, day.end_ns, "hour", zone, QUERY_BUCKETS_MAX)):
         for account_id, used in (await usage.totals(hour)).items():
             if account_id not in hours:
                 continue
-            hours[account_id].append(UsageSpan(hour, used.amount, used.events, used.marks))
+            hours[account_id].append(UsageSpan(hour, used.amount, used.events, used.logged))
             due, is_open = left.pop(account_id, (0, 0))
-            due, is_open = due - used.due, is_open - used.marks.open
+            due, is_open = due - used.due, is_open - used.logged.open
             if due or is_open:
                 left[account_id] = due, is_open
         if not left and not is_thorough:

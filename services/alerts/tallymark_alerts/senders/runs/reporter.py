@@ -240,7 +240,7 @@ class Reporter:
         """Skip accounts whose reports Stripe has rejected later, also if an earlier process found that."""
         scan, tasks = surveyed
         for account_id, task in tasks.items():
-            count = task.used.marks.rejected
+            count = task.used.logged.rejected
             if scan.is_expired or count == self._rejected.get((account_id, scan.is_day), 0):
                 continue
             self._rejected[account_id, scan.is_day] = count
@@ -258,10 +258,10 @@ class Reporter:
     async def _find_open(self, surveyed: Surveyed, tally: Tally) -> None:
         """Add the reports without a known outcome to a tally."""
         for account_id, task in surveyed.tasks.items():
-            if not task.used.marks.open:
+            if not task.used.logged.open:
                 continue
             for hour in await hours_of_one(self._usage, surveyed.scan, account_id, task):
-                plan = await self._open_plan(account_id, hour) if hour.marks.open else None
+                plan = await self._open_plan(account_id, hour) if hour.logged.open else None
                 if plan is None:
                     continue
                 if self._dispatch.is_old(plan):
@@ -287,7 +287,7 @@ class Reporter:
         found = {
             account_id: used
             for account_id, used in (await self._usage.totals(past)).items()
-            if (used.amount or used.marks.planned) and (not chosen or account_id in chosen)
+            if (used.amount or used.logged.planned) and (not chosen or account_id in chosen)
         }
         for account_id, used in found.items():
             self.tally.name(account_id, used)
@@ -304,7 +304,7 @@ class Reporter:
         wanted = {
             account_id: task
             for account_id, task in tasks.items()
-            if task.used.marks.open or not (scan.is_expired or is_halted or customers[account_id] is None)
+            if task.used.logged.open or not (scan.is_expired or is_halted or customers[account_id] is None)
         }
         self._undone |= tasks.keys() - wanted.keys()
         if len(wanted) <= FEW or scan.is_expired:
@@ -314,7 +314,7 @@ class Reporter:
             await self._work(scan, wanted, customers, hours)
         else:
             for day in days_of(scan.span, self._zone):
-                if self._dispatch.is_halted and not any(task.used.marks.open for task in wanted.values()):
+                if self._dispatch.is_halted and not any(task.used.logged.open for task in wanted.values()):
                     return
                 await self._scan(day, await tasks_of_day(self._usage, day.span, wanted))
 
@@ -335,7 +335,7 @@ class Reporter:
                 self._undone.add(account_id)
 
         # Open reports come first: while the endpoint fails, no further ones are made.
-        lanes = lanes_of(sorted(tasks, key=lambda one: -tasks[one].used.marks.open), customers)
+        lanes = lanes_of(sorted(tasks, key=lambda one: -tasks[one].used.logged.open), customers)
         dispatch = self._dispatch
         dispatch.waiting = len(tasks)
         while lanes:
@@ -361,17 +361,17 @@ class Reporter:
         is_done = True
         await self._learn_month_ends(scan, account_id, hours)
         for hour in hours:
-            if hour.marks.open:
+            if hour.logged.open:
                 if not await self._settle(account_id, customer, hour):
                     is_done = False
                     continue
-                hour = hour._replace(marks=hour.marks._replace(ended=hour.marks.planned))
+                hour = hour._replace(logged=hour.logged._replace(ended=hour.logged.planned))
             if customer is not None and (cuts := self._cuts(account_id, customer, hour.span)):
                 if not await self._report_parts(account_id, customer, hour.span, cuts):
                     is_done = False
                     continue
                 (hour,) = await self._usage.parts(account_id, hour.span, "hour")
-                if hour.marks.open:
+                if hour.logged.open:
                     is_done = False
                     continue
             if hour.due and not scan.is_expired:
@@ -435,7 +435,7 @@ class Reporter:
                     due = sorted((0, due, whole.due))[1]
                 if is_open:  # no scan of all accounts has found that this is due
                     self.tally.add(account_id, due)
-                left: list[UsageSpan] | None = [part._replace(amount=part.marks.amount + due)] if due else []
+                left: list[UsageSpan] | None = [part._replace(amount=part.logged.amount + due)] if due else []
                 while left:
                     left = await self._report(account_id, customer, left)
                 if left is None:
@@ -492,13 +492,13 @@ class Reporter:
         """Return the next report of an hour; None where its payer has no customer."""
         payer, due, payers = account_id, hour.due, self._usage.payers(account_id)
         if payers is not None:
-            filed = await self._usage.filed(account_id, hour.span) if hour.marks.planned else []
+            filed = await self._usage.filed(account_id, hour.span) if hour.logged.planned else []
             payer, due = payers.choose(hour.span, due, filed)
             found = self._customer_of(self.tally, account_id, payer, payers.names[payer])
             if found is None:
                 return None
             customer = found
-        return next_plan(account_id, hour.span, hour.marks, due, self._kind.amount_max)._replace(
+        return next_plan(account_id, hour.span, hour.logged, due, self._kind.amount_max)._replace(
             stored_ns=self._clock.now_ns(),
             customer=customer,
             time_ns=self._time_of(account_id, customer, hour.span),

@@ -274,7 +274,7 @@ class Rejections:
     async def _sent_before(self, report: ErrorReport, span: Period) -> AsyncIterator[Filed]:
         """Yield the reports that still count, and that an error report may concern by its time."""
         for account_id, used in (await self._usage.totals(span)).items():
-            if not used.marks.planned:
+            if not used.logged.planned:
                 continue
             for filed in await self._usage.filed(account_id, span):
                 if (

@@ -14,7 +14,7 @@ from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError
 from tallymark_protocol.messages import StoreTotals
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_runtime.system.loops import share
+from tallymark_runtime.system.loops import shared_task
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.stale_levels import LevelsRestored
@@ -61,7 +61,7 @@ class ShiftedLevels:
         """Restore what is marked now. The work goes on if the caller gives up. Raises TallymarkError."""
         marks = partition.fold.bills.levels
         if marks.accounts or marks.loads:
-            await shield(share(self._restore_marked(partition)))
+            await shield(shared_task(self._restore_marked(partition)))
 
     async def _restore_marked(self, partition: Partition) -> None:
         async with self._turns[partition.partition]:
