@@ -1,4 +1,4 @@
-"""Long polling for alert records: a waiting call receives new records as soon as the fold writes them.
+"""Long polling for alert records: a waiting call gets new records as soon as the fold writes them.
 
 A call waits until there is something to return. `AlertTail` rechecks a waiting call only when one of the
 call's partitions has records that the call hasn't seen, or when this store stops leading that partition.
@@ -35,12 +35,12 @@ WAITING_MAX: Final = 64  # calls: one from each instance of the alerts role, and
 
 
 class _WaitingCall:
-    """A call that waits.
+    """A `StoreTail` call that is waiting for alert records.
 
     Attributes:
         positions: by partition, the position of the first record that the caller lacks.
-        woken: done once the call has to be looked at again.
-        is_superseded: whether the caller has made another call since.
+        woken: completes when the call has to be checked again.
+        is_superseded: whether the same caller has made a newer call, which ends this call.
     """
 
     __slots__ = ("is_superseded", "positions", "woken")
@@ -51,22 +51,22 @@ class _WaitingCall:
         self.is_superseded = False
 
     def wake(self) -> None:
-        """Have the call looked at again."""
+        """Make the call check its partitions again."""
         if not self.woken.done():
             self.woken.set_result(None)
 
 
 class AlertTail:
-    """Answers `StoreTail` for one store. Use it on one event loop; close it at the end.
+    """Answers a store's `StoreTail` calls. Use it on one event loop, and close it at the end.
 
     Args:
-        serving: returns a partition that this store leads, or raises an error that says why it doesn't.
-        fold_soon: has a partition folded at once, if that may raise an alert.
-        offload: runs what waits for the disk.
+        serving: returns a partition that this store leads, and raises an error for any other partition.
+        fold_soon: schedules an immediate fold of a partition, if its committed records may raise an alert.
+        offload: runs a blocking disk read in a thread.
 
     Attributes:
-        waiting_count: calls that wait.
-        watching: the waiting calls by partition, in the order in which they came; only to be read.
+        waiting_count: the number of waiting calls.
+        watching: the waiting calls by partition, in order of arrival. Other classes only read it.
     """
 
     def __init__(
@@ -81,13 +81,13 @@ class AlertTail:
         self._fold_soon = fold_soon
         self._offload = offload
         self._by_caller: dict[Hashable, _WaitingCall] = {}
-        self._rotation = 0  # with which of its partitions the next answer begins
+        self._rotation = 0  # rotates the partition that comes first in a response, for fairness
         self._is_closed = False
 
-    # ------------------------------------------------------------ alerts
+    # ------------------------------------------------------------ waking calls
 
     def folded(self, partition: Partition) -> None:
-        """Wake the calls that wait for a partition's records: one or more of its records were folded."""
+        """Wake the calls for which a partition has new alert records. Call it after each fold."""
         watching = self.watching.get(partition.partition)
         if watching:
             end = partition.fold.alerts.end
@@ -96,12 +96,12 @@ class AlertTail:
                     waiting.wake()
 
     def changed(self, number: int) -> None:
-        """Wake the calls that name a partition: this store leads it no longer, or its copy has changed."""
+        """Wake all calls that wait for a partition, because its leadership or its replica has changed."""
         for waiting in self.watching.get(number, ()):
             waiting.wake()
 
     def close(self) -> None:
-        """Answer the waiting calls, and let no more wait."""
+        """Fail the waiting calls, and all later calls."""
         self._is_closed = True
         for number in self.watching:
             self.changed(number)
@@ -109,12 +109,12 @@ class AlertTail:
     # ------------------------------------------------------------ calls
 
     async def answer(self, call: StoreTail, caller: Hashable = None) -> TailResult:
-        """Answer as soon as there is a record to return or a partition to refuse, or when the wait is over.
+        """Respond once there is an alert record, a partition has an error, or `call.wait_ms` has passed.
 
-        A known caller has one call at a time: the next call ends the one before.
+        A `caller` has one call at a time: its next call ends its previous call.
 
         Raises:
-            InvalidRequestError: a limit, wait or position that makes no sense.
+            InvalidRequestError: the limit, the wait or a position is out of range.
             BackpressureError: too many calls are waiting.
             UnavailableError: the store is stopping.
         """
@@ -147,7 +147,7 @@ class AlertTail:
         return result
 
     def _loaders(self, call: StoreTail) -> list[Callable[[], None]]:
-        """Return functions that load the records of the partitions whose positions lie in files."""
+        """Return blocking functions that load the requested alert records that were spilled to files."""
         found = []
         for number, position in call.positions.items():
             try:
@@ -178,7 +178,7 @@ class AlertTail:
             del self._by_caller[caller]
 
     def _collect(self, call: StoreTail) -> TailResult:
-        """Return what can be answered now."""
+        """Return the alert records and errors that are available now, without waiting."""
         if self._is_closed:
             raise UnavailableError("the store is stopping", code=ErrorCode.CLOSED)
         refused: dict[int, WireError] = {}
@@ -190,7 +190,7 @@ class AlertTail:
             except TallymarkError as error:
                 refused[number] = to_wire(error)
                 continue
-            self._fold_soon(partition)  # its records may have been committed while no call waited
+            self._fold_soon(partition)  # records may have been committed while no call was waiting
             alerts = _new_alerts(partition, position)
             if alerts.length > 0:
                 led.append(alerts)
@@ -206,13 +206,13 @@ class AlertTail:
 
 
 class _NewAlerts(NamedTuple):
-    """What a partition has for a caller: records that follow each other without a gap.
+    """The consecutive alert records of a partition that a caller hasn't seen yet.
 
     Attributes:
         asked: the position that the caller asked for.
-        start: the position of the first of these records, or of the next one to be raised.
-        number: the number of the same record in the fold.
-        length: how many records these are.
+        start: the position of the first record; if there is none, the position of the next alert.
+        number: the index of that record among the fold's alert records.
+        length: the number of records.
     """
 
     partition: Partition
@@ -222,7 +222,7 @@ class _NewAlerts(NamedTuple):
     length: int
 
     def part(self, count: int) -> TailPart:
-        """Return the answer with the first `count` of the records."""
+        """Return this partition's part of a response, with the first `count` records."""
         alerts = self.partition.fold.alerts.at(range(self.number, self.number + count))
         alerts = named_alerts(self.partition.judged, alerts)
         start = self.start if self.start > self.asked else -1
@@ -233,16 +233,17 @@ def _new_alerts(partition: Partition, position: int) -> _NewAlerts:
     fold = partition.fold
     positions, count = fold.alerts.positions, fold.alerts.count
     number = max(positions.number(position), fold.alerts.first)
-    if number > count:  # the caller is ahead
+    if number > count:  # the caller has seen more records than this replica has folded
         return _NewAlerts(partition, position, position, number, 0)
     end = positions.run_end(number, count)
     return _NewAlerts(partition, position, positions.position(number), number, end - number)
 
 
 def divide_limit(counts: list[int], limit: int) -> list[int]:
-    """Divide a limit among partitions with so many records each, as evenly as possible; the first ones get the rest.
+    """Divide a limit as evenly as possible among partitions that have `counts` records.
 
-    The shares sum to the limit, or to the sum of the counts if that is less. No share is above its count.
+    No quota exceeds its count. The quotas sum to the limit, or to the sum of the counts if that is less. The
+    first partitions get the remainder of the division.
     """
     quotas = [0] * len(counts)
     left = limit

@@ -1,4 +1,4 @@
-"""An append as the leader gets it: its frame, its checked payload, and how it counts for memory and telemetry."""
+"""The requests that `appends` handles, and helpers that inspect and count their payloads."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _REPEAT = int(Reason.REPEAT)
 
 
 class FramedAppend:
-    """An append that came as a frame."""
+    """An append that a gateway has sent as a frame."""
 
     __slots__ = ("_connection", "_request_id", "header", "kind", "payload")
 
@@ -53,7 +53,7 @@ class FramedAppend:
             raise RemoteProtocolError("malformed payload: its checksum does not match")
 
     def appended(self, answer: Appended) -> None:
-        """Send the answer: its type follows that of the request."""
+        """Send the response. Its frame type is the request's type plus one."""
         self._connection.respond(self._request_id, self.kind + 1, encode(answer))
 
     def refused(self, error: BaseException | WireError) -> None:
@@ -62,11 +62,11 @@ class FramedAppend:
 
 
 class OwnAppend:
-    """An append that the leader asks itself for.
+    """An append of a payload that the leader itself has built.
 
     Attributes:
-        is_restricted: whether full memory may refuse its events. It doesn't refuse a correction, which could
-            not be finished then.
+        is_restricted: whether its events are refused while the store's memory is nearly full. The events of a
+            correction never are, because the correction could not finish.
     """
 
     is_restricted = False
@@ -78,35 +78,35 @@ class OwnAppend:
         self.future: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
 
     def appended(self, answer: Appended) -> None:
-        """Take what became of the events."""
+        """Complete `future` with the response."""
         if not self.future.done():
             self.future.set_result(answer)
 
     def refused(self, error: BaseException | WireError) -> None:
-        """Take the error that stands for an answer."""
+        """Fail `future` with the error."""
         wire = error if isinstance(error, WireError) else to_wire(error)
         if not self.future.done():
             self.future.set_exception(error_from_wire(wire.code, wire.retriable, wire.message, wire.details))
 
 
 class CheckedPayload(NamedTuple):
-    """A payload that was checked, and what is known of it."""
+    """A validated payload, with the positions of its columns and its metrics."""
 
     data: Bytes
     columns: Ints
     metrics: PayloadMetrics
-    derived: list[tuple[int, str]]  # see `DerivedMetrics.of`
+    derived: list[tuple[int, str]]  # the derived metrics that count its events; see `DerivedMetrics.of`
 
 
 def may_be_fresh(request: AppendRequest, checked: CheckedPayload) -> bool:
-    """Return whether `judge.prepare_fresh` may try a payload."""
+    """Return whether a payload qualifies for the judge's fast path, `judge.prepare_fresh`."""
     return request.kind == _EVENTS and not checked.derived and len(request.payload) <= limits.FRESH_BYTES_MAX
 
 
 def refused_for_memory(
     request: AppendRequest, partition: Partition, checked: CheckedPayload, now_ns: int
 ) -> Mask | None:
-    """Return the events that a partition's restrictions refuse; None if there is none."""
+    """Return a mask of the events that are refused because memory is nearly full; None if none is."""
     restrictions, judged = partition.restrictions, partition.judged
     if restrictions is None:
         return None
@@ -125,7 +125,7 @@ def refused_for_memory(
 
 
 def producers_of(request: AppendRequest) -> frozenset[int]:
-    """Return the producers of a payload's chunks; none if it is malformed, for which it is refused anyway."""
+    """Return the producer ids of a payload's chunks; none for a malformed payload, which fails later."""
     data, columns = as_array(request.payload), np.zeros(COLUMNS, dtype=np.int64)
     if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
         return frozenset()
@@ -133,7 +133,7 @@ def producers_of(request: AppendRequest) -> frozenset[int]:
 
 
 def count_judged(counters: StoreCounters, prepared: Prepared, events: int) -> None:
-    """Count a payload of so many events that was judged, each event under what became of it."""
+    """Add a judged payload to the store's counters, each of its `events` under its verdict."""
     counters.appends += 1
     counters.stored += prepared.stored
     if prepared.item is None:

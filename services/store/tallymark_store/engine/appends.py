@@ -120,10 +120,10 @@ class Appends:
         self._loop = asyncio.get_running_loop()
         self._running: set[asyncio.Task[None]] = set()
 
-    # ------------------------------------------------------------ the request
+    # ------------------------------------------------------------ receiving
 
     def on_append(self, connection: Answering, frame: Frame) -> None:
-        """Take an APPEND frame; it is answered once, now or after its commit."""
+        """Handle an APPEND frame. It gets exactly one response, now or after its commit."""
         try:
             request = FramedAppend(connection, frame)
         except Exception as error:
@@ -132,7 +132,7 @@ class Appends:
             self.append(request)
 
     def append(self, request: AppendRequest) -> None:
-        """Take a payload with its right checksum; it is answered once, within this call or after its commit."""
+        """Handle a payload whose checksum is verified. It gets one response, now or after its commit."""
         try:
             if self._parked.by_partition and self._is_behind_parked(request):
                 self._park(request, None)
@@ -142,7 +142,7 @@ class Appends:
             except WouldWaitError as error:
                 self._park(request, error.wait)
         except Exception as error:
-            # Whatever it is, it must not keep the frames behind this one from their answers.
+            # No error may escape, or the connection's later frames would get no response.
             self._refuse(request, error)
 
     async def append_own(
@@ -159,9 +159,10 @@ class Appends:
         return await request.future
 
     def append_at(self, request: AppendRequest, now_ns: int) -> None:
-        """Write a payload of metrics that the partition knows as the next record, and no other record.
+        """Write a payload as the very next record, with the append time `now_ns`, and write no other record.
 
-        Raises as the leader answers.
+        The partition must know the payload's metrics. Raises the error that a gateway would get as its
+        response.
         """
         partition, payload = self._led.leading(request.header.partition), request.payload
         if len(payload) > limits.FRESH_BYTES_MAX or not self._judge(request, partition, None, now_ns):
@@ -172,7 +173,7 @@ class Appends:
     ) -> None:
         header, payload = request.header, request.payload
         partition = self._led.leading(header.partition)
-        if partition.schemas_stale:  # before the codes are looked up: a deleted metric takes no event
+        if partition.schemas_stale:  # first, so that a deleted metric accepts no more events
             self._records.refresh_schemas(partition)
         is_current = header.metrics_revision <= self._catalog.revision
         if (
@@ -210,7 +211,7 @@ class Appends:
         derived = self._derived_metrics.of(data, columns) if self._derived_metrics.are_possible else []
         return CheckedPayload(data, columns, partition.judged.schemas.metrics_of(data, columns), derived)
 
-    # ------------------------------------------------------------ judged and written
+    # ------------------------------------------------------------ judging and writing
 
     def _judge(
         self,
@@ -220,18 +221,19 @@ class Appends:
         at_ns: int = 0,
         check: PageCheck | None = None,
     ) -> bool:
-        """Judge a payload, write its record to the log's buffer, and have it answered.
+        """Judge a payload, write its record to the log's buffer, and send or queue the response.
 
-        Without `checked`, only a payload whose chunks and events are all new is judged. Return False for
-        another one, with nothing changed. `at_ns` is for `append_at`. With `check`, raise WouldWaitError in
-        place of waiting for the disk.
+        Without `checked`, only the fast path is tried (`judge.prepare_fresh`). If it doesn't apply, nothing
+        changes and the result is False. `at_ns` is the append time from `append_at`, or 0. With `check`, the
+        method raises WouldWaitError instead of blocking on the disk.
         """
         if checked is None and partition.restrictions is not None:
             return False
         number = partition.partition
         header, payload = request.header, request.payload
-        # Judging first and finding no room then would mean to take every id out of the index again.
-        n = 0 if checked is None else int(checked.columns[C_EVENTS])  # a fresh record has no verdicts
+        # The log's space is checked first, because undoing a judgement means scanning the whole index of
+        # event ids.
+        n = 0 if checked is None else int(checked.columns[C_EVENTS])  # the fast path stores no verdicts
         record_bytes_max = batch_bytes_max(len(payload), n)
         self._wal.check_room(
             record_bytes_max if checked is None else record_bytes_max * (1 + len(checked.derived)),
@@ -263,12 +265,12 @@ class Appends:
         except WouldWaitError:
             raise
         except BaseException as error:
-            # Whatever it was, the log does not hold these events: their ids must not stand for anything.
+            # The record is not in the log, so its event ids and chunks must not stay remembered.
             judge.roll_back(
                 partition, base, partition.judged.found.array if checked is None else checked.columns
             )
             if isinstance(error, IdFileError):
-                # Without it nobody can say which events are new: others have to, if there are others.
+                # Without the file this replica can't detect duplicates, so another replica has to lead.
                 damage = DamagedError(f"partition {number}: {error}", partition=number)
                 self._on_damage(partition, damage)
                 raise damage from error
@@ -281,7 +283,8 @@ class Appends:
             if not committer.flush_due:
                 committer.sync_soon()
             if partition.judged.ledger.features and partition.judged.ledger.has_work and not at_ns:
-                # The answer waits for the overage and the alerts, so whoever has it can read them.
+                # The response also waits for the records of overage and alerts, so the caller can read them
+                # at once.
                 self._ledger_keeper.write_pending(partition, base)
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
         count_judged(self._counters, prepared, n)
@@ -296,8 +299,8 @@ class Appends:
         if may_answer or prepared.commit_offset <= partition.high_watermark:
             request.appended(prepared.answer)
         else:
-            # An answer that relies on an older record waits behind those of newer ones, and so a little
-            # longer.
+            # The queue is first in, first out: a response that only needs an older record also waits for the
+            # responses before it.
             self._committer.pending[number].append(
                 PendingResponse(prepared.commit_offset, request, prepared.answer)
             )
@@ -331,8 +334,8 @@ class Appends:
             check=check,
         )
         if checked.derived and prepared.item is not None:
-            # The record's payload, not the request's: the judge leaves out what events of erased accounts
-            # say.
+            # The record's payload is used, not the request's: the judge has redacted the events of erased
+            # accounts.
             data, columns = as_array(prepared.item.data), as_columns(prepared.item.columns)
             return add_derived_events(partition, prepared, data, columns, checked.derived)
         return prepared
@@ -355,7 +358,7 @@ class Appends:
             self._refuse(request, error)
 
     def run(self, coroutine: Coroutine[None, None, None]) -> None:
-        """Let a request's coroutine run until the store stops."""
+        """Run a request's coroutine in a task, which is cancelled when the store stops."""
         task = self._loop.create_task(coroutine)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
@@ -368,13 +371,13 @@ class Appends:
     def _look_up(
         self, request: AppendRequest, partition: Partition, checked: CheckedPayload, check: PageCheck | None
     ) -> None:
-        """Answer what would become of events, and store none."""
+        """Respond with the verdicts that the events would get, and store nothing."""
         number = partition.partition
         index = self._wal.partitions[number]
         answer = self._looked_up(partition, checked, request.header.checksum, check)
         if index.log_end <= partition.high_watermark:
             request.appended(answer)
-        else:  # the answer may rely on an event that isn't committed yet
+        else:  # the verdicts may depend on an uncommitted event
             self._committer.pending[number].append(PendingResponse(index.log_end, request, answer))
 
     def _looked_up(
@@ -396,12 +399,13 @@ class Appends:
             )
         return answer
 
-    # ------------------------------------------------------------ what is rare
+    # ------------------------------------------------------------ slow paths
 
     def _refuse(self, request: AppendRequest, error: Exception) -> None:
-        """Answer with an error.
+        """Respond with an error.
 
-        Damage that was found just now is nothing final where other stores have a copy.
+        After damage was found, the response is the partition's error, which is retriable if other stores have
+        a replica.
         """
         if not isinstance(error, TallymarkError):
             _log.error("an append failed", exc_info=error)
@@ -420,7 +424,7 @@ class Appends:
         self._parked.park(request, producers_of(request), wait, resume)
 
     def _resume(self, request: AppendRequest, check: PageCheck | None) -> None:
-        """Judge or refuse an append, whatever is parked. Raises only WouldWaitError."""
+        """Judge or refuse an append without waiting for parked appends. Raises only WouldWaitError."""
         try:
             self._append(request, check)
         except WouldWaitError:
@@ -429,7 +433,7 @@ class Appends:
             self._refuse(request, error)
 
     def _read_verdicts(self, number: int, offset: int) -> LoggedVerdicts:
-        """Read the verdicts of the record at `offset`, to answer a repeat as it was answered first."""
+        """Read the verdicts of the record at `offset`, to give a retried chunk its original response."""
         try:
             found = self._wal.read(number, offset)
         except DamagedError as error:
@@ -443,12 +447,12 @@ class Appends:
     async def _append_after_catalogs(
         self, request: AppendRequest, partition: Partition, checked: CheckedPayload
     ) -> None:
-        """Have the codes that the partition lacks read from the coordinator, then judge."""
+        """Wait for the coordinator's definitions, write those that the partition lacks, then judge."""
         try:
             await self._catalog.wait_revision(request.header.metrics_revision)
             await self._catalog.catch_up()
             if partition.schemas_stale:
-                # Before it is asked what is missing: a metric that was deleted since may have a successor.
+                # Deletions are written first, because a new metric may have the code of a deleted metric.
                 self._records.refresh_schemas(self._led.leading(partition.partition))
             codes = [
                 *metric_codes(checked.data, checked.columns),
@@ -459,7 +463,7 @@ class Appends:
             for code in codes:
                 record = self._catalog.get(code)
                 if record is not None and partition.judged.schemas.slot_of(code) < 0:
-                    # Looked up again each time: the partition may have lost its leadership meanwhile.
+                    # The leadership is checked for each record, because it may have ended during the waits.
                     leading = self._led.leading(partition.partition)
                     if leading.judged.schemas.slot_of(code) < 0:
                         self._records.append_schema(leading, record)
@@ -472,10 +476,10 @@ class Appends:
     async def _append_after_recounts(
         self, request: AppendRequest, partition: Partition, checked: CheckedPayload
     ) -> None:
-        """Judge takes once the balances of all their accounts are exact.
+        """Judge takes after the due recounts of their accounts.
 
-        A gateway's other requests wait behind this payload, so it is refused where it would have to wait for
-        a rest.
+        The gateway's other requests queue behind this payload, so the payload is refused if it would have to
+        wait for a cooldown (`LedgerKeeper.wait_exact`).
         """
         try:
             ledger, schemas = partition.judged.ledger, partition.judged.schemas
@@ -486,10 +490,10 @@ class Appends:
             self._refuse(request, error)
 
     async def _write_missing_features(self, number: int) -> None:
-        """Write the features that a partition lacks: without its feature an event would grant nothing.
+        """Write the features that a partition lacks. Grants and takes can't be judged without their feature.
 
         Raises:
-            UnavailableError: a store with a copy of the partition doesn't know features yet.
+            UnavailableError: another replica's store runs a release that doesn't support a feature.
         """
         await self._features.catch_up()
         partition = self._led.leading(number)

@@ -12,18 +12,18 @@ from tallymark_store.partition.prepared import FoldItem, as_array, as_columns
 from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX
 from tallymark_store.wal.pages import PageCheck
 
-_LISTED_AT_ONCE: Final = 16_384  # events whose accounts one read lists, in less than a millisecond
-_LISTED_MAX: Final = 131_072
+_LISTED_AT_ONCE: Final = 16_384  # events whose accounts one `may_change` collects: under a millisecond
+_LISTED_MAX: Final = 131_072  # with more unfolded events, `may_change` returns True without looking
 
 
 class Backlog:
-    """Records that this process has appended to a partition as its leader and that are not folded yet, without a gap.
+    """The consecutive records that this store has appended to a partition as leader, and not yet folded.
 
-    What lies before the first of them is folded from the log.
+    Earlier unfolded records are read from the log.
 
     Attributes:
-        bytes: of their payloads.
-        late_end: the offset behind the last record that has late events, or is no event batch.
+        bytes: the size of the records' payloads.
+        late_end: the end offset of the last record that is a control record or has late events.
     """
 
     __slots__ = ("_accounts", "_alerting", "_items", "_listed", "_listed_events", "bytes", "late_end")
@@ -32,27 +32,30 @@ class Backlog:
         self.bytes = self.late_end = 0
         self._items: deque[FoldItem] = deque()
         self._alerting: deque[int] = deque()  # base offsets of the records that may raise alerts
-        self._accounts: set[int] = set()  # with events in the first `_listed` records
+        self._accounts: set[int] = set()  # the accounts with events in the first `_listed` records
         self._listed = self._listed_events = 0
 
     def add(self, item: FoldItem, *, may_alert: bool = False) -> None:
-        """Take a record that has just been appended."""
+        """Queue a record that has just been appended."""
         self._items.append(item)
         self.bytes += len(item.data)
         if may_alert:
             self._alerting.append(item.base_offset)
 
     def may_alert(self, partition: Partition) -> bool:
-        """Say whether a committed record that waits to be folded may raise an alert: one of its metrics has thresholds.
+        """Return whether a committed, unfolded record has a metric with thresholds, and so may raise an alert.
 
-        Of a record in the log the metrics aren't known: it may if any metric has.
+        The metrics of a record that is only in the log aren't known, so any metric with thresholds counts.
         """
         if self._items and self._items[0].base_offset == partition.fold.applied:
             return bool(self._alerting) and self._alerting[0] < partition.high_watermark
         return partition.fold_behind and partition.judged.schemas.may_alert
 
     def may_change(self, partition: Partition, account: int) -> bool:
-        """Say whether a committed record that waits to be folded may change an account's totals."""
+        """Return whether a committed, unfolded record may change an account's totals.
+
+        It errs towards True.
+        """
         if not self._items or self._items[0].base_offset != partition.applied:
             return True
         events_max = min(self._listed_events + _LISTED_AT_ONCE, _LISTED_MAX)
@@ -69,10 +72,10 @@ class Backlog:
     def fold_next(
         self, partition: Partition, end: int = 0, check: PageCheck | None = None
     ) -> tuple[int, int] | None:
-        """Fold the next committed record, or those that make a run with it; None where it has to be read from the log.
+        """Fold the next committed record, or run of records. Return None if it has to be read from the log.
 
-        Returns the number of events, and the bytes of their payloads. A run ends at `end` at the latest; 0:
-        at the high watermark. `check` is as in `Fold.apply`.
+        Otherwise returns the number of events and the size of their payloads. The run ends at the offset
+        `end` at the latest, by default at the high watermark. `check` is as in `Fold.apply`.
         """
         end = end or partition.high_watermark
         items: list[FoldItem] = []
@@ -90,7 +93,7 @@ class Backlog:
                 break
         assert items, "records are committed whole"
         partition.fold_items(items, check)
-        for _ in items:  # only once they are in the cells: a failure never passes over a record
+        for _ in items:  # only after the fold has succeeded, so that a failure skips no record
             self._items.popleft()
         self.bytes -= size
         if self._listed:

@@ -1,4 +1,4 @@
-"""Writes control records: everything that a leader appends to a partition's log other than events.
+"""Writes control records: the records that a leader appends to a partition's log besides payloads.
 
 Control records hold epoch starts, memberships, metric schemas, features, account names, corrections, reached
 thresholds, and changes to the ledger and to the log's rules. If the log has no space for a change to a metric
@@ -47,6 +47,7 @@ from tallymark_store.wal import RecordKind, RecordMeta, Wal
 
 _log = logging.getLogger(__name__)
 
+# These records get an append time after that of all earlier events; see `JudgedState.later_stamp`.
 _STAMPED_LATER = frozenset({RecordKind.FEATURE, RecordKind.RULES})
 _NO_EVENTS: Bytes = np.zeros(0, dtype=np.uint8)
 _NO_COLUMNS: Ints = np.zeros(0, dtype=np.int64)
@@ -93,7 +94,7 @@ class ControlRecords:
         change: Control | None = None,
         at_ns: int = 0,
     ) -> None:
-        """Append a control record of this leadership, and take what it changes into the partition's state."""
+        """Append a control record, and apply its change to the judge's state."""
         number, offset = partition.partition, partition.log_end
         stamp = partition.judged.later_stamp if kind in _STAMPED_LATER else partition.judged.stamp
         append_ns = stamp(at_ns or self._clock.wall_ns(number))
@@ -116,12 +117,12 @@ class ControlRecords:
         self._committer.written(number)
 
     def append_schema(self, partition: Partition, record: MetricRecord) -> None:
-        """Write a metric's schema into a partition: events behind the record are judged and folded by it."""
+        """Write a metric's schema to a partition's log. Later events are judged and folded by that schema."""
         if not partition.judged.schemas.count:
             self.raise_rules(partition, self._fitness.rules_version(partition.partition, has_events=False))
         require_support_for(partition, record)
         if _has_zone_update(partition, record):
-            # No event before this record is timed later than this.
+            # The new time zone data applies only after the latest time that a stored event can have.
             now_ns = self._clock.wall_ns(partition.partition)
             last_ns = partition.judged.stamp(now_ns) + limits.TIME_FUTURE_NS_MAX
             record = msgspec.structs.replace(record, zone_from_ns=last_ns + 1)
@@ -131,10 +132,10 @@ class ControlRecords:
             self._on_urgent_recounts(partition)
 
     def _with_counting_parts(self, partition: Partition, record: MetricRecord) -> MetricRecord:
-        """Return a metric's record with the ranges of time in which its parts count in a partition.
+        """Return a metric's record with the ranges of event time in which each of its parts counts.
 
         Raises:
-            UnavailableError: a store with a copy of the partition doesn't know parts yet.
+            UnavailableError: another replica's store runs a release without parts.
         """
         slot = partition.judged.schemas.slot_of_uid(record.uid)
         known = None if slot < 0 else partition.judged.schemas.record(slot)
@@ -157,15 +158,15 @@ class ControlRecords:
         return msgspec.structs.replace(record, parts=switched(before, record.parts, open_ns, sealing_ns))
 
     def sealing_ns(self, partition: Partition) -> int:
-        """Return the time by which periods are sealed for a record that is written now."""
+        """Return the time that decides which periods are sealed, for a record that is written now."""
         log_ns = partition.judged.stamp(self._clock.wall_ns(partition.partition))
         return partition.judged.rules.sealing_ns(log_ns)
 
     def append_parent_metric(self, partition: Partition, part: MetricRecord) -> None:
-        """Write the metric of a part into a partition that gets events of the part, but has none of the metric.
+        """Write the metric to which a part belongs, when a partition gets its first events of the part.
 
-        The part need not count yet. Once it does, a partition that hasn't learned it yet can say so in its
-        answers about all accounts.
+        The part need not count yet. When the part starts to count, a query over all accounts can then detect
+        that this partition still has the metric's older version.
         """
         for record in self._catalog.all():
             counts = any(known.uid == part.uid for known in record.parts)
@@ -176,40 +177,40 @@ class ControlRecords:
                     self._update_schema(partition, record)
 
     def start_epoch(self, partition: Partition, epoch: int) -> None:
-        """Write the epoch's first record. The partition serves once that is committed."""
+        """Write the epoch's first record. The partition is served once that record is committed."""
         self._write(partition, RecordKind.EPOCH_START, epoch, encode({"epoch": epoch}))
 
     def append_membership(self, partition: Partition, epoch: int, membership: Membership) -> None:
-        """Write which copies make the quorum from this record on."""
+        """Write which replicas count for the quorum from this record on."""
         self._write(partition, RecordKind.MEMBERSHIP, epoch, encode_members(membership.members))
 
     def append_rules(self, partition: Partition, change: rules.Change) -> None:
-        """Write that events behind the record are judged and folded by other rules."""
+        """Write a change of the log's rules, which applies to later records."""
         self._write(partition, RecordKind.RULES, partition.epoch, rules.encode_change(change), change)
 
     def append_names(self, partition: Partition, change: NamesChange) -> None:
-        """Write that accounts get names, or lose them."""
+        """Write a record that registers, forgets or erases account names."""
         self._write(partition, RecordKind.NAMES, partition.epoch, encode_names(change), change)
 
     def append_feature(self, partition: Partition, record: FeatureRecord) -> None:
-        """Write a feature: events behind the record use it up."""
+        """Write a feature's definition. Later events draw on the feature."""
         self._write(partition, RecordKind.FEATURE, partition.epoch, encode_feature(record), record)
         self._on_feature()
 
     def append_ledger_change(self, partition: Partition, change: LedgerChange, at_ns: int = 0) -> None:
-        """Write a change of the ledger that no event makes.
+        """Write a change of the ledger that isn't caused by an event.
 
-        `at_ns` is the append time that the change was made for, if any.
+        `at_ns` is the time for which the caller has computed the change; 0 means now.
         """
         self._write(
             partition, RecordKind.LEDGER, partition.epoch, encode_ledger_change(change), change, at_ns
         )
 
     def append_correction(self, partition: Partition, change: CorrectionChange) -> None:
-        """Write a step of a correction, or a settlement.
+        """Write a CORRECTION record, such as a step of a correction or a page of closed bills.
 
         Raises:
-            UnavailableError: a store with a copy of the partition doesn't know corrections yet.
+            UnavailableError: another replica's store runs a release without corrections.
             InvalidRequestError: the record would be too large.
         """
         require_version(partition, rules.V10_CORRECTIONS)
@@ -223,15 +224,15 @@ class ControlRecords:
         self._write(partition, RecordKind.CORRECTION, partition.epoch, payload, change)
 
     def append_reached(self, partition: Partition, reached: ReachedTotals) -> None:
-        """Write totals that have reached thresholds. The alerts belong to this record."""
+        """Write the totals that have reached thresholds. Folding the record raises their alerts."""
         payload = encode_reached(reached)
         self._wal.check_room(len(payload))
         self._write(partition, RecordKind.THRESHOLDS, partition.epoch, payload, reached)
 
     def raise_rules(self, partition: Partition, version: int) -> None:
-        """Have a partition follow the rules of a version, if it doesn't yet.
+        """Raise a partition's rules version to `version`, if it is lower.
 
-        Where there is no room, a later call does it.
+        If the record can't be written now, nothing changes, and a later call tries again.
         """
         if version <= partition.judged.rules.version:
             return
@@ -240,12 +241,12 @@ class ControlRecords:
         except (BackpressureError, UnavailableError) as error:
             _log.info("partition %d: writing its newer rules is delayed: %s", partition.partition, error)
             return
-        self.try_refresh_schemas(partition)  # newer rules may let metrics have what older ones passed over
+        self.try_refresh_schemas(partition)  # the new version may allow definitions that were held back
 
     # ------------------------------------------------------------ metrics
 
     def on_metric_change(self, record: MetricRecord) -> None:
-        """Write a metric's change, or its deletion, into every partition that is led here and knows the metric."""
+        """Write a metric's change or deletion to every partition that this store leads and that has it."""
         for number in sorted(self._partitions):
             partition = self._partitions[number]
             if partition.error is not None or not partition.epoch:
@@ -256,33 +257,33 @@ class ControlRecords:
             try:
                 self._update_schema(partition, record)
             except TallymarkError as error:
-                # No room, or the log is failing: it is due before the next append. The other partitions
-                # must learn of the change all the same.
+                # The log is full or failing. The change is written before this partition's next append, and
+                # the loop goes on with the other partitions.
                 _log.warning("writing a metric change is delayed: %s", error)
                 partition.schemas_stale = True
 
     def _update_schema(self, partition: Partition, record: MetricRecord) -> None:
         slot = partition.judged.schemas.slot_of_uid(record.uid)
         if slot < 0:
-            # Written before the first batch that is judged by it. Parts may have events before the metric has
-            # any.
+            # A schema is normally written just before the metric's first events. But the metric's parts may
+            # have events before the metric has any.
             if any(partition.judged.schemas.slot_of_uid(part.uid) >= 0 for part in record.parts):
                 self.append_schema(partition, record)
             return
         known = partition.judged.schemas.record(slot)
         if known.deleted:
             return
-        # A partition by the first rules has passed over the clock changes of this very version.
+        # Under rules version 1 the partition may have stored this version without its time zone update.
         is_due = known.version == record.version and _has_zone_update(partition, record)
         if record.deleted or known.version < record.version or is_due:
             self.append_schema(partition, record)
 
     def refresh_schemas(self, partition: Partition) -> None:
-        """Write what the catalog knows and a partition doesn't: changes from times without a leader, or without room.
+        """Write the changes of metrics and features that a partition missed without a leader or disk space.
 
         Raises:
-            LogFullError, LogBusyError: there is no room now.
-            UnavailableError: this node's clock must not stamp.
+            LogFullError, LogBusyError: the log has no space now.
+            UnavailableError: this node's clock is too far from the clocks of a majority.
         """
         partition.schemas_stale = True
         current = {record.uid: record for record in self._catalog.all()}
@@ -290,7 +291,7 @@ class ControlRecords:
             known = partition.judged.schemas.record(slot)
             if known.uid in current:
                 self._update_schema(partition, current[known.uid])
-            elif known.uid <= self._catalog.newest_uid:  # else the catalog has not heard of it yet
+            elif known.uid <= self._catalog.newest_uid:  # else it is newer than the catalog
                 self._update_schema(partition, msgspec.structs.replace(known, deleted=True))
         for record in current.values():
             if record.parts:
@@ -299,9 +300,9 @@ class ControlRecords:
         partition.schemas_stale = False
 
     def _refresh_features(self, partition: Partition) -> None:
-        """Write the features that a partition lacks, or has an older version of, and which were deleted."""
+        """Write the features that were created, changed or deleted since a partition's last FEATURE record."""
         if partition.judged.rules.version < rules.V4_FEATURES:
-            return  # a store with a copy couldn't read the record yet
+            return  # another replica's store may run a release that can't read the record
         features, ledger = self._features, partition.judged.ledger
         current = {record.uid: record for record in features.all()}
         # The catalog has every feature up to this uid.
@@ -318,7 +319,7 @@ class ControlRecords:
                 self.append_feature(partition, record)
 
     def on_features(self) -> None:
-        """Write changes of features into every partition that is led here."""
+        """Write the changes of features to every partition that this store leads."""
         for number in sorted(self._partitions):
             partition = self._partitions[number]
             if partition.error is None and partition.epoch:
@@ -327,7 +328,7 @@ class ControlRecords:
                     self.try_refresh_schemas(partition)
 
     def try_refresh_schemas(self, partition: Partition) -> None:
-        """Do what `refresh_schemas` does; where there is no room, the next append does it."""
+        """Call `refresh_schemas`. If the log has no space, the partition's next append repeats the call."""
         try:
             self.refresh_schemas(partition)
         except (BackpressureError, UnavailableError) as error:
@@ -335,7 +336,7 @@ class ControlRecords:
 
 
 def _has_zone_update(partition: Partition, record: MetricRecord) -> bool:
-    """Say whether a metric's record has clock changes of its zone that the partition lacks, and may get by its rules."""
+    """Return whether a metric's record has other time zone data than the partition, and may update it."""
     slot = partition.judged.schemas.slot_of_uid(record.uid)
     if slot < 0 or record.deleted or not accepts_zone_updates(partition):
         return False

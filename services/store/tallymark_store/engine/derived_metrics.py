@@ -1,4 +1,4 @@
-"""Determines which events also count for a derived metric, from the metric sources that this store knows."""
+"""Determines which events also count for a derived metric, from the sources of all metrics."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from tallymark_protocol.chunks.payload import C_METRIC_ENDS, C_PROPERTY_ENDS, me
 from tallymark_protocol.model import EventSource
 from tallymark_store.partition.prepared import Bytes, Ints
 
-_REMEMBERED_MAX: Final = 1_024  # metric tables of payloads
+_REMEMBERED_MAX: Final = 1_024  # the most metric tables whose results are cached
 
 
 class DerivedMetrics:
     """Determines which entries of a payload's metric table also count for a derived metric.
 
     Attributes:
-        are_possible: whether any event counts twice.
+        are_possible: whether any derived metric exists.
     """
 
     def __init__(self) -> None:
         self.are_possible = False
-        self._counting: dict[str, list[str]] = {}  # by metric: those that count its events as well
-        self._found: dict[bytes, list[tuple[int, str]]] = {}  # by the bytes of metric tables
+        self._counting: dict[str, list[str]] = {}  # by metric code: the codes of its derived metrics
+        self._found: dict[bytes, list[tuple[int, str]]] = {}  # the cached results of `of`, by metric table
 
     def use(self, sources: Iterable[tuple[str, EventSource]]) -> None:
-        """Go by the sources of these metrics from now on."""
+        """Replace the known sources. Each is paired with the code of its derived metric."""
         self._counting = {}
         self._found = {}
         for code, source in sources:
@@ -33,11 +33,11 @@ class DerivedMetrics:
         self.are_possible = bool(self._counting)
 
     def counting(self, code: str) -> list[str]:
-        """Return the codes of the metrics that count a metric's events as well."""
+        """Return the codes of the metrics that are derived from a metric."""
         return self._counting.get(code, [])
 
     def of(self, payload: Bytes, columns: Ints) -> list[tuple[int, str]]:
-        """Return each place in a validated payload's metric table whose events count again, with the second metric's code."""
+        """Return (index in a validated payload's metric table, code of a metric derived from that entry)."""
         key = payload[columns[C_METRIC_ENDS] : columns[C_PROPERTY_ENDS]].tobytes()
         found = self._found.get(key)
         if found is None:

@@ -16,7 +16,7 @@ from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 
 
 class DiskReserve(msgspec.Struct, frozen=True):
-    """How many bytes of a disk such files leave free."""
+    """The disk space that files other than the log must leave free."""
 
     reserve_bytes: int
 
@@ -24,12 +24,12 @@ class DiskReserve(msgspec.Struct, frozen=True):
         """Check that a file of `size` bytes fits.
 
         Raises:
-            DiskFullError: it doesn't, or would take of the bytes that have to stay free.
+            DiskFullError: the file doesn't fit, or would use the reserved space.
         """
         self.check_free(disk.free_bytes(), name, size)
 
     def check_free(self, free_bytes: int, name: str, size: int) -> None:
-        """Do as `check` for a disk with so many free bytes."""
+        """Like `check`, for a disk that has `free_bytes` free."""
         if free_bytes < size + self.reserve_bytes:
             raise DiskFullError("make room for", name, errno.ENOSPC)
 
@@ -39,7 +39,7 @@ class DiskReserve(msgspec.Struct, frozen=True):
         try:
             yield
         except BaseException:
-            # A file that can't be removed is left to the next tidying of its folder.
+            # If the removal fails too, the next cleanup of the folder removes the file.
             with contextlib.suppress(DiskError):
                 disk.remove(name)
             raise

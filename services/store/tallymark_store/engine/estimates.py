@@ -1,4 +1,4 @@
-"""Keeps a store's estimators, and has the cells at hand that they read (ADR 57)."""
+"""Caches a store's estimators, and loads the cells that they read (ADR 57)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tallymark_store.queries.estimates import Estimator
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.pages import PageCheck
 
-_UNFOLDED_MAX: Final = 100_000  # events for which an estimate waits: a few milliseconds of folding
+_UNFOLDED_MAX: Final = 100_000  # the most unfolded events for which an estimate waits: a few milliseconds
 
 
 class Estimates:
@@ -29,10 +29,10 @@ class Estimates:
         self._clock = clock
         self._check_pages = check_pages
         self._offload = offload
-        self._known: dict[tuple[int, int], Estimator] = {}  # by partition and place
+        self._known: dict[tuple[int, int], Estimator] = {}  # by partition and feature index
 
     def of(self, partition: Partition, feature_index: int) -> Estimator:
-        """Return the estimator of a feature. It serves until the caller's next `await`."""
+        """Return the estimator of a feature. It is valid until the caller's next `await`."""
         found = self._known.get((partition.partition, feature_index))
         if found is None or not found.is_current(partition):
             found = self._known[partition.partition, feature_index] = Estimator(partition, feature_index)
@@ -45,9 +45,9 @@ class Estimates:
     async def wait_readable(self, partition: Partition, feature_index: int, accounts: list[int]) -> None:
         """Wait until some accounts' recent days are folded, and can be read without waiting for the disk.
 
-        The pace rests on complete days, so the events of the present need no fold. An entitlement is on
-        request paths, so an estimate rather lags than waits for a long fold, or for a thread that holds the
-        totals.
+        The pace is computed from complete days, so only late events have to be folded. Applications call
+        entitlements on their request paths, so the estimate uses older totals instead of waiting for a long
+        fold or for the totals lock.
 
         Raises:
             DamagedError, UnavailableError: as `Folding.wait_applied`.

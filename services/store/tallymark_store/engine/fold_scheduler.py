@@ -43,41 +43,44 @@ from tallymark_store.wal import DamagedError, Wal
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.pages import PageCheck, check_loaded
 
-FOLD_SLICE_NS = 3_000_000  # of the loop's time at once
-# Of the loop's time at once, for partitions that no subscriber waits for; the others are folded first.
+FOLD_SLICE_NS = 3_000_000  # the longest that one slice occupies the event loop
+# The additional time in a slice for the other partitions, after those with waiting alert subscribers.
 OTHERS_SLICE_NS = 2_000_000
-CATCH_UP_NS = 2_000_000  # of the loop's time, for a read that would have to wait otherwise
-_LATE_NS = 60 * SECOND_NS  # an event that is timed so long before its append may be of an earlier day
-FOLD_DELAY_S = 0.1  # records that are committed meanwhile are folded together
-FOLD_EVENTS = 65_536  # so many events are folded without that delay
-BEHIND_EVENTS = 16_384  # of one partition: a read folds that many in a moment
-OWED_EVENTS_MIN = 65_536  # with more appended events than folded ones, a slice goes on beyond its time
-OWED_EVENTS_MAX = 524_288  # that a slice has to make up for
-FOLLOWED_COMMITS = 8  # that are folded at once after a read had to wait for the fold
-BACKLOG_HIGH_BYTES = 192 * 1024 * 1024  # with the ledger's saved rows; above it, no more requests are read
+CATCH_UP_NS = 2_000_000  # the time per loop iteration in which reads fold records themselves
+_LATE_NS = 60 * SECOND_NS  # an event this much older than its append time may belong to an earlier day
+FOLD_DELAY_S = 0.1  # from a commit to its fold, so that several records are folded together
+FOLD_EVENTS = 65_536  # this many committed events, in all partitions, end the delay
+BEHIND_EVENTS = 16_384  # this many in one partition end it too, so that a read can catch up quickly
+OWED_EVENTS_MIN = 65_536  # while appends lead the fold by more events, a slice ignores its deadline
+OWED_EVENTS_MAX = 524_288  # the largest such lead that a slice makes up
+FOLLOWED_COMMITS = 8  # after a read had to fold, this many commits are folded without the delay
+# Above the high limit the store stops reading from gateways, until the backlog is below the low limit. Both
+# limits include the ledger's undo log.
+BACKLOG_HIGH_BYTES = 192 * 1024 * 1024
 BACKLOG_LOW_BYTES = 96 * 1024 * 1024
-_BACKLOG_SMALL_BYTES = 1024 * 1024  # of payloads, whose saved rows stay below these limits
+_BACKLOG_SMALL_BYTES = 1024 * 1024  # with fewer payload bytes, the undo log can't reach the limits
 
 T = TypeVar("T")
 
 
 class Folding:
-    """Folds for all partitions of a process.
+    """Schedules the fold of all partitions of a store.
 
     Args:
-        wal: where records are read from.
-        partitions: by number; looked at again in each slice.
+        wal: the log, from which records that aren't in the backlog are read.
+        partitions: the store's partitions by number. The store may replace entries.
         clock: measures slices.
         pause_reading: called with True when the backlog is too large, with False when it has shrunk.
         on_damage: called when a record can't be read for the fold, or for the judge.
-        on_failed: called when the fold itself fails: no read may see totals that lack a record.
+        on_failed: called when the fold raises an unexpected error. The store must stop, because its totals
+            lack a record.
         on_folded: called with a partition after each fold of its records.
-        watched: numbers of partitions whose alerts a subscriber waits for. Records that may raise one are
-            folded first.
-        totals_offload: runs functions that read held totals, HOLDS_MAX at once, in threads that do nothing
-            else.
-        check_pages: decides whether the loop may read spilled cells.
-        offload: runs what waits for the disk.
+        watched: the numbers of the partitions for whose alerts a subscriber waits. Their records are folded
+            first if they may raise an alert.
+        totals_offload: runs a function that reads locked totals, in a dedicated thread
+            (`partition.totals_lock`).
+        check_pages: raises WouldWaitError if spilled cells aren't in the page cache.
+        offload: runs a blocking disk read in a thread.
 
     Attributes:
         events_folded: events that were folded since the start.
@@ -112,34 +115,34 @@ class Folding:
         self._totals_offload = totals_offload
         self._check_pages: PageCheck | None = check_pages
         self._offload = offload
-        self._loads: dict[
-            Partition, tuple[asyncio.Task[None], asyncio.Event]
-        ] = {}  # with the event of its end
-        self._slots = asyncio.Semaphore(LOCKED_PARTITIONS_MAX)
+        # The partitions whose cells a thread is loading: the task, and an event that is set at its end.
+        self._loads: dict[Partition, tuple[asyncio.Task[None], asyncio.Event]] = {}
+        self._free_threads = asyncio.Semaphore(LOCKED_PARTITIONS_MAX)
         self._loop = asyncio.get_running_loop()
         self._due = False
-        self._timer: asyncio.TimerHandle | None = None  # of the next slice
+        self._timer: asyncio.TimerHandle | None = None  # starts the next slice after FOLD_DELAY_S
         self._awaited_due = False
-        self._asked: set[int] = set()  # numbers of partitions that the next awaited slice folds as well
-        # By partition whose reads had to wait for the fold: how many commits more are folded at once, before
-        # a read comes.
-        self._followed: dict[int, int] = {}
-        self._unfolded = 0  # events committed since the last slice, without those of awaited partitions
-        self._owed = 0  # appended events less folded ones
-        self._catch_up_until_ns = 0  # of this turn of the loop; 0: no read has had to catch up in it yet
+        # partitions that the next `_awaited_slice` folds besides the watched ones
+        self._requested: set[int] = set()
+        # By partition in which a read recently had to fold: how many more commits are folded without the
+        # delay.
+        self._eager_commits: dict[int, int] = {}
+        self._unfolded = 0  # events committed since the last slice that wait for the delay
+        self._owed = 0  # appended events minus folded events, from 0 to OWED_EVENTS_MAX
+        self._catch_up_until_ns = 0  # the deadline of `catch_up` in this loop iteration; 0: none yet
         self._closed = False
         self._paused = False
         self._columns: Ints = np.zeros(COLUMNS, dtype=np.int64)
         self._backlogs: defaultdict[int, Backlog] = defaultdict(Backlog)
-        # Partitions whose judge is on its way to the log's end, with the function to be called there.
+        # The partitions whose judge is catching up with the log, each with the callback for when it has.
         self._promoting: dict[int, Callable[[], None]] = {}
 
-    # ------------------------------------------------------------ what comes in
+    # ------------------------------------------------------------ new records
 
     def add(
         self, partition: Partition, item: FoldItem, *, may_alert: bool = False, min_time_ns: int = TIME_END_NS
     ) -> None:
-        """Take a record that this store has appended as leader; it is folded once it is committed.
+        """Queue a record that this store has appended as leader. It is folded once it is committed.
 
         `min_time_ns` is the earliest time of its events.
         """
@@ -148,7 +151,7 @@ class Folding:
         if item.control is not None or min_time_ns < item.append_ns - _LATE_NS:
             backlog.late_end = item.end_offset
         self.backlog_bytes += len(item.data)
-        if len(item.data):  # other records have offsets, but no events to fold
+        if len(item.data):  # a control record has an offset, but no events
             self._owed = min(self._owed + item.end_offset - item.base_offset, OWED_EVENTS_MAX)
 
     def lacks_late_records(self, partition: Partition) -> bool:
@@ -156,23 +159,23 @@ class Folding:
         return partition.applied < self._backlogs[partition.partition].late_end
 
     def drop(self, number: int) -> None:
-        """Forget the records of a partition that this store leads no longer: what is committed is in the log."""
+        """Drop a partition's backlog when its leadership ends. Committed records are read from the log."""
         self.backlog_bytes -= self._backlogs.pop(number, Backlog()).bytes
 
     def committed(self, partition: Partition, events: int) -> None:
-        """Fold so many events more in a moment, together with what is committed by then.
+        """Schedule the fold of `events` newly committed events of a partition.
 
-        That costs less, and mostly nobody waits for it: a read folds what it needs by itself. The partition
-        is folded in the next turn of the loop where reads follow events, as in a program that shows a total
-        after each event; and where somebody waits for alerts, who can't know that there is one. No other is
-        folded with it, as that would cost more than without anybody waiting.
+        The fold normally waits for FOLD_DELAY_S, because folding many records together is cheaper and a read
+        folds the records that it needs itself. The partition is folded in the next loop iteration in two
+        cases: a subscriber waits for its alerts, or its reads recently followed its events closely, as when a
+        program shows a total after each event. The other partitions still wait then.
         """
         if self._closed:
             return
         if self._is_awaited(partition):
             self.awaited_soon()
-        elif self._followed and self._is_followed(partition.partition):
-            self._asked.add(partition.partition)
+        elif self._eager_commits and self._folds_eagerly(partition.partition):
+            self._requested.add(partition.partition)
             self.awaited_soon()
         else:
             self._unfolded += events
@@ -182,17 +185,17 @@ class Folding:
         if self._timer is None and not self._due:
             self._timer = self._loop.call_later(FOLD_DELAY_S, self._slice)
 
-    def _is_followed(self, number: int) -> bool:
-        """Say whether a read of a partition is likely to follow its next event, as reads did a few events ago."""
-        left = self._followed.get(number, 0)
+    def _folds_eagerly(self, number: int) -> bool:
+        """Return whether a commit is folded at once because of a recent read, and count the commit."""
+        left = self._eager_commits.get(number, 0)
         if left > 1:
-            self._followed[number] = left - 1
+            self._eager_commits[number] = left - 1
         elif left:
-            del self._followed[number]
+            del self._eager_commits[number]
         return left > 0
 
     def _is_awaited(self, partition: Partition) -> bool:
-        """Say whether somebody waits for an alert that a committed record of the partition may raise."""
+        """Return whether a subscriber waits for an alert that the partition's committed records may raise."""
         return partition.partition in self._watched and self._may_alert(partition)
 
     def _may_alert(self, partition: Partition) -> bool:
@@ -201,19 +204,19 @@ class Folding:
     # ------------------------------------------------------------ slices
 
     def soon(self) -> None:
-        """Fold what is committed, beginning in the next turn of the loop."""
+        """Schedule a slice for all partitions in the next loop iteration."""
         if not self._due and not self._closed:
             self._due = True
             self._loop.call_soon(self._slice)
 
     def alerts_soon(self, partition: Partition) -> None:
-        """Fold a partition in the next turn of the loop, if a committed record may raise an alert."""
+        """Fold a partition in the next loop iteration, if a committed record may raise an alert."""
         if self._may_alert(partition):
-            self._asked.add(partition.partition)
+            self._requested.add(partition.partition)
             self.awaited_soon()
 
     def awaited_soon(self) -> None:
-        """Fold the partitions that somebody waits for in the next turn of the loop; the others at their time."""
+        """Schedule a slice in the next loop iteration, only for partitions that a read or subscriber awaits."""
         if not self._awaited_due and not self._closed:
             self._awaited_due = True
             self._loop.call_soon(self._awaited_slice)
@@ -225,7 +228,7 @@ class Folding:
         if self._closed:
             return
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
-        # A partition whose leadership is about to begin comes first: its clients wait.
+        # Partitions whose leadership is about to begin come first, because their clients are waiting.
         behind = bool(self._promoting) and self._promote(deadline)
         waiting = self._behind()
         awaited = self._awaited_of(waiting)
@@ -233,8 +236,8 @@ class Folding:
             behind = self._fold_until(partition, deadline) or behind
         if awaited:
             waiting = [partition for partition in waiting if partition not in awaited]
-            # Subscribers get their alerts in the next turn of the loop. The other partitions go on as well,
-            # however many records the awaited ones have.
+            # The other partitions get a deadline of their own, so that they aren't starved. It is short,
+            # because subscribers get their alerts only after this slice.
             deadline = self._clock.monotonic_ns() + OTHERS_SLICE_NS
         for partition in waiting:
             behind = self._fold_until(partition, deadline) or behind
@@ -245,28 +248,28 @@ class Folding:
     def _awaited_slice(self) -> None:
         self._awaited_due = False
         if self._closed or self._due:
-            # a slice of all partitions, which begins with the awaited ones, comes in this turn or the next
+            # A slice for all partitions is already scheduled, and it folds the awaited partitions first.
             return
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
         behind = False
         for partition in self._awaited_of(self._behind()):
             if self._fold_until(partition, deadline):
                 behind = True
-                self._asked.add(partition.partition)
+                self._requested.add(partition.partition)
         if behind:
             self.awaited_soon()
         self._check_backlog()
 
     def _awaited_of(self, partitions: list[Partition]) -> list[Partition]:
-        """Return the partitions with awaited alerts, and those that `alerts_soon` has named."""
-        asked, self._asked = self._asked, set()
+        """Return the partitions whose alerts are awaited, or whose immediate fold was requested."""
+        asked, self._requested = self._requested, set()
         return [p for p in partitions if p.partition in asked or self._is_awaited(p)]
 
     def _behind(self) -> list[Partition]:
         return [p for p in self._partitions.values() if p.error is None and p.fold_behind]
 
     def _fold_until(self, partition: Partition, deadline: int) -> bool:
-        """Fold committed records until the deadline; return whether some are left that can be folded."""
+        """Fold committed records until the deadline. Return whether the deadline interrupted the fold."""
         while partition.fold_behind:
             if self._clock.monotonic_ns() >= deadline and self._owed <= OWED_EVENTS_MIN:
                 return True
@@ -277,7 +280,7 @@ class Folding:
     def _check_backlog(self) -> None:
         if not self._paused and self.backlog_bytes <= _BACKLOG_SMALL_BYTES:
             return
-        # A partition whose totals are being counted again takes no appends, and must not stop the appends of
+        # A partition with an error is left out: its backlog can't shrink, and must not stop the appends to
         # other partitions.
         left = sum(
             size + partition.judged.ledger.change_bytes
@@ -292,14 +295,14 @@ class Folding:
             self._pause_reading(False)
 
     def fold_some(self, partition: Partition) -> bool:
-        """Fold the next committed record, or the run that it begins, or begin to load its cells.
+        """Fold the next committed record or run of records, or start loading the cells that they need.
 
-        Returns False where the record is damaged.
+        Returns False if a record or a file is damaged.
         """
         end, check = partition.high_watermark, self._check_pages
         if partition.fold.applied < partition.loaded_end:
             end, check = partition.loaded_end, None
-        partition.loaded_end = 0  # only one run was loaded
+        partition.loaded_end = 0  # the load covered only the next run
         try:
             folded = self._backlogs[partition.partition].fold_next(partition, end, check)
             if folded is not None:
@@ -331,7 +334,7 @@ class Folding:
             running = self._offload(error.wait)
             await (partition.totals_lock.run(running) if isinstance(error, WouldScanError) else running)
         finally:
-            partition.loaded_end = end  # after a failure, too: the fold then waits for the disk itself
+            partition.loaded_end = end  # also after a failure: the fold then blocks on the disk itself
 
     def _end_load(self, partition: Partition, _: asyncio.Task[None]) -> None:
         partition.is_loading = False
@@ -341,14 +344,14 @@ class Folding:
     def catch_up(self, partition: Partition) -> bool:
         """Fold up to the high watermark within CATCH_UP_NS; return whether that was enough.
 
-        All reads of one turn of the loop share this time.
+        All reads of one loop iteration have that time in total.
         """
         number = partition.partition
         if partition.fold.applied >= partition.high_watermark:
-            if number in self._followed:
-                self._followed[number] = FOLLOWED_COMMITS
+            if number in self._eager_commits:
+                self._eager_commits[number] = FOLLOWED_COMMITS
             return True
-        self._followed[number] = FOLLOWED_COMMITS
+        self._eager_commits[number] = FOLLOWED_COMMITS
         if not self._catch_up_until_ns:
             self._catch_up_until_ns = self._clock.monotonic_ns() + CATCH_UP_NS
             self._loop.call_soon(self._end_catch_up)
@@ -360,7 +363,7 @@ class Folding:
         return True
 
     def can_skip(self, partition: Partition, account: int) -> bool:
-        """Say whether the fold is paused, and an account's totals are those of the high watermark all the same."""
+        """Return whether the fold is paused, but no committed record changes an account's totals."""
         is_paused = partition.fold.state.held or partition.is_loading
         return is_paused and not self._backlogs[partition.partition].may_change(partition, account)
 
@@ -368,11 +371,10 @@ class Folding:
         self._catch_up_until_ns = 0
 
     async def wait_applied(self, partition: Partition) -> None:
-        """Wait until the fold has reached the high watermark as it is now.
+        """Wait until the fold has reached the present high watermark.
 
-        Raises:
-            DamagedError: a record on the way there, or a file of totals that it needs, is damaged.
-            UnavailableError: the copy was discarded meanwhile, or will be restored.
+        Raises DamagedError or UnavailableError. DamagedError means that a record or a file of totals is
+        damaged. UnavailableError means that the replica was discarded meanwhile, or is being repaired.
         """
         target = partition.high_watermark
         deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
@@ -380,18 +382,18 @@ class Folding:
             if partition.fold.state.held or partition.is_loading:
                 await (self._loads[partition][1] if partition.is_loading else partition.totals_lock).wait()
                 self.check_kept(partition)
-                # Fold now, before the totals are held again.
+                # A new slice begins at once, before another thread can lock the totals.
                 deadline = self._clock.monotonic_ns() + FOLD_SLICE_NS
                 continue
             if not self.fold_some(partition):
                 error = partition.error
-                if error is None:  # the copy was discarded while it was found damaged
+                if error is None:  # the damaged replica has been discarded
                     self.check_kept(partition)
                     raise DamagedError(
                         f"partition {partition.partition} can't be folded from offset {partition.applied} on",
                         partition=partition.partition,
                     )
-                # The totals are being counted again, or another replica takes over.
+                # The totals are being recounted, or another replica takes over.
                 if error.code in {ErrorCode.PARTITION_UNAVAILABLE, ErrorCode.NOT_LEADER}:
                     raise UnavailableError(error.message, code=error.code, retriable=error.retriable)
                 raise DamagedError(error.message, partition=partition.partition)
@@ -404,25 +406,24 @@ class Folding:
     async def held(
         self, partition: Partition, *, fold_s: float | None = 0.0
     ) -> AsyncIterator[Callable[[Callable[[], T]], Awaitable[T]]]:
-        """Hold a partition's totals: nothing is folded while a thread runs the function that the yielded one is given.
+        """Lock a partition's totals, and yield `run`: it calls a function in a thread while the fold pauses.
 
-        Values that the block computes before that call are of the same offset, if no other await comes
-        between. See `partition.freezing`.
+        Values that the block computes before it calls `run` are of the same offset as the totals, if no other
+        `await` comes between. See `partition.totals_lock`.
 
         Args:
-            partition: whose totals.
-            fold_s: for how many seconds at most committed records are folded first, as others may have held
-                the totals; None: until all are folded.
+            partition: the partition whose totals are locked.
+            fold_s: the most seconds to spend on folding committed records first; None for no limit.
 
         Raises:
-            DamagedError: a record on the way there, or a file of totals that it needs, is damaged.
-            UnavailableError: the copy was discarded before the block began, or while the thread ran.
+            DamagedError: a committed record, or a file of totals that it needs, is damaged.
+            UnavailableError: the replica was discarded before the block began, or while the thread ran.
         """
         async with partition.totals_lock.exclusive():
-            # First without a thread, as that may take long where a copy is far behind; with the thread, the
-            # rest.
+            # The first fold may take long on a lagging replica, so it runs before a thread is reserved. The
+            # second fold covers the records that were committed meanwhile.
             await self._fold_first(partition, fold_s)
-            async with self._slots:
+            async with self._free_threads:
                 await self._fold_first(partition, fold_s)
                 self.check_kept(partition)
                 yield partial(self._run_held, partition)
@@ -446,8 +447,8 @@ class Folding:
         """Return the digest of all replicated state as of the high watermark, and that offset.
 
         Raises:
-            DamagedError: a record on the way there, or a file of the totals, cannot be read.
-            UnavailableError: the copy was discarded meanwhile.
+            DamagedError: a committed record, or a file of totals, can't be read.
+            UnavailableError: the replica was discarded meanwhile.
         """
         async with self.held(partition, fold_s=None) as run:
             while partition.applied < partition.high_watermark:
@@ -456,10 +457,9 @@ class Folding:
             return joined_digest(await run(partial(digest_of, partition.fold)), judge), applied
 
     def check_kept(self, partition: Partition) -> None:
-        """Check after an await that this store still has this copy of the partition: its log may be another copy's.
+        """Raise UnavailableError if this replica of a partition was discarded or removed.
 
-        Raises:
-            UnavailableError: the copy was discarded, or removed.
+        Call it after an `await`: the partition's log may belong to a new replica by then.
         """
         if self._partitions.get(partition.partition) is not partition:
             raise UnavailableError(
@@ -469,9 +469,9 @@ class Folding:
     # ------------------------------------------------------------ promotion
 
     def promote(self, partition: Partition, then: Callable[[], None]) -> None:
-        """Bring the judge to the log's end, in slices, then call `then`.
+        """Apply the rest of the log to the judge's state, in slices, and then call `then`.
 
-        Until then nobody may write to the log.
+        Nothing may be appended to the partition until then.
         """
         self._promoting[partition.partition] = then
         if not self._promote(self._clock.monotonic_ns() + FOLD_SLICE_NS):
@@ -479,11 +479,11 @@ class Folding:
         self.soon()
 
     def stop_promoting(self, number: int) -> None:
-        """Judge no further for a leadership that ended before it began."""
+        """Cancel `promote`: the leadership has ended before its first record."""
         self._promoting.pop(number, None)
 
     def _promote(self, deadline: int) -> bool:
-        """Judge the records of the logs until the deadline; return whether some are left."""
+        """Apply records to the judges of new leaders until the deadline. Return whether any are left."""
         for number in sorted(self._promoting):
             partition = self._partitions[number]
             while partition.judged.end < partition.log_end:
@@ -523,7 +523,7 @@ class Folding:
             self._timer = None
 
     def finish(self, partitions: Iterable[Partition]) -> None:
-        """Fold the committed records that are left at the end."""
+        """Fold all remaining committed records, at shutdown."""
         self._check_pages = None
         for partition in partitions:
             partition.is_loading = False

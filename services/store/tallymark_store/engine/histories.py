@@ -40,19 +40,19 @@ NAME = "RESTORED"
 
 
 class Restored(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The content of RESTORED. An empty file stands for all partitions, with their logs as they are."""
+    """The content of RESTORED. An empty file means that all partitions were restored."""
 
-    history: int = 0  # the name of the history that begins; 0: the next start gives it one
-    ends: dict[int, int] = {}  # by partition: the append time at the end of the log that was put back
+    history: int = 0  # the new history's name; 0: the next start chooses a name
+    ends: dict[int, int] = {}  # by partition: the append time of the restored log's last record
 
 
 def new_name(rng: random.Random) -> int:
-    """Return a name that no other history has."""
+    """Return a random name for a history. It is never 0."""
     return rng.getrandbits(63) | 1
 
 
 def write(disk: Disk, restored: Restored) -> None:
-    """Make the file durable. Raises DiskError."""
+    """Write RESTORED atomically and durably. Raises DiskError."""
     temporary = NAME + ".new"
     file = disk.create(temporary)
     try:
@@ -64,11 +64,11 @@ def write(disk: Disk, restored: Restored) -> None:
 
 
 def read(disk: Disk) -> Restored | None:
-    """Read the file; return None where there is none.
+    """Read RESTORED. Return None if there is no such file.
 
     Raises:
-        UnavailableError: the file makes no sense.
-        DiskError: the disk refuses.
+        UnavailableError: the file's content is invalid.
+        DiskError: the file can't be read.
     """
     try:
         file = disk.open(NAME)
@@ -92,17 +92,17 @@ def read(disk: Disk) -> Restored | None:
 class Histories:
     """Decides which partitions begin a new history.
 
-    Made at the start, before anything is written to the logs.
+    Create it at startup, before anything is written to the logs.
 
     Args:
         disk: the store's folder.
         logs: the recovered logs, by partition.
-        partition_count: of the cluster.
-        rng: for names.
+        partition_count: the number of partitions in the cluster.
+        rng: chooses the names of histories.
         is_host: whether the coordinator's state lies in the same data directory.
 
     Attributes:
-        waiting: partitions that the file RESTORED names, until their record is committed.
+        waiting: the partitions that RESTORED lists and whose `BeginHistory` record isn't committed yet.
     """
 
     def __init__(
@@ -121,13 +121,13 @@ class Histories:
         self._had_records = frozenset(number for number, index in logs.items() if index.log_end > 0)
         found = read(disk)
         self._restored = found or Restored()
-        self._name = self._restored.history  # of the histories that this process begins; 0: none so far
+        self._name = self._restored.history  # of every history that this process begins; 0: not chosen yet
         self.waiting = set(self._restored.ends)
         if found is not None and not found.history:
             self.note_restored(range(partition_count))
 
     def note_restored(self, numbers: Iterable[int]) -> None:
-        """Note durably that these partitions' logs were put back to an earlier state. Raises DiskError."""
+        """Record in RESTORED that these partitions' logs are from an earlier state. Raises DiskError."""
         ends = dict(self._restored.ends)
         for number in numbers:
             index = self._logs.get(number)
@@ -140,10 +140,10 @@ class Histories:
     def next(
         self, partition: Partition, *, is_only_member: bool, epoch_base: int, now_ns: int
     ) -> BeginHistory | None:
-        """Return the record with which a leader has to begin; None where the log goes on as it was."""
+        """Return the record that a new leader has to write first; None if the present history continues."""
         number, known = partition.partition, partition.judged.rules
         if not is_only_member:
-            self.waiting.discard(number)  # the other copies have the rest of the log, if there is one
+            self.waiting.discard(number)  # other replicas have the records that this log lacks
         restored_ns = self._restored.ends[number] if number in self.waiting else -1
         is_doubtful = self._is_host and is_only_member and number in self._had_records
         if restored_ns >= 0 or is_doubtful:

@@ -1,8 +1,14 @@
-"""The leader's work for tracking monthly usage and overage: stores postings and recounts, and starts the account reviews that are due.
+"""Writes the records that the ledger needs from a leader: pending events, recounts and alert checks.
 
-Postings directly follow the record that causes them, so both are synced together. A timer writes whatever had
-to wait for space, for a metric or for a new leader, and whatever becomes due with time alone. The timer runs
-only while this store leads a partition with features.
+Pending events are the overage and the alerts that the ledger has computed, and that are not in the log yet.
+They directly follow the record that causes them, so both are synced together.
+
+A chain is one account's grants and usage of one feature. A late event can make a chain stale, and a stale
+chain needs a recount. A few short recounts are written at once, a take or a read waits for the recounts that
+it needs (`wait_exact`), and `corrections.ledger_recounts` does the others in the background.
+
+A timer writes whatever had to wait for disk space, for a metric or for a new leader, and whatever becomes due
+with time alone. The timer runs only while this store leads a partition that tracks a feature's usage.
 """
 
 from __future__ import annotations
@@ -41,41 +47,41 @@ from tallymark_store.partition.pending_event_records import pending_event_record
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0  # between two polls for due work
-_AGAIN_S: Final = 0.02  # after a look that has found something: more may be due
-_PENDING_EVENTS_MAX: Final = 16_384  # postings in one record
-RECOUNT_INTERVAL_S: Final = 1.0  # between two recounts that late events of one account cause
-_EARLY_MAX: Final = 50  # in that time
-_EARLY_WORK: Final = 2_000  # `Replay.work` of these recounts, in all partitions together
-_URGENT_MAX: Final = 200  # recounts right behind one record
-_URGENT_WORK: Final = 3_000  # `Replay.work` of these recounts: about a tenth of a second
-_BRIEF_WORK: Final = 300  # `Replay.work` of the recounts that a take or a check makes without giving way
-# The same in each attempt of `wait_exact`. It rises, since late events may arrive whenever a caller gives
-# way.
+_AGAIN_S: Final = 0.02  # the shorter interval after a poll that has written an alert check
+_PENDING_EVENTS_MAX: Final = 16_384  # pending events in one record
+RECOUNT_INTERVAL_S: Final = 1.0  # the least time between two recounts of a chain for late events
+_EARLY_MAX: Final = 50  # early recounts (see `_early`) in one such interval
+_EARLY_WORK: Final = 2_000  # their total `Replay.work`, in all partitions together
+_URGENT_MAX: Final = 200  # urgent recounts (`Ledger.urgent`) that directly follow one record
+_URGENT_WORK: Final = 3_000  # their total `Replay.work`: about a tenth of a second
+_BRIEF_WORK: Final = 300  # the `Replay.work` that a take or a read may do without yielding the event loop
+# That limit for each attempt of `wait_exact`. It rises, because more late events may arrive whenever the
+# caller yields.
 _ATTEMPT_WORKS: Final = tuple(_BRIEF_WORK * factor for factor in (1, 2, 4, 16, 64, 256))
-_COOLDOWN_FACTOR: Final = 4  # a chain rests for so many times as long as its recount took
+_COOLDOWN_FACTOR: Final = 4  # a chain's cooldown lasts this many times as long as its recount took
 _COOLDOWN_S_MAX: Final = 2.0
 _COOLING_DOWN: Final = "late events keep an account with a long history waiting for its recount: try again"
-_RETRY_MS: Final = 1  # the callers' own backoffs part the takes of other accounts from those of that account
+_RETRY_MS: Final = 1  # short: the clients' backoff separates other accounts' takes from this account's
 
-Chain = tuple[int, int]  # an account, and the place of a feature
+Chain = tuple[int, int]  # an account, and the index of a feature
 
 
 class Recounted(NamedTuple):
-    """What some recounts have left to do."""
+    """The result of `LedgerKeeper.recount`: the work that it did, and the work that remains."""
 
-    unmeasured: dict[Chain, Period]  # the times that have to be measured
-    rest: list[Chain]  # that weren't recounted
-    work: int  # as in `Replay`
-    unread: dict[Chain, range]  # the UTC months whose records have to be loaded first
+    unmeasured: dict[Chain, Period]  # the event times whose raw events have to be read
+    rest: list[Chain]  # the chains that were skipped because the limit of work was reached
+    work: int  # the sum of `Replay.work`
+    unread: dict[Chain, range]  # the UTC months whose month records have to be loaded first
 
 
 class LedgerKeeper:
-    """Tracks monthly usage and overage in the partitions that a store leads. Part of `store.Store`.
+    """Writes the ledger's records in the partitions that a store leads.
 
     Attributes:
-        recounts_due: is set when some account may be due for a recount.
-        catch_up: makes long recounts. `LedgerRecounts` puts its own here, which gives way and reads raw
-            events.
+        recounts_due: is set when a chain may be stale. The background recounts wait for it.
+        catch_up: performs long recounts. `LedgerRecounts` replaces the default with a method that yields the
+            event loop and can read raw events.
     """
 
     def __init__(
@@ -100,18 +106,19 @@ class LedgerKeeper:
         self._leader_clock = leader_clock
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
-        self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
-        self._early_work = 0  # of the recounts that late events have caused since the next field's instant
+        self._recounted_s: dict[Chain, float] = {}  # the loop time of each chain's last recount, oldest first
+        self._early_work = 0  # the `Replay.work` of early recounts since `_early_since_s`
         self._early_since_s = -math.inf
-        self._cooldown_ends: dict[Chain, float] = {}  # the ends of rests, on the loop's clock
+        self._cooldown_ends: dict[Chain, float] = {}  # on the event loop's clock
 
     def write_pending(
         self, partition: Partition, offset: int | None = None, *, are_all_urgent: bool = False
     ) -> None:
-        """Write the recounts that a partition's last record has made urgent, and store the postings as events. What can't be stored now waits.
+        """Write the urgent recounts and the pending events that a partition's last record has caused.
 
-        `offset` is that of the record if it has events. A few of their accounts are recounted at once as
-        well. Recounts that would hold the loop for long are left to the background, or to `wait_exact`.
+        If that record has events, `offset` is its base offset, and a few chains that it made stale are
+        recounted too. Recounts that would block the event loop for long are left to the background or to
+        `wait_exact`. Records that can't be written now are left to the timer.
         """
         ledger = partition.judged.ledger
         urgent, ledger.urgent_recounts = (
@@ -122,24 +129,22 @@ class LedgerKeeper:
             urgent += self._early(partition, offset, urgent)
         try:
             self.recount(partition, urgent, work=_URGENT_WORK)
-        except TallymarkError as error:  # no room, no leadership, or a failed log
+        except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
             _log.info("partition %d: writing overage and alerts is delayed: %s", partition.partition, error)
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
             self.recounts_due.set()
 
     def write_alerts(self, partition: Partition, alerts: PaceAlerts) -> None:
-        """Write alerts on the pace, and store their postings. Raises TallymarkError."""
+        """Write a record of pace alerts, and the pending events that it causes. Raises TallymarkError."""
         self.check_leading(partition)
         self._records.append_ledger_change(partition, alerts)
         self.write_pending(partition)
 
     def recount_briefly(self, partition: Partition, chains: Sequence[Chain], work: int = _BRIEF_WORK) -> bool:
-        """Write the due recounts of some chains, if they need at most some work.
+        """Recount the stale chains among `chains`, unless that needs more than `work`.
 
-        Return whether none is due now.
-
-        Raises:
-            TallymarkError: there is no room, or no leadership.
+        Returns whether none of the chains is stale now. Raises TallymarkError if the log has no space or the
+        leadership has ended.
         """
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
@@ -154,14 +159,14 @@ class LedgerKeeper:
     async def wait_exact(
         self, partition: Partition, chains: Sequence[Chain], *, waits_for_cooldown: bool = True
     ) -> None:
-        """Wait until no recount of some chains is due. That holds until the caller's next `await`.
+        """Wait until none of the chains is stale. That stays true until the caller's next `await`.
 
-        After a long recount, its chain **rests**: an account that makes recounts due all the time leaves most
-        of the loop's time to the others.
+        After a long recount, its chain has a **cooldown**, so that an account with a constant stream of late
+        events leaves most of the event loop's time to other accounts.
 
         Raises:
-            BackpressureError: a chain rests, and the caller may not wait for that.
-            TallymarkError: there is no room or no leadership, or new recounts have kept becoming due.
+            BackpressureError: a chain is in its cooldown, and `waits_for_cooldown` is False.
+            TallymarkError: the log has no space, the leadership has ended, or the chains keep becoming stale.
         """
         ledger, loop = partition.judged.ledger, asyncio.get_running_loop()
         for work in _ATTEMPT_WORKS:
@@ -196,10 +201,11 @@ class LedgerKeeper:
         self.recount(partition, chains, loaded=chains)
 
     def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
-        """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few short ones.
+        """Choose the **early** recounts: short recounts of chains that the record at `offset` has made stale.
 
-        The `urgent` ones are left out. They are recounted anyway, as after a void, and that must not make
-        their next late event wait.
+        They are written at once, at most one per chain in RECOUNT_INTERVAL_S. The `urgent` chains are left
+        out: they are recounted anyway, for example after a void, and that must not delay the recount for
+        their next late event.
         """
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         while recent and next(iter(recent.values())) <= now_s - RECOUNT_INTERVAL_S:
@@ -222,7 +228,7 @@ class LedgerKeeper:
         return found
 
     def claim_for_background(self, chains: Sequence[Chain]) -> list[Chain]:
-        """Return the accounts that a pass in the background may recount now, and have their next late events wait for the next pass."""
+        """Return the chains that the background may recount now, and restart their RECOUNT_INTERVAL_S."""
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         found = [
             chain
@@ -248,11 +254,11 @@ class LedgerKeeper:
         loaded: Container[Chain] = (),
         last_month: int = NO_MONTH,
     ) -> Recounted:
-        """Recount those of some accounts' features that are due, and store all postings.
+        """Recount the stale chains among `chains`, and write all pending events. Raises TallymarkError.
 
-        No recount begins once their `Replay.work` has reached `work`. Only the recounts of the `loaded`
-        chains read month records. The other arguments are those of `replay`; `measured` goes by account. With
-        `last_month`, the chains shed their months though no recount is due. Raises TallymarkError.
+        No further recount begins once the total `Replay.work` has reached `work`. Only the chains in `loaded`
+        may read month records. With `last_month`, chains shed their months up to that month even if they
+        aren't stale. `measured` has usage rows by account; it and `gives_up` are passed to `replay`.
         """
         ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
         ledger.sync_metrics(partition.judged.schemas)
@@ -302,7 +308,7 @@ class LedgerKeeper:
         return Recounted(unmeasured, rest, done, unread)
 
     def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
-        """Return the instant before which the months of a feature end that the grace time of one of its metrics has closed."""
+        """Return the instant by which a feature's month must end to be sealed by one of its metrics, or 0."""
         records = (self._catalog.get(draw.metric) for draw in feature.feature.draws)
         graces = [
             one.schema.grace_seconds
@@ -312,7 +318,7 @@ class LedgerKeeper:
         return self._records.sealing_ns(partition) - min(graces) * SECOND_NS if graces else 0
 
     def _write_pending_events(self, partition: Partition) -> bool:
-        """Write one record. Return False where the catalog has yet to learn of a metric."""
+        """Write one record of pending events. Return False if the catalog doesn't have their metric yet."""
         pending_events = partition.judged.ledger.pending_events
         waiting = pending_events.waiting[:_PENDING_EVENTS_MAX]
         end, rows = pending_events.written + len(waiting), event_rows(waiting)
@@ -333,15 +339,19 @@ class LedgerKeeper:
         return True
 
     def _code_of(self, partition: Partition, key: int) -> str | None:
-        """Return the code of the metric of some postings, which the log then has; "": it is deleted; None: it isn't known yet."""
+        """Return the code of the metric with a key from `metric_keys`, and write its schema if the log lacks it.
+
+        Returns "" if the metric is deleted, and None if the catalog doesn't have it yet.
+        """
         feature_index, is_alert = divmod(key, 2)
         feature, schemas, catalog = (
             partition.judged.ledger.features[feature_index],
             partition.judged.schemas,
             self._catalog,
         )
-        assert feature.tracking_uids is not None, "only books have postings"
-        uid = feature.tracking_uids[is_alert]
+        assert feature.tracking_uids is not None, "only a feature that tracks usage has pending events"
+        overage_uid, alerts_uid = feature.tracking_uids
+        uid = alerts_uid if is_alert else overage_uid
         code = alerts_metric(feature.feature.code) if is_alert else overage_metric(feature.feature.code)
         if schemas.slot_of_uid(uid) < 0:
             record = catalog.get(code)
@@ -353,7 +363,7 @@ class LedgerKeeper:
     # ------------------------------------------------------------ the timer
 
     def watch(self, delay_s: float = POLL_S) -> None:
-        """Have the timer run: a partition with features is led here."""
+        """Start the timer, if it isn't running. Call it when this store leads a partition with features."""
         if self._timer is None and not self._is_closed:
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._poll)
 
@@ -374,12 +384,15 @@ class LedgerKeeper:
         ]
 
     def write_due(self) -> bool:
-        """Write what is due in each partition; return whether accounts were reviewed, so that more may be due."""
-        # All have their turn.
+        """Write the due records of each partition.
+
+        Return whether there was an alert check: more may be due.
+        """
+        # The list keeps `any` from skipping the later partitions.
         return any([self._write_due_in(partition) for partition in self.led()])  # noqa: C419
 
     def _write_due_in(self, partition: Partition) -> bool:
-        """Write what is due in a partition; return whether accounts were reviewed."""
+        """Write a partition's due alert check and pending events. Return whether there was an alert check."""
         ledger = partition.judged.ledger
         review = due_alert_check(ledger, partition.judged.stamp(self._clock.now_ns()))
         if review is None and not ledger.has_work:
@@ -388,7 +401,7 @@ class LedgerKeeper:
             self._led.leading(partition.partition)
             if review is not None:
                 self._records.append_ledger_change(partition, review)
-        except TallymarkError as error:  # no room, no leadership, or a failed log
+        except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
             _log.info("partition %d: writing a review is delayed: %s", partition.partition, error)
             return False
         self.write_pending(partition)

@@ -14,11 +14,11 @@ _EVENTS = int(RecordKind.EVENTS)
 
 
 def replay(wal: Wal, partition: Partition, upto: int | None = None) -> int:
-    """Fold a partition's log from `applied` up to `upto` (None: the log's end); return how many records that were.
+    """Fold a partition's log from `applied` to `upto`, or to its end. Return the number of records.
 
     Raises:
-        DamagedError: a record cannot be trusted.
-        RemoteProtocolError: a record makes no sense to this version.
+        DamagedError: a record is damaged.
+        RemoteProtocolError: this release can't decode a record.
     """
     count = 0
     end = partition.index.log_end if upto is None else upto
@@ -31,7 +31,7 @@ def replay(wal: Wal, partition: Partition, upto: int | None = None) -> int:
 
 
 def read_run(wal: Wal, partition: Partition, end: int) -> list[tuple[RecordMeta, Bytes]]:
-    """Read the record at `applied` from the log, with the records behind it, below `end`, that make a run with it.
+    """Read the record at `applied`, and the following records below `end` that form a run with it.
 
     Raises:
         DamagedError: the first record is damaged.
@@ -41,7 +41,7 @@ def read_run(wal: Wal, partition: Partition, end: int) -> list[tuple[RecordMeta,
     row = index.find(partition.applied)
     assert row >= 0, "the log has every record that is not folded"
     if partition.judged.end > partition.applied:
-        end = min(end, partition.judged.end)  # a run is judged already, or not at all
+        end = min(end, partition.judged.end)  # the judge must have applied the whole run, or none of it
     last = index.find(end - 1) + 1
     last = min(last, row + RUN_RECORDS_MAX)
     lengths = index.column("length", row, last).tolist()
@@ -59,7 +59,7 @@ def read_run(wal: Wal, partition: Partition, end: int) -> list[tuple[RecordMeta,
         except DamagedError:
             if not records:
                 raise
-            break  # the damage is found again when the record's turn comes
+            break  # a later call begins with this record, and raises the error
         row += 1
         if not fits:
             break

@@ -1,4 +1,4 @@
-"""Appends payloads that the leader itself originates, through the same write path as payloads from gateways."""
+"""Stores events that the leader itself creates, through the same write path as events from gateways."""
 
 from __future__ import annotations
 
@@ -24,13 +24,16 @@ from tallymark_store.partition.partition import Partition
 
 
 class OwnEvents:
-    """Stores a few events at a time under one producer id, of which a partition remembers only the latest sequences."""
+    """Stores small groups of the leader's own events.
+
+    All groups have one producer id, so the partition remembers only the most recent of their chunks.
+    """
 
     def __init__(self, appends: Appends, clock: Clock, rng: random.Random) -> None:
         self._appends = appends
         self._clock = clock
         self._rng = rng
-        self._producer = 0  # drawn at the first use
+        self._producer = 0  # chosen at random on first use
         self._sequence = 0
 
     async def store(
@@ -38,11 +41,11 @@ class OwnEvents:
     ) -> dict[int, Reason]:
         """Store events of one account in one record, or none of them if one is rejected.
 
-        Return by index why events were not stored.
+        Returns the reason for each event that was not stored, by the event's index.
 
         Raises:
             InvalidRequestError: an event can't be encoded.
-            UnavailableError, BackpressureError: as the leader answers.
+            UnavailableError, BackpressureError: the append has failed.
         """
         payload = self._payload(events, partition.judged.stamp(self._clock.now_ns()))
         answer = await self._appends.append_own(partition.partition, payload, is_restricted=is_restricted)
@@ -54,7 +57,7 @@ class OwnEvents:
         return {index: Reason(reason) for index, reason, _ in outcome.exceptions}
 
     def append_at(self, partition: Partition, event: Event, now_ns: int) -> None:
-        """Write an event as `Appends.append_at` does. The caller waits for the commit. Raises as `store`."""
+        """Write one event with `Appends.append_at`. The caller waits for the commit. Raises as `store`."""
         payload = self._payload([event], now_ns)
         header = AppendHeader(partition.partition, int(google_crc32c.value(payload)), True)
         request = OwnAppend(int(FrameType.APPEND), header, payload)

@@ -1,7 +1,7 @@
-"""The leader's passes over the accounts of features with `alert_on_pace` (ADR 57).
+"""Raises pace alerts: a leader periodically scans the accounts of features with `alert_on_pace` (ADR 57).
 
-A pass reads a slice of accounts in each turn of the loop. It leaves out the accounts without usage in their
-running window, and those whose recount is due: a later pass finds them.
+A pass reads a limited number of accounts in each event loop iteration. It skips accounts without usage in
+their running window, and accounts whose recount is due. A later pass checks them.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from tallymark_store.queries.account_slices import accounts_from
 
 _log = logging.getLogger(__name__)
 
-_INTERVAL_NS: Final = 60 * SECOND_NS  # from the end of a pass to the next one
-_FIELDS: Final = [  # of a `PaceAlert`, behind its account
+_INTERVAL_NS: Final = 60 * SECOND_NS  # from the end of one pass to the start of the next
+_FIELDS: Final = [  # the fields of a `PaceAlert` after its account
     AccountRow.RUNS_OUT_NS,
     AccountRow.RECURRING_USED,
     AccountRow.RECURRING_AMOUNT,
@@ -39,14 +39,13 @@ _FIELDS: Final = [  # of a `PaceAlert`, behind its account
 
 
 class PaceWatch:
-    """Raises the alerts on the pace.
+    """Finds the accounts that will run out of a feature at their present pace, and writes their alerts.
 
     Args:
         led: returns the partitions that the store leads.
-        write: appends a record and its postings. It raises TallymarkError if the store leads the partition no
-            longer.
-        estimates: of the store.
-        clock: tells the present.
+        write: appends a record of alerts. It raises TallymarkError if the leadership has ended.
+        estimates: computes each account's pace.
+        clock: the store's clock.
     """
 
     def __init__(
@@ -61,10 +60,10 @@ class PaceWatch:
         self._estimates = estimates
         self._clock = clock
         self._task: asyncio.Task[int] | None = None
-        self._due_ns = 0  # of the next pass, on the monotonic clock
+        self._due_ns = 0  # the start of the next pass, on the monotonic clock
 
     def start_if_due(self) -> None:
-        """Begin a pass in the background, unless one runs or has just ended."""
+        """Start a pass in the background, unless a pass is running or has recently ended."""
         is_running = self._task is not None and not self._task.done()
         if not is_running and self._clock.monotonic_ns() >= self._due_ns and self._watched():
             self._task = asyncio.create_task(self.check())
@@ -75,7 +74,7 @@ class PaceWatch:
             self._task.cancel()
 
     async def check(self) -> int:
-        """Make a pass. Return when a day ends, so that time alone changes some pace."""
+        """Run one pass. Return the next end of a day, at which a pace changes without any event."""
         next_ns = TIME_END_NS
         for partition, feature_index in self._watched():
             try:
@@ -83,7 +82,7 @@ class PaceWatch:
                 next_ns = min(
                     next_ns, self._estimates.of(partition, feature_index).day_end(self._now_ns(partition))
                 )
-            except TallymarkError as error:  # no room, no leadership, or a failed log
+            except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
                 _log.info("partition %d: alerts on the pace are delayed: %s", partition.partition, error)
         self._due_ns = self._clock.monotonic_ns() + _INTERVAL_NS
         return next_ns

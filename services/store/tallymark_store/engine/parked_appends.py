@@ -1,11 +1,11 @@
-"""Appends that are set aside while a thread waits for the disk, and the later appends of the same producers.
+"""Queues the appends that need a blocking disk operation, and the later appends of the same producers.
 
-The thread reads the blocks of their event ids, or prepares the log's next segment. A parked append isn't
-judged yet, and has changed nothing. Appends of other producers pass it: they have no order with it, and their
-callers shouldn't wait for its disk.
+While an append is **parked**, a thread reads the file blocks with its event ids, or prepares the log's next
+segment. A parked append isn't judged yet, and has changed nothing. Appends of other producers overtake it,
+because no order is promised between producers.
 
-Each iteration of the event loop resumes one append. The parts of a resent batch are ready at the same time,
-and take milliseconds each.
+Each event loop iteration resumes at most one append, because the payloads of a resent batch become ready
+together and take milliseconds each.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from tallymark_protocol.errors import BackpressureError
 from tallymark_store.engine.ports import Offload
 from tallymark_store.wal.errors import WouldWaitError
 
-# Of all partitions. A gateway has few appends in flight, but sends them again while a disk hangs.
+# The limits are for all partitions together. A gateway has few appends in flight, but resends them while a
+# disk hangs.
 PARKED_MAX: Final = 1_024
 PARKED_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -33,12 +34,12 @@ class ParkedAppends:
     """The parked appends of a store.
 
     Args:
-        offload: runs what waits for the disk.
+        offload: runs a blocking disk operation in a thread.
         run: runs a coroutine until the store stops.
 
     Attributes:
-        by_partition: the appends in the order of their arrival; only partitions that have some. Only to be
-            read.
+        by_partition: the parked appends in order of arrival, for each partition that has any. Other classes
+            only read it.
     """
 
     def __init__(self, offload: Offload, run: Callable[[Coroutine[None, None, None]], None]) -> None:
@@ -59,14 +60,14 @@ class ParkedAppends:
         wait: Callable[[], None] | None,
         resume: Callable[[bool], None],
     ) -> None:
-        """Resume an append after the earlier appends of its producers, and after its wait for the disk.
+        """Park an append. It resumes after the earlier appends of its producers and its own disk operation.
 
         Args:
             request: the append.
-            producers: of its chunks.
-            wait: for a thread; None if it isn't known yet whether the append needs the disk.
-            resume: judges or refuses the append, and is told whether a thread has waited. If not, it may
-                raise `WouldWaitError`.
+            producers: the producer ids of its chunks.
+            wait: the blocking disk operation; None if it isn't known yet whether the append needs the disk.
+            resume: judges or refuses the append. Its argument says whether the disk operation has run. If
+                not, it may raise `WouldWaitError`.
 
         Raises:
             BackpressureError: too many appends are parked.
@@ -103,7 +104,7 @@ class ParkedAppends:
                 await self._offload(wait)
                 await self._wait_for_iteration()
                 resume(True)
-        except Exception as error:  # no thread could be had
+        except Exception as error:  # for example, no thread could be started
             request.refused(error)
         finally:
             self._count -= 1

@@ -11,17 +11,17 @@ from typing import Final
 
 from tallymark_store.engine.store import Store
 
-PARTITIONS_PER_STEP: Final = 8  # a pause has a step for each so many partitions
-BUSY_EVENTS: Final = 1_000  # so many events end a pause; fewer can't fill memory or disk
+PARTITIONS_PER_STEP: Final = 8  # an idle store's interval grows by one step for this many partitions
+BUSY_EVENTS: Final = 1_000  # this many folded events end a long interval; fewer can't fill memory or disk
 
 
 def idle_factor(partition_count: int) -> int:
-    """Return by how many times a quiet store's pauses are longer than a busy store's."""
+    """Return the factor by which an idle store's poll interval exceeds a busy store's."""
     return max(partition_count // PARTITIONS_PER_STEP, 1)
 
 
 class PollInterval:
-    """The intervals between the polls of one loop."""
+    """The interval between the polls of one background task."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -29,11 +29,12 @@ class PollInterval:
         self._events = 0
 
     async def pause(self, step_s: float, work: int) -> None:
-        """Wait for one step while there is work, and else for all steps.
+        """Sleep until the next poll: one step in a busy store, and `idle_factor` steps in an idle store.
 
         Args:
-            step_s: the time between two looks of a busy store.
-            work: a count that rises with the loop's work. A look that has done work may have left more.
+            step_s: the interval in a busy store.
+            work: a counter of the task's work. If it has changed since the last call, more work may be due,
+                and the sleep lasts one step.
         """
         store = self._store
         for _ in range(idle_factor(len(store.partitions))):

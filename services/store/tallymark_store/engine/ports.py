@@ -20,30 +20,30 @@ from tallymark_store.replication.wire import Transport
 from tallymark_store.wal import Group, Wal, WalThreads
 from tallymark_store.wal.pages import PageCheck, check_loaded
 
-Offload = Callable[..., Awaitable[Any]]  # runs a function that waits for the disk; `asyncio.to_thread`
+Offload = Callable[..., Awaitable[Any]]  # runs a blocking function in a thread, like `asyncio.to_thread`
 
 
 class Threads(Protocol):
     """The threads that write and sync the log: `WalThreads`, or a simulation of it."""
 
     def start(self) -> None:
-        """Begin."""
+        """Start the threads."""
         ...
 
     def wake(self, *, is_alone: bool = False) -> None:
-        """Sync what was appended.
+        """Sync the log's buffer.
 
-        `is_alone`: the loop has nobody else to serve, so it may wait for the disk.
+        `is_alone` means that no other caller needs the event loop, so the sync may block the loop.
         """
         ...
 
     def close(self) -> None:
-        """Sync what was accepted, mark the log, end."""
+        """Sync the log's buffer, write a marker, and stop the threads."""
         ...
 
 
 class ThreadsFactory(Protocol):
-    """Makes a log's threads."""
+    """Creates a log's threads."""
 
     def __call__(
         self, wal: Wal, *, on_synced: Callable[[Group], None], on_failed: Callable[[BaseException], None]
@@ -53,32 +53,32 @@ class ThreadsFactory(Protocol):
 
 
 class Ports(msgspec.Struct, frozen=True, kw_only=True):
-    """What a store is given by its surroundings."""
+    """The dependencies of a store that a simulation replaces."""
 
     disk: Disk  # the store's folder
-    coordinator: Coordinator  # of the cluster
-    clock: Clock  # stamps events; deadlines are of its monotonic time
+    coordinator: Coordinator
+    clock: Clock  # wall time for append times, and monotonic time for deadlines
     rng: random.Random  # for ids and salts
-    transport: Transport  # to other stores
-    report: Callable[[str], None]  # takes sentences for the operator: what lasts long, or needs attention
+    transport: Transport  # sends messages to other stores
+    report: Callable[[str], None]  # shows the operator a message, such as a warning or progress
     threads: ThreadsFactory = WalThreads  # write and sync the log
-    offload: Offload = asyncio.to_thread  # runs functions that wait for the disk
-    # Runs functions that read totals while the fold waits for them (`partition.freezing`), or that wait for
-    # the archive's remote storage; None: in threads of their own.
+    offload: Offload = asyncio.to_thread  # runs blocking disk operations
+    # Replaces the store's dedicated thread pools: for locked totals (`partition.totals_lock`), long reads and
+    # remote storage. With None the store creates these pools.
     dedicated_offload: Offload | None = None
-    check_pages: PageCheck = check_loaded  # decides whether the loop may read pages of mapped files
-    pause_reading: Callable[[bool], None] = lambda _: None  # True: clients must wait; False: no longer
-    # Makes a connection for the lease alone, which a thread then renews; None: the event loop renews the
-    # lease.
+    check_pages: PageCheck = check_loaded  # raises if reading mapped pages would block the event loop
+    # True pauses reading from gateways; False resumes it
+    pause_reading: Callable[[bool], None] = lambda _: None
+    # Opens a separate connection on which a thread renews the lease. With None the event loop renews it.
     lease_coordinator: Callable[[], Coordinator] | None = None
-    mark: str = ""  # this node's; see `catalog.Node`
-    secrets: Callable[[], Sequence[str]] = tuple  # returns the cluster secrets, the one that encrypts first
+    mark: str = ""  # equal on nodes that have the same credentials (`Node.mark`)
+    secrets: Callable[[], Sequence[str]] = tuple  # returns the cluster secrets; the first is for encrypting
     open_remote: Callable[[str], Target] = open_target  # reaches the archive's remote storage, by its URL
-    histories: Callable[..., Histories] = Histories  # makes the object that tells where a history begins
-    recovery_threads: int = 1  # load partitions side by side
+    histories: Callable[..., Histories] = Histories  # creates the store's `Histories`
+    recovery_threads: int = 1  # the number of threads that load partitions at startup
     hosts_coordinator: bool = False  # whether the coordinator's state lies in the same data directory
-    # Returns the memory that the process or its container uses, and the memory that there is; 0: not known.
-    # It reads files.
+    # Returns the bytes of memory that the process or its container uses, and the bytes that it has in all; 0
+    # if unknown. The function reads files, and may block.
     machine_memory: Callable[[], tuple[int, int]] = lambda: (0, 0)
     moving: Moving = STAYING  # says when the cluster is closed for a move
 

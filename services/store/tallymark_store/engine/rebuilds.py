@@ -1,4 +1,4 @@
-"""Rebuilds a partition's totals from the log while the store is running, after one of their files is found damaged.
+"""Rebuilds a partition's totals from the log in a running store, after a file of totals is found damaged.
 
 Cold cells and alert records are spilled to files (`checkpoints.spiller`), and each block is verified when it
 is read. If a block is damaged, the partition is normally recovered from other replicas. A sole replica has
@@ -29,7 +29,7 @@ from tallymark_store.wal import DamagedError, Wal
 
 _log = logging.getLogger(__name__)
 
-STEP: Final = 4_000_000  # offsets that a thread folds at a time: a stop of the store waits for one such step
+STEP: Final = 4_000_000  # offsets that a thread folds in one call; a shutdown waits for that call
 
 
 class TotalsRebuilds:
@@ -66,10 +66,10 @@ class TotalsRebuilds:
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
     def begin(self, partition: Partition, error: DamagedError) -> bool:
-        """Count a partition's totals again if they are what is damaged; return whether they are being counted."""
+        """Start a recount if that can repair the damage. Return whether a recount is running."""
         number = partition.partition
         if number in self._tasks:
-            return True  # further damage shows in this count, as it reads the whole log
+            return True  # the running recount reads the whole log, and finds any other damage
         replica = self._replicas.get(number)
         is_only = replica is not None and len(replica.membership.members) == 1
         if not isinstance(error, TotalsDamagedError) or partition.error is not None or not is_only:
@@ -98,7 +98,7 @@ class TotalsRebuilds:
         finally:
             del self._tasks[number]
         if partition.error is not recounting_error or self._partitions.get(number) is not partition:
-            return  # the log has failed, or the copy was discarded
+            return  # the log has failed, or the replica was discarded
         partition.error = None
         if damage is not None:
             self._on_damage(partition, damage)
@@ -107,7 +107,7 @@ class TotalsRebuilds:
         self._on_rebuilt(number)
 
     async def _fold_again(self, partition: Partition) -> None:
-        """Fold the log anew, and give the partition the new totals, as of the same offset."""
+        """Fold the log from its start up to the partition's applied offset, and swap in the new totals."""
         wal = self._wal
         counted = Partition(
             partition.partition,
@@ -116,24 +116,24 @@ class TotalsRebuilds:
             salt=partition.salt,
         )
         while self._partitions.get(partition.partition) is partition:
-            # A read that was under way may still fold a record or two.
+            # `partition.applied` may still rise, because a read that began earlier folds records.
             if counted.applied < partition.applied:
                 upto = min(counted.applied + STEP, partition.applied)
                 await wait_despite_cancel(self._offload(replay, wal, counted, upto))
                 continue
             async with partition.totals_lock.exclusive():
-                await partition.totals_lock.wait()  # for an erasure's scan
+                await partition.totals_lock.wait()  # an erasure's scan reads the totals without `exclusive`
                 if counted.applied == partition.applied:
                     partition.fold = counted.fold
                     partition.needs_log = True
                     return
 
     def halt(self) -> None:
-        """Stop counting; the next start counts everything again."""
+        """Cancel the recounts. The next start folds the whole log of these partitions."""
         for task in self._tasks.values():
             task.cancel()
 
     async def close(self) -> None:
-        """Stop counting, and wait until no thread reads the log for it."""
+        """Cancel the recounts, and wait until their threads have stopped reading the log."""
         self.halt()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)

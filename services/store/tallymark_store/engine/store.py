@@ -1,8 +1,9 @@
-"""The driver of a store: owns the partitions and their log, and handles the start and end of each leadership.
+"""The driver of a store: wires the engine, and handles the start and end of each leadership.
 
 Everything except log writes runs on the event loop. Slices of work are short, so that reads and lease
-renewals can run between them. `appends` is the write path for events, `control_records` writes all other
-records, `fold_scheduler` applies the log to the totals, and `replication.driver` runs the replicas.
+renewals can run between them. `appends` writes events, `control_records` writes all other records,
+`committer` syncs and commits both, `fold_scheduler` applies the log to the totals, and `replication.driver`
+runs the replicas.
 
 An append waits until the events in its response are committed. A read waits until the fold reaches the high
 watermark as of the read's arrival.
@@ -46,7 +47,7 @@ from tallymark_store.wal import DamagedError, Wal
 
 _log = logging.getLogger(__name__)
 
-CLOCK_POLL_S = 0.02  # how often it is looked whether all members' clocks are known
+CLOCK_POLL_S = 0.02  # how often a new leader checks whether it has heard the other members' clocks
 DAMAGED_FILE_ADVICE = (
     "stop the server, and replace the file with the object in your backup whose name ends in the same way"
 )
@@ -62,22 +63,22 @@ class Checkpoints(Protocol):
     """The newest checkpoints of all partitions: `checkpoints.manifests.Manifests`."""
 
     def discard(self, number: int) -> None:
-        """Remove a partition's checkpoint: the copy is discarded."""
+        """Remove the checkpoint of a replica that is discarded."""
         ...
 
     async def withdraw(self, number: int) -> None:
-        """Have the next start count a partition again from its log, which is whole."""
+        """Remove a partition's checkpoint durably, so that the next start folds its complete log."""
         ...
 
 
 class StoreData(NamedTuple):
-    """A store's data directory, as a start has recovered it (see `checkpoints.recovery`)."""
+    """The content of a store's data directory, as recovered at startup (`checkpoints.recovery`)."""
 
     identity: Identity
     wal: Wal
     partitions: dict[int, Partition]  # by number
-    file: ReplicasFile  # the promises that the replicas must not forget
-    histories: Histories  # says with which record a leadership has to begin
+    file: ReplicasFile  # each replica's durable state, such as the epoch that it has promised
+    histories: Histories  # decides whether a leadership begins a new history
 
 
 class Store:
@@ -86,13 +87,13 @@ class Store:
     Args:
         data: the log and the partitions.
         definitions: the metrics and features.
-        ports: the surroundings.
-        config: of the replicas.
-        keys: takes requests for leader keys.
-        checkpoints: discards the checkpoints of copies that begin anew.
-        snapshots: returns the sender and installer of snapshots; called once the store runs, as that object
-            needs the store.
-        stopped: set when the log has failed: the process must end.
+        ports: the disk, the clock, the network and the threads.
+        config: the settings of the replicas.
+        keys: queues the creation and deletion of leader keys at the coordinator.
+        checkpoints: removes the checkpoints of discarded replicas.
+        snapshots: returns the object that sends and installs snapshots. That object needs the store, and is
+            created later.
+        stopped: is set when the log has failed, and the process must end.
     """
 
     def __init__(
@@ -233,17 +234,18 @@ class Store:
     # ------------------------------------------------------------ damage
 
     def report_damage(self, partition: Partition, error: DamagedError) -> None:
-        """Refuse a partition in which a read has found damage; its copy counts for nothing, also after a restart.
+        """Stop serving a partition whose files are damaged, and durably mark its replica as damaged.
 
-        The exception is an only copy with damaged totals: its log has them, and they are counted again
-        (`rebuilds`). Without that log, a damaged month file fails only the calls that need it.
+        There are two exceptions for a partition without other replicas. If its log is complete, damaged
+        totals are recounted from the log (`rebuilds`). If it isn't, a damaged month file fails only the calls
+        that need the file.
         """
         if isinstance(error, MonthFileDamagedError) and not self.can_restore(partition):
             self.note_damaged_file(partition, error.file_name, error.message)
             return
         _log.error("%s", error.message)
         if self.partitions.get(partition.partition) is not partition:
-            return  # the damaged copy was discarded meanwhile, and the new one has none of its bytes
+            return  # the damaged replica was already replaced by an empty replica
         if self.rebuilds.begin(partition, error):
             self.tail.changed(partition.partition)
             return
@@ -261,18 +263,18 @@ class Store:
         self.folding.soon()
 
     def can_restore(self, partition: Partition) -> bool:
-        """Return whether other replicas or a complete log have what a partition's files have."""
+        """Return whether a partition's files can be restored from other replicas or from a complete log."""
         replica = self.replicas.get(partition.partition)
         return replica is None or len(replica.membership.members) > 1 or partition.index.log_start == 0
 
     def note_damaged_file(self, partition: Partition, name: str, message: str) -> None:
-        """Tell the operator of a damaged file that only a backup has. The partition goes on serving."""
+        """Report a damaged file that only a backup can replace. The partition is still served."""
         if name not in partition.damaged_files:
             partition.damaged_files[name] = f"{message}; {DAMAGED_FILE_ADVICE}"
             _log.error("%s", partition.damaged_files[name])
 
     def damage_error(self, number: int, error: WireError) -> WireError:
-        """Return the error for requests to a damaged copy: it sends them to another copy, if there is one."""
+        """Return the error for requests to a damaged replica. It is retriable if other replicas exist."""
         replica = self.replicas.get(number)
         if replica is None or len(replica.membership.members) > 1:
             return WireError(int(ErrorCode.NOT_LEADER), True, error.message, error.details)
@@ -282,19 +284,19 @@ class Store:
     # ------------------------------------------------------------ definitions
 
     def on_metric_change(self, record: MetricRecord) -> None:
-        """Take notice that a metric was created, changed or deleted."""
+        """Write a created, changed or deleted metric to the partitions that need it."""
         if not self._halted:
             self.control_records.on_metric_change(record)
 
     def on_features(self) -> None:
-        """Take notice that features were created, changed or deleted."""
+        """Write created, changed or deleted features to the partitions that this store leads."""
         if not self._halted:
             self.control_records.on_features()
 
-    # ------------------------------------------------------------ what replicas ask for
+    # ------------------------------------------------------------ leaderships (`driver.Leadership`)
 
     def begin_epoch(self, partition: Partition, epoch: int) -> None:
-        """Bring the judge to the log's end, then append the epoch start."""
+        """Apply the rest of the log to the judge's state, then append the epoch's first record."""
         number = partition.partition
         decide_ns = self.clock.monotonic_ns() + self._config.lease_ns // 2
 
@@ -317,12 +319,16 @@ class Store:
     def _begin_without_space(
         self, partition: Partition, replica: Replica, epoch: int, error: BackpressureError
     ) -> None:
-        """Try again to write the epoch's first record, for which the log has no room: with appends, and each second."""
+        """Handle a full log at the start of an epoch: resign if another member has space, or else retry.
+
+        The retry comes each second. A sole replica also retries with each append.
+        """
         _log.warning(
             "partition %d: the log has no space to begin epoch %d: %s", partition.partition, epoch, error
         )
         if len(replica.membership.members) == 1:
-            # The only copy has every acknowledged event, so it can serve reads without an epoch start.
+            # A sole replica has every acknowledged event, so it can serve reads before the epoch's first
+            # record.
             partition.epoch = epoch
             partition.epoch_due = True
             self.progress.notify()
@@ -345,7 +351,7 @@ class Store:
         self.control_records.append_membership(partition, epoch, membership)
 
     def serve(self, partition: Partition, epoch: int) -> None:
-        """Take appends and reads: the epoch's start is committed."""
+        """Start serving appends and reads: the epoch's first record is committed."""
         partition.begin_to_serve(epoch, self.clock.now_ns())
         number = partition.partition
         self.counters.leadership_changed(
@@ -364,11 +370,11 @@ class Store:
         self.progress.notify()
 
     def raise_rules(self, partition: Partition) -> None:
-        """Have a partition that is led here follow the newest rules that every store with a copy knows."""
+        """Raise a partition's rules version to the newest that the stores of all its replicas support."""
         self._led.raise_rules(partition)
 
     def step_down(self, partition: Partition, epoch: int, reason: str) -> None:
-        """Lead a partition no longer: refuse the appends that wait, and take the judge's state back to the fold's offset."""
+        """End a leadership: fail the uncommitted appends, and roll the judge's state back to the fold."""
         number = partition.partition
         self.counters.leadership_changed(
             number, "lost" if partition.epoch else "failed", epoch=epoch, reason=reason
@@ -384,7 +390,7 @@ class Store:
         self.progress.notify()
 
     def discarded(self, partition: Partition, copy_id: str) -> None:
-        """Discard all that a copy had, and register the copy that begins in its place."""
+        """Discard a replica's state, and register its empty successor under the replica id `copy_id`."""
         number = partition.partition
         self._report(f"partition {number}: this replica restarts empty")
         self.forget(number)
@@ -393,7 +399,7 @@ class Store:
         self.progress.notify()
 
     def forget(self, number: int) -> None:
-        """Discard a copy's checkpoint and state; the caller empties its log."""
+        """Discard a replica's checkpoint and its state in memory. The caller empties its log."""
         self._snapshots().forget(number)
         self._checkpoints.discard(number)
         before = self.partitions[number]
@@ -412,7 +418,7 @@ class Store:
         self.folding.soon()
 
     def log_failed(self, error: BaseException) -> None:
-        """Answer nothing more and end the process: the log has failed, and the disk's content is unknown."""
+        """Stop responding, and signal the process to end: after a log failure the disk's content is unknown."""
         if self._halted:
             return
         _log.critical("the log failed", exc_info=error)
@@ -436,7 +442,7 @@ class Store:
         self.replicating.close()
 
     async def close(self) -> None:
-        """Sync the log's buffer, mark the log, and stop."""
+        """Sync the log's buffer, write a marker, fold the committed records, and stop."""
         self.ledger_keeper.close()
         await self.rebuilds.close()
         self.tail.close()

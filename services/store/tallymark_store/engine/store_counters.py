@@ -14,13 +14,13 @@ _log = logging.getLogger(__name__)
 
 
 class StoreCounters:
-    """A store's numbers since its start.
+    """A store's counters since its start.
 
     Attributes:
         appends: payloads that were judged.
         stored: events that were accepted into the log.
-        outcomes: other events, by `Reason`; REPEAT counts the events of repeated chunks, which are not judged
-            again.
+        outcomes: the events that were not stored, by `Reason`. REPEAT counts the events of retried chunks,
+            which are not judged again.
         leadership: changes of leadership at this node, by partition and change.
     """
 
@@ -35,7 +35,7 @@ class StoreCounters:
     def leadership_changed(
         self, partition: int, change: LeadershipChange, *, epoch: int, reason: str, **fields: str | int
     ) -> None:
-        """Count a change of leadership at this node, and log it; the arguments are those of `logs`."""
+        """Count and log a change of leadership. The arguments are those of `logs.leadership_changed`."""
         key = partition, change
         self.leadership[key] = self.leadership.get(key, 0) + 1
         leadership_changed(_log, partition=partition, change=change, epoch=epoch, reason=reason, **fields)

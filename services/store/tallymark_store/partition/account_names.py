@@ -6,7 +6,7 @@ is never reassigned: a forgotten name leaves a tombstone with its hash, so the n
 returns, and no other name can get that number.
 
 `AccountNames` has two parts. The **table** holds the names as of the folded offset: sorted arrays, which take
-about 12 bytes per name plus its text, and a dictionary of the newest names. The **changes ahead** come from
+about 12 bytes per name plus its text, and a dictionary of the newest names. The **pending changes** come from
 records that are not folded yet. A store that stops leading discards them, because those records may never be
 committed.
 """
@@ -31,10 +31,10 @@ from tallymark_protocol.values.account_names import numbers_of
 Words = npt.NDArray[np.uint64]
 Ends = npt.NDArray[np.int64]
 
-_RECENT_MIN: Final = 4_096  # names that the dictionary may always hold
-_RECENT_DIVISOR: Final = 8  # beyond that, one in so many of the table's names
-_ENTRY_BYTES: Final = 200  # of a name in the dictionary, roughly
-_TOMBSTONE: Final = b"\0"  # begins the text of a forgotten name; no name has this character
+_RECENT_MIN: Final = 4_096  # the dictionary is merged into the arrays when it has more names than this
+_RECENT_DIVISOR: Final = 8  # and more than the arrays' names divided by this
+_ENTRY_BYTES: Final = 200  # the approximate memory of a name in the dictionary
+_TOMBSTONE: Final = b"\0"  # the first byte of a tombstone; no name contains this byte
 _PERSON: Final = b"tallymark.gone"
 
 
@@ -42,8 +42,8 @@ class NamesChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     """The content of a NAMES record."""
 
     registered: list[tuple[int, bytes]] = []  # number and name
-    forgotten: list[int] = []  # numbers whose names go
-    erased: list[int] = []  # accounts that are erased (`fold.erased`); they are among the forgotten ones, too
+    forgotten: list[int] = []  # the account numbers whose names are removed
+    erased: list[int] = []  # the erased accounts, which `forgotten` lists too
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -68,14 +68,14 @@ def decode_names(payload: bytes) -> NamesChange:
 
 
 class Table(NamedTuple):
-    """Names in the order of their numbers. The arrays are immutable, so a thread may read them."""
+    """Names sorted by account number. The arrays are immutable, so a thread may read them."""
 
     numbers: Words
-    ends: Ends  # of each name in `texts`
+    ends: Ends  # the end of each name in `texts`
     texts: bytes
 
     def names(self) -> Iterator[tuple[int, bytes]]:
-        """Yield each number with its name, or with the mark of a forgotten one."""
+        """Yield each account number with its name or its tombstone."""
         start = 0
         for number, end in zip(self.numbers.tolist(), self.ends.tolist(), strict=True):
             yield number, self.texts[start:end]
@@ -86,7 +86,7 @@ _EMPTY: Final = Table(np.zeros(0, np.uint64), np.zeros(0, np.int64), b"")
 
 
 def listed(table: Table, prefix: bytes, after: bytes, limit: int) -> list[tuple[bytes, int]]:
-    """Return the first names, by their bytes, that begin with `prefix` and come behind `after`, with their numbers."""
+    """Return the first `limit` names after `after` with a prefix, in byte order, with their numbers."""
     found = (
         (name, number)
         for number, name in table.names()
@@ -100,18 +100,18 @@ class AccountNames:
 
     def __init__(self, table: Table = _EMPTY) -> None:
         self._table = table
-        self._sorted = table.numbers.data  # the table's numbers, quick to search
-        self._recent: dict[int, bytes] = {}  # folded, and newer than the table's arrays
-        self._pending: deque[tuple[int, NamesChange]] = deque()  # with the offset of the record
-        self._overlay: dict[int, bytes] = {}  # what the changes ahead have made of numbers
+        self._sorted = table.numbers.data  # a memoryview, which `bisect` searches faster than an array
+        self._recent: dict[int, bytes] = {}  # folded names that aren't merged into the arrays yet
+        self._pending: deque[tuple[int, NamesChange]] = deque()  # unfolded changes, with their offsets
+        self._overlay: dict[int, bytes] = {}  # the names and tombstones that the pending changes set
 
     def __len__(self) -> int:
-        """Return how many numbers names have taken, forgotten names included; names that are ahead may count twice."""
+        """Return the number of names and tombstones. A name with a pending change may count twice."""
         return len(self._table.numbers) + len(self._recent) + len(self._overlay)
 
     @property
     def end(self) -> int:
-        """The offset behind the last record that isn't folded; 0 where every record is."""
+        """The end offset of the last unfolded NAMES record; 0 if there is none."""
         return self._pending[-1][0] + 1 if self._pending else 0
 
     @property
@@ -128,7 +128,7 @@ class AccountNames:
     # ------------------------------------------------------------ reading
 
     def _text(self, number: int) -> bytes | None:
-        """Return the name of a number, the mark of a forgotten one, or None."""
+        """Return the name or the tombstone of an account number, or None."""
         text = self._overlay.get(number)
         if text is None:
             text = self._recent.get(number)
@@ -140,7 +140,7 @@ class AccountNames:
         return text
 
     def name_of(self, number: int) -> str:
-        """Return the name of a number; "" where it has none."""
+        """Return the name of an account number; "" if it has none."""
         text = self._text(number)
         return "" if text is None or text.startswith(_TOMBSTONE) else text.decode()
 
@@ -149,7 +149,7 @@ class AccountNames:
     ) -> tuple[int, bool]:
         """Return the number that a name has, or would get, and whether the name is registered.
 
-        `more` has names by number that are about to be registered, and count as registered.
+        `more` has further names by number, which the caller is about to register. They count as registered.
         """
         for number in numbers_of(name, partition_count):
             text = more.get(number) or self._text(number)
@@ -158,22 +158,22 @@ class AccountNames:
             if text == name:
                 return number, True
             if text == _tombstone(name):
-                return number, False  # it was forgotten, and gets its number back
+                return number, False  # a forgotten name gets its old number back
         raise AssertionError("there are more numbers than names")
 
     def ever_had(self, number: int) -> bool:
-        """Return whether a name has a number, or had it before the name was forgotten."""
+        """Return whether an account number has a name, or had a name that was forgotten."""
         return self._text(number) is not None
 
     # ------------------------------------------------------------ changes
 
     def apply(self, change: NamesChange, offset: int) -> None:
-        """Take in the change of the record at `offset`, which is behind all earlier ones."""
+        """Apply the change of the record at `offset` as a pending change. Records come in log order."""
         self._pending.append((offset, change))
         self._overlay.update(self._effects(change))
 
     def advance(self, end_offset: int) -> None:
-        """Move changes into the table: the records below an offset are committed and folded."""
+        """Move the pending changes below `end_offset`, which are now folded, into the table."""
         if not self._pending or self._pending[0][0] >= end_offset:
             return
         changes = []
@@ -208,10 +208,10 @@ class AccountNames:
             self._recent = {}
         return self._table
 
-    # ------------------------------------------------------------ checkpoints, and comparing copies
+    # ------------------------------------------------------------ checkpoints and digests
 
     def parts(self) -> dict[str, npt.NDArray[Any] | bytes]:
-        """Return the parts of a checkpoint that hold the names as of the folded offset; none where there is no name."""
+        """Return the names as of the folded offset as checkpoint parts; no parts if there is no name."""
         table = self.table()
         if not len(table.numbers):
             return {}
@@ -255,12 +255,12 @@ class AccountNames:
 
 
 def _tombstone(name: bytes) -> bytes:
-    """Return what stays of a forgotten name: a hash by which the name is recognised when it returns."""
+    """Return the tombstone of a forgotten name: a hash that identifies the name if it returns."""
     return _TOMBSTONE + hashlib.blake2b(name, digest_size=16, person=_PERSON).digest()
 
 
 def _merged(table: Table, recent: Mapping[int, bytes]) -> Table:
-    """Return a table with further names, some of which replace others."""
+    """Return a table with the `recent` names added. A recent name replaces the entry with its number."""
     added = sorted(recent.items())
     numbers = np.array([number for number, _ in added], dtype=np.uint64)
     lengths = np.array([len(text) for _, text in added], dtype=np.int64)

@@ -21,17 +21,18 @@ from tallymark_store.partition.prepared import Bytes, Ints, Words
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
 _REFUSED: Final = int(Reason.REFUSED_TOGETHER)
-_STORED: Final = [_ACCEPTED, int(Reason.DUPLICATE), int(Reason.GRANTED_BEFORE)]  # by this chunk, or before it
+# The verdicts of events that this chunk stores, or that were stored before.
+_STORED: Final = [_ACCEPTED, int(Reason.DUPLICATE), int(Reason.GRANTED_BEFORE)]
 
 
 def flagged(chunks: Words, verdicts: Bytes) -> list[int]:
-    """Return the numbers of the new chunks whose events stand together; `verdicts` are those of the producer windows."""
+    """Return the indexes of the new atomic chunks. `verdicts` are the producer windows' verdicts."""
     found = are_together(chunks)
     return np.flatnonzero(found & (verdicts == NEW)).tolist() if found.any() else []
 
 
 def are_together(chunks: Words) -> npt.NDArray[np.bool_]:
-    """Return by chunk of a chunk table whether its events stand together."""
+    """Return for each chunk of a chunk table whether it is atomic."""
     found: npt.NDArray[np.bool_] = (chunks[:, FLAGS_WORD] & np.uint64(FLAG_TOGETHER)) != 0
     return found
 
@@ -39,14 +40,14 @@ def are_together(chunks: Words) -> npt.NDArray[np.bool_]:
 def refuse_incomplete(
     numbers: list[int], starts: Ints, counts: Ints, verdicts: Bytes, dry_run: Callable[[Bytes], object]
 ) -> None:
-    """Refuse every event of a flagged chunk that has an event which can't be stored.
+    """Refuse all events of each atomic chunk in which some event can't be stored.
 
     Args:
-        numbers: of the flagged chunks.
-        starts: by chunk, the place of its first event in the payload.
+        numbers: the indexes of the atomic chunks.
+        starts: by chunk, the index of its first event in the payload.
         counts: by chunk, how many events it has.
-        verdicts: of the payload's events, from before they are judged; refused events get theirs here.
-        dry_run: judges the events that have no verdict yet, and remembers nothing.
+        verdicts: the events' verdicts so far. The verdicts of the refused events are written here.
+        dry_run: judges the events that have no verdict yet, without changing any state.
     """
     ranges = [slice(int(starts[c]), int(starts[c] + counts[c])) for c in numbers]
     while True:
@@ -58,6 +59,6 @@ def refuse_incomplete(
                 break
         else:
             return
-        # A later event may have been taken for the repeat of an event that is refused here, so all are judged
-        # again.
+        # A later event may have been judged a duplicate of an event that is refused here, so the loop judges
+        # all events again.
         verdicts[events][found[events] == _ACCEPTED] = _REFUSED

@@ -1,4 +1,4 @@
-"""Refuses a void of an event that a correction already removed, because the event would be subtracted twice.
+"""Refuses the void of an event that a correction has removed, because it would be subtracted twice.
 
 This happens when the caller looked the event up before the correction. The void is refused as if another call
 had voided the event, and the caller looks the event up again.
@@ -20,7 +20,7 @@ from tallymark_store.partition.prepared import Bytes, Ints
 def refuse_corrected(
     partition: Partition, payload: Bytes, columns: Ints, slots: Ints, verdicts: Bytes
 ) -> None:
-    """Write the verdicts of such copies among a payload's events."""
+    """Write the verdict of each void in a payload whose event a correction has removed."""
     if not partition.has_corrections:
         return
     is_copy = np.isin(slots, list(partition.judged.schemas.voids_slots))[metric_numbers(payload, columns)]

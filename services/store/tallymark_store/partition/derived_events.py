@@ -42,8 +42,8 @@ from tallymark_store.wal.format import pack_batch_prefix
 
 PRODUCER: Final = int.from_bytes(b"2ndcount", "little")
 
-_NUMBER_BYTES: Final = 9  # of a number in the text column, with its tag
-_WIDTHS: Final = {  # of the columns from accounts to properties
+_NUMBER_BYTES: Final = 9  # the size of a 64-bit number in the text column, with its tag
+_WIDTHS: Final = {  # the bytes per event of each fixed-width column
     lay.COLUMN_ACCOUNT: 8,
     lay.COLUMN_METRIC: 2,
     lay.COLUMN_VALUE: 8,
@@ -60,15 +60,14 @@ def add_derived_events(
     columns: Ints,
     derived: Sequence[tuple[int, str]],
 ) -> Prepared:
-    """Add to a judged record the accepted events that count for second metrics.
+    """Return a judged record with its accepted events added again for their derived metrics.
 
     Args:
-        partition: led by this store.
-        prepared: by the judge, with a record.
-        payload: that was judged.
+        partition: a partition that this store leads.
+        prepared: the judge's result, which has a record.
+        payload: the record's payload.
         columns: where the payload's columns lie.
-        derived: each place in the payload's metric table whose events count again, with the second metric's
-            code.
+        derived: pairs of an index in the payload's metric table and the code of a derived metric.
     """
     item = prepared.item
     assert item is not None, "a payload of repeats only makes no record"
@@ -101,13 +100,13 @@ def add_derived_events(
 def _source_events(
     payload: Bytes, columns: Ints, verdicts: Bytes | None, metric_indexes: Sequence[int]
 ) -> tuple[Ints, npt.NDArray[np.uint16]]:
-    """Return the positions of the events that count again, and the places of their second metrics in the longer table."""
+    """Return the rows of the events to add, and their derived metrics' indexes in the extended table."""
     n, metrics = int(columns[C_EVENTS]), int(columns[C_METRICS])
     of_event = np.zeros(n, dtype=np.uint16)
     if columns[C_ACCOUNT_ENCODING + lay.COLUMN_METRIC] == lay.PLAIN:
         of_event = _column(payload, columns, lay.COLUMN_METRIC).view("<u2")
     if verdicts is not None:
-        of_event = np.where(verdicts == 0, of_event, np.uint16(metrics))  # no event has this place
+        of_event = np.where(verdicts == 0, of_event, np.uint16(metrics))  # an index that matches no metric
     found = [np.flatnonzero(of_event == metric_index) for metric_index in metric_indexes]
     derived = [np.full(len(rows), metrics + number, dtype=np.uint16) for number, rows in enumerate(found)]
     return np.concatenate(found), np.concatenate(derived)
@@ -121,7 +120,7 @@ def _with_added_events(
     rows: Ints,
     metrics: npt.NDArray[np.uint16],
 ) -> bytes:
-    """Return a payload with one more chunk, more codes, and the events at `rows` once more, under `metrics`."""
+    """Return a payload with one more chunk: the events at `rows` again, under the new `codes`."""
     ends = payload[columns[C_METRIC_ENDS] : columns[C_METRIC_BYTES]].view("<u4")
     end = int(ends[-1])
     more_ends = end + np.cumsum([len(code) for code in codes])
@@ -138,7 +137,7 @@ def _with_added_events(
         data = _column(payload, columns, column)
         parts.append(data)
         if column == lay.COLUMN_METRIC:
-            if len(data) == 0:  # the payload had one metric
+            if len(data) == 0:  # the payload had one metric, and so no metric column
                 parts.append(np.zeros(int(columns[C_EVENTS]), dtype="<u2"))
             parts.append(metrics.astype("<u2"))
         elif columns[C_ACCOUNT_ENCODING + column] == lay.PLAIN:
@@ -161,16 +160,16 @@ def _with_added_events(
 
 
 def _column(payload: Bytes, columns: Ints, column: int) -> Bytes:
-    """Return the bytes of a column from accounts to properties; they end where the next column begins."""
+    """Return the bytes of a fixed-width column. They end where the next column begins."""
     start, end = columns[C_ACCOUNT + column : C_ACCOUNT + column + 2]
     return payload[start:end]
 
 
 def _texts(payload: Bytes, columns: Ints, rows: Ints) -> list[npt.NDArray[Any]]:
-    """Return the text column with that of `rows` once more: ends, their ends, texts, their texts.
+    """Return the text column with the texts of `rows` added: old ends, new ends, old texts, new texts.
 
     Only numbers of 2^63 or more are copied, which a COUNT_UNIQUE metric needs. A COUNT needs no texts, and no
-    other second metric gets any.
+    other kind of derived metric receives any.
     """
     ends = payload[columns[C_TEXT_ENDS] : columns[C_TEXT_BYTES]].view("<u4").astype(np.int64)
     if len(ends) == 0:

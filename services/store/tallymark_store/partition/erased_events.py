@@ -46,14 +46,14 @@ Mask = npt.NDArray[np.bool_]
 
 
 class Redacted(NamedTuple):
-    """A payload without the content of late events."""
+    """A payload in which the events of erased accounts have no id, properties or text."""
 
     built: BuiltPayload
     is_erased: Mask  # by event
 
 
 def has_erased_account(erased: Erased, payload: Bytes, columns: Ints) -> bool:
-    """Return whether a checked payload has an event of an erased account."""
+    """Return whether a validated payload has an event of an erased account."""
     start = int(columns[C_ACCOUNT])
     is_plain = columns[C_ACCOUNT_ENCODING] == lay.PLAIN
     accounts = payload[start : int(columns[C_ACCOUNT + 1]) if is_plain else start + 8].view("<u8")
@@ -61,7 +61,7 @@ def has_erased_account(erased: Erased, payload: Bytes, columns: Ints) -> bool:
 
 
 def redacted(erased: Erased, payload: Bytes, columns: Ints) -> Redacted | None:
-    """Return a checked payload without the content of its late events; None where it has no such event."""
+    """Redact the events of erased accounts in a validated payload. Return None if there are none."""
     if not has_erased_account(erased, payload, columns):
         return None
     is_erased = (erased.offsets_of(account_numbers(payload, columns)) >= 0) & ~_of_report_logs(
@@ -73,7 +73,7 @@ def redacted(erased: Erased, payload: Bytes, columns: Ints) -> Redacted | None:
 
 
 def _of_report_logs(payload: Bytes, columns: Ints) -> Mask:
-    """Return which events are entries of a sender's ledger that name no customer."""
+    """Return which events are entries of a sender's report log that name no customer."""
     is_report_log = np.array([kind_of(code) is MetricKind.SENT for code in metric_codes(payload, columns)])
     found: Mask = is_report_log[metric_numbers(payload, columns)]
     sets = property_numbers(payload, columns)
@@ -89,7 +89,7 @@ def _without_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
     sets = np.where(is_erased, 0, property_numbers(payload, columns))
     is_used = np.zeros(1 + int(columns[C_PROPERTY_SETS]), np.bool_)
     is_used[sets] = True
-    is_used[0] = False  # stands for no set
+    is_used[0] = False  # set number 0 means "no properties"
     set_ends, set_bytes = _kept(payload, columns[C_PROPERTY_ENDS], columns[C_PROPERTY_BYTES], is_used[1:])
     id_ends, id_bytes = _kept(payload, columns[C_ID_ENDS], columns[C_ID_BYTES], ~is_erased)
     text_ends, text_bytes = _kept(payload, columns[C_TEXT_ENDS], columns[C_TEXT_BYTES], ~is_erased)
@@ -114,7 +114,7 @@ def _without_content(payload: Bytes, columns: Ints, is_erased: Mask) -> bytes:
 
 
 def _kept(payload: Bytes, ends_at: int, bytes_at: int, is_kept: Mask) -> tuple[npt.NDArray[np.uint32], Bytes]:
-    """Return the ends and the bytes of a section in which the entries that aren't kept are empty."""
+    """Return the ends and bytes of a variable-length section, with the entries outside `is_kept` emptied."""
     ends = payload[ends_at:bytes_at].view("<u4").astype(np.int64)
     if not len(ends):
         return np.zeros(0, "<u4"), payload[:0]

@@ -1,13 +1,14 @@
 """The judge: decides the verdict of each event in a payload, once, at the leader, when the payload is appended.
 
-`prepare_fresh` handles the common case in one call to the core: small payloads whose events are all new.
-`prepare` handles all other payloads; read it from top to bottom. Chunks are checked first: a chunk that is
-already in the log gets its original response (`repeats`). Events of erased accounts are refused
-(`late_events`), and changes of amounts are moved out of sealed periods (`sealed_changes`). Each event of a
-new chunk is then checked against its own fields and its metric's schema, then by its event id, and last by
-whether its period is sealed or the store has no memory for it (`restrictions`). A resent event is therefore
-reported as a duplicate even if its period was sealed in the meantime. The order of the checks is part of the
-contract: a reason is reported only if all earlier checks passed.
+`prepare_fresh` is the fast path. It handles a **fresh** payload, which is small and has only new chunks and
+events, in one call to the core. `prepare` handles all other payloads; read it from top to bottom. Chunks are
+checked first: a chunk that is already in the log gets its original response (`retried_chunks`). Events of
+erased accounts are refused (`erased_events`), and changes of amounts are moved out of sealed periods
+(`sealed_changes`). Each event of a new chunk is then checked against its own fields and its metric's schema,
+then by its event id, and last by whether its period is sealed or the store has no memory for it
+(`restrictions`). A resent event is therefore reported as a duplicate even if its period was sealed in the
+meantime. The order of the checks is part of the contract: a reason is reported only if all earlier checks
+passed.
 
 A response may depend on an earlier event (a retried chunk, a duplicate). It then names the offset below which
 everything must be committed before the response is sent.
@@ -105,14 +106,11 @@ _MEMORY_FULL = int(Reason.MEMORY_FULL)
 # The words of a chunk table's entry in the order in which `ProducerWindows.judge` expects them.
 _JUDGED_WORDS = np.array([PRODUCER_WORD, SEQUENCE_WORD, CHECKSUM_WORD, FIRST_SENT_WORD])
 
-# Log time may be ahead of the leader's clock by so much without making a difference.
+# If log time is further ahead of the leader's clock, the age of chunks is judged by that clock.
 _AHEAD_NS = 1_000_000_000
-# So far ahead of that clock chunks may be dated, for the same reason as in
-# `partition.judged.dedup.producer_windows`.
+# The most that a chunk's first-sent time may be ahead of the leader's clock; `dedup.producer_windows`
+# explains the bound.
 _DATED_AHEAD_NS = limits.PRODUCER_RETENTION_NS - limits.CHUNK_RETRY_NS_MAX
-
-
-# ---------------------------------------------------------------- a payload's way through the judge
 
 
 def prepare_fresh(
@@ -123,27 +121,18 @@ def prepare_fresh(
     now_ns: int,
     remaining: Remaining | None = None,
 ) -> Prepared | None:
-    """Judge a small payload whose chunks and events are all new, as most payloads are, by one call of the core.
+    """Judge a small payload whose chunks and events are all new, in one call to the core.
 
-    Returns None, with nothing changed, for any other payload: `prepare` judges that. The chunks are
-    remembered as well.
-
-    Args:
-        partition: led by this store, its state as of the log's end.
-        index: of the partition's records.
-        payload: the gateway's bytes, which nobody has checked yet.
-        checksum: of the payload.
-        now_ns: the leader's clock.
-        remaining: what the payload's only event leaves of the feature that it takes from.
+    The payload's chunks and event ids are remembered. For any other payload the result is None, nothing
+    changes, and the caller uses `prepare`. `payload` need not be validated. `remaining` is set for a single
+    take that the caller has found to fit. The other arguments are those of `prepare`.
     """
     judged = partition.judged
     schemas = judged.schemas
     append_ns = max(now_ns, judged.last_append_ns)  # log time never decreases
     n, chunk_count, encodings, metric_count, metric_bytes = _PAYLOAD_SIZES.unpack_from(payload)
     table = PAYLOAD_HEADER_BYTES + CHUNK_ENTRY_BYTES * chunk_count
-    metric_table = (
-        payload[_METRIC_COUNT] + payload[table : table + 4 * metric_count + metric_bytes]
-    )  # led by its count
+    metric_table = payload[_METRIC_COUNT] + payload[table : table + 4 * metric_count + metric_bytes]
     metrics = schemas.known_metrics.get(metric_table)
     if metrics is None or n > limits.FRESH_EVENTS_MAX or append_ns - now_ns > _AHEAD_NS:
         return None
@@ -154,7 +143,7 @@ def prepare_fresh(
     if judged.erased.end and _may_have_erased_account(partition, payload):
         return None
     floor = table_low = 0
-    if encodings >> 4 * COLUMN_ID:  # there are ids
+    if encodings >> 4 * COLUMN_ID:  # the payload has an id column, or a text column
         floor, table_low = judged.times.floor(index, append_ns), judged.dedup.table_low
         if floor < judged.dedup.spilled_end:
             return None  # the ids may be in a file
@@ -187,7 +176,7 @@ def prepare_fresh(
 
 
 def _may_have_erased_account(partition: Partition, payload: bytes) -> bool:
-    """Return whether an unchecked payload is malformed, or has an event of an erased account."""
+    """Return whether a payload that isn't validated yet is malformed, or has an erased account's event."""
     data, columns = as_array(payload), np.empty(COLUMNS, dtype=np.int64)
     if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
         return True
@@ -209,24 +198,25 @@ def prepare(
     without_memory: Mask | None = None,
     check: PageCheck | None = None,
 ) -> Prepared:
-    """Judge a validated payload, and make its record and its answer.
+    """Judge a validated payload, and build its record and its response.
 
-    Only the dedup index remembers something already (`DedupIndex.judge` inserts as it looks up). Call
-    `remember` once the record is in the log; `roll_back` where it is not, or where this raises.
+    The new event ids are already in the dedup index afterwards. Call `remember` once the record is in the
+    log's buffer. Call `roll_back` if the record can't be written, or if this function raises.
 
     Args:
-        partition: led by this store, its state as of the log's end.
-        index: of the partition's records.
+        partition: a partition that this store leads.
+        index: the index of the partition's log.
         payload: the gateway's bytes.
         columns: where the payload's columns lie.
-        checksum: of the payload.
-        metrics: of the payload, in the partition's schemas.
+        checksum: the payload's CRC-32C.
+        metrics: the payload's metrics, looked up in the partition's schemas.
         now_ns: the leader's clock.
         read_verdicts: reads the verdicts of the record at a base offset from the log.
-        takes: whether events are stored only if their features have enough left.
-        stores: whether the record is for the log. If not, nothing is remembered, and only the answer counts.
-        without_memory: by event, whether the store has no memory for it; None: it has memory for all.
-        check: gets the blocks of ids that would be read from files. If it raises, nothing is remembered.
+        takes: whether the events are takes, which are stored only if their account has enough left.
+        stores: False for a dry run, which remembers nothing and only computes the response.
+        without_memory: a mask of the events to refuse because memory is nearly full, or None.
+        check: is called with the file blocks of event ids before they are read. If it raises, nothing is
+            remembered.
     """
     erased = partition.judged.erased
     redacted = erased_events.redacted(erased, payload, columns) if erased.end else None
@@ -366,7 +356,7 @@ def _with_moved_changes(
 
 
 def remember(partition: Partition, prepared: Prepared) -> None:
-    """Take a record's chunks and outcomes into the partition's state: the record is in the log's buffer."""
+    """Apply a prepared record to the judge's state, once the record is in the log's buffer."""
     item = prepared.item
     assert item is not None, "only a record is remembered"
     assert item.base_offset == partition.judged.end, "a leader judges at the log's end"
@@ -385,24 +375,24 @@ def remember(partition: Partition, prepared: Prepared) -> None:
 
 
 def roll_back(partition: Partition, base: int, columns: Ints) -> None:
-    """Forget what the judge remembered of a payload: its record did not get into the log, which still ends at `base`."""
+    """Forget a payload's chunks and event ids, because its record was not written at `base`."""
     partition.judged.windows.truncate(base)
-    if columns[C_ID_ENCODING] == PLAIN:  # else there is nothing, and to look for it would take long
+    if columns[C_ID_ENCODING] == PLAIN:  # truncating scans the whole index, so payloads without ids skip it
         partition.judged.dedup.truncate(base)
 
 
 def judge_chunks(
     partition: Partition, chunks: Words, base: int, append_ns: int, now_ns: int
 ) -> tuple[JudgedChunks, int]:
-    """Find out which chunks the log has already; return that, and how many it lacks."""
+    """Look a payload's chunks up in the producer windows. Return their verdicts, and how many are new."""
     k = len(chunks)
     sent = chunks.take(_JUDGED_WORDS, axis=1)
     judged_ns = append_ns
     if append_ns - now_ns > _AHEAD_NS and partition.can_judge_by_clock(now_ns):
-        # A wrong clock has stamped the log ahead. By log time, every chunk that is sent now would seem too
-        # old to be told from a repeat. But the windows have each chunk that was stored in the last 20
-        # minutes. So a chunk that they lack, and that was first sent less than 15 minutes ago by the clock,
-        # is not in the log.
+        # A wrong clock has moved log time ahead, so by log time every chunk would seem too old to be
+        # recognised as a retry. But the windows have each chunk that was stored in the last 20 minutes. A
+        # chunk that they lack, and that was first sent less than 15 minutes ago by this clock, is therefore
+        # not in the log.
         first_sent = sent[:, -1].view(np.int64)
         oldest_ns = now_ns - limits.CHUNK_RETRY_NS_MAX
         is_recent = (first_sent >= oldest_ns) & (first_sent <= now_ns + _DATED_AHEAD_NS)
@@ -428,7 +418,7 @@ def _judge_each_event(
     stores: bool,
     check: PageCheck | None,
 ) -> tuple[Ints, int]:
-    """Fill `verdicts`; return the offsets that duplicates and conflicts repeat, in order, and how many events are stored."""
+    """Fill `verdicts`. Return the originals of duplicates and conflicts, and the count of stored events."""
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
@@ -461,7 +451,7 @@ def _sealed_or_memory_full(
     verdicts: Bytes,
     without_memory: Mask | None,
 ) -> Bytes | None:
-    """Return by event the verdict of a sealed time or of full memory, else 0; None where neither can apply."""
+    """Return PERIOD_SEALED, MEMORY_FULL or 0 for each event; None if neither verdict can apply."""
     schemas = partition.judged.schemas
     earliest_ns = 0 if columns[C_TIME_ENCODING] == ABSENT else partition.judged.rules.announced.sealed_ns
     if not schemas.has_grace and not earliest_ns and without_memory is None:
@@ -473,11 +463,11 @@ def _sealed_or_memory_full(
         core.sealed_events(
             payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, rejected
         )
-        rejected *= _PERIOD_SEALED
+        rejected *= _PERIOD_SEALED  # the core has written 1 for each sealed event
     if earliest_ns:
         times = sent_times(payload, columns)
         is_early = (times < earliest_ns) & (times != TIME_ABSENT)
-        if is_early.any():  # an entry of the audit log may leave the coordinator years after its time
+        if is_early.any():  # audit log entries are exempt: the coordinator may deliver them years late
             is_entry = slots[metric_numbers(payload, columns)] == schemas.slot_of(AUDIT_CODE)
             rejected[is_early & ~is_entry] = _PERIOD_SEALED
     if without_memory is not None:
@@ -497,10 +487,11 @@ def _judge_takes(
     check: PageCheck | None,
     refused: list[Refusal],
 ) -> tuple[Ints, int, list[Remaining]]:
-    """Do what `_judge_each_event` does for events that take. Also return what each event leaves.
+    """Like `_judge_each_event`, for takes. Also return what the account has left after each event.
 
-    A known id comes first: its event is stored, whatever is left now. Only then room is looked for, and only
-    events that find room have their ids remembered, so that a refused one can be sent again.
+    Event ids are looked up first, so a repeat of a stored take is a duplicate whatever is left now. The other
+    events are then checked against their balances. Only the ids of accepted takes are remembered, so that a
+    refused take can be sent again.
     """
     schemas, ledger = partition.judged.schemas, partition.judged.ledger
     n = len(verdicts)
@@ -530,7 +521,7 @@ def _judge_takes(
 
 
 def _find_repeats_in_payload(ids: EventIds, verdicts: Bytes, original: Ints, base: int) -> None:
-    """Judge events that repeat others of their batch, where the index remembers none of them."""
+    """Find the duplicates and conflicts within one payload, for a dry run that leaves the index alone."""
     rows = np.flatnonzero((ids.wants != 0) & (verdicts == _ACCEPTED))
     _, firsts, numbers = np.unique(ids.keys_lo[rows], return_index=True, return_inverse=True)
     before = rows[firsts[numbers]]
@@ -542,7 +533,7 @@ def _find_repeats_in_payload(ids: EventIds, verdicts: Bytes, original: Ints, bas
 
 
 def of_accepted(ids: EventIds, verdicts: Bytes) -> EventIds:
-    """Return the ids with those of accepted events only."""
+    """Return the ids with `wants` cleared for the events that aren't accepted."""
     return ids._replace(wants=np.where(verdicts == _ACCEPTED, ids.wants, np.uint8(0)))
 
 
@@ -556,11 +547,10 @@ def _look_up(
     stores: bool = True,
     check: PageCheck | None = None,
 ) -> Ints:
-    """Judge the ids of a batch that is to be appended at `base`, and remember them if it `stores` its events.
+    """Look up the ids of a record that would begin at `base`. With `stores`, also remember the new ids.
 
-    Writes `verdicts` of duplicates and conflicts. Returns for each event the offset of the stored one that it
-    repeats, or -1. From log rules version 2 on (`fold.rules`) a repeat has its id remembered for a whole
-    window again.
+    Writes the verdicts of duplicates and conflicts. Returns for each event the offset of the stored event
+    with the same id, or -1. A repeated id is remembered for another full window (see `legacy_rules`).
     """
     if not stores:
         ids = ids.look_up_only()

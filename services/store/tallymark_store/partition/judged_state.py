@@ -57,23 +57,24 @@ class JudgedState:
     """The judge's state for one replica of a partition.
 
     Attributes:
-        end: exclusive; the state has the log below this offset.
+        end: the state reflects the log below this offset.
         last_append_ns: append time of the last record below `end`.
         schemas: the partition's metrics.
-        rules: of the log.
-        names: of accounts.
-        erased: the accounts that take no events.
-        ledger: what accounts may use.
+        rules: the log's rules.
+        names: the account names.
+        erased: the erased accounts, whose events are refused.
+        ledger: the grants, subscriptions, reservations and caps.
         dedup: the remembered event ids.
         windows: the remembered chunks.
-        outcomes: of recent records.
-        refusals: of takes and reservations.
-        times: tells where the window of remembered event ids begins.
-        keeps_chunks: whether `windows` has every chunk that may still be retried, also after log time has run
-            ahead.
-        refunds: by the last step of a correction, which its leader writes into the next one.
-        taken_out: by each step of a correction that isn't folded yet, the ascending offsets of the events
-            that it takes out.
+        outcomes: the verdicts of recent records, for retried chunks.
+        refusals: the recently refused takes and reservations.
+        times: computes the first offset whose event ids are remembered.
+        keeps_chunks: whether `windows` has every chunk that may still be retried, even if log time has jumped
+            ahead. It can be False only after loading a checkpoint without that guarantee.
+        refunds: the refunds that the last step of a correction has computed. The leader writes them into the
+            next step.
+        taken_out: for each unfolded step of a correction, by its offset: the ascending offsets of the events
+            that the step removes.
     """
 
     def __init__(self, *, dedup_window_ns: int, salt: int) -> None:
@@ -92,9 +93,9 @@ class JudgedState:
         self.keeps_chunks = True
         self.refunds: Charges = []
         self.taken_out: dict[int, Ints] = {}
-        self._elapsed = ElapsedTime()  # by the folded records
-        # For `judge.prepare_fresh`: the columns of the payload that was judged last, and its least and
-        # greatest event time.
+        self._elapsed = ElapsedTime()  # measured on the folded records
+        # The core's output in `judge.prepare_fresh`: the columns of the last payload, then its earliest and
+        # latest event time.
         self.found = Found(COLUMNS + 2)
         self.native = core.structures["judge"](
             chunks=self.windows.native,
@@ -108,13 +109,17 @@ class JudgedState:
         return max(now_ns, self.last_append_ns)
 
     def later_stamp(self, now_ns: int) -> int:
-        """Return the append time for a record that changes grants or rates: no earlier event may be timed at the change."""
+        """Return the append time for a record that changes grants or rates.
+
+        If any feature tracks usage, the time is later than the last record's, so that no event of an earlier
+        record has the change's instant as its append time.
+        """
         if any(record.tracking_uids for record in self.ledger.features):
             return max(now_ns, self.last_append_ns + 1)
         return self.stamp(now_ns)
 
     def apply_control(self, item: FoldItem) -> None:
-        """Take a control record of this leadership into the judge's state: it is in the log's buffer."""
+        """Apply a control record that this leader has just written to the log's buffer."""
         assert item.base_offset == self.end, "a leader judges at the log's end"
         self._apply_change(item.control, item.base_offset, item.append_ns)
         self.last_append_ns = item.append_ns
@@ -123,7 +128,7 @@ class JudgedState:
     def apply_logged(
         self, meta: RecordMeta, content: BatchView | Control | None, columns: Ints, index: PartitionIndex
     ) -> None:
-        """Take in the record of the log at `end`; `view` is its event batch, placed by `columns`, or None."""
+        """Apply the logged record at `end`. For an event batch, `columns` locates its payload's columns."""
         assert meta.base_offset == self.end, "records are judged in order"
         if isinstance(content, BatchView):
             self._apply_batch(content, columns, meta, index)
@@ -168,7 +173,7 @@ class JudgedState:
             self.refusals.erase(offset, change.erased)
 
     def apply_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
-        """Take in a run of event batches of the log, which begins at `end`."""
+        """Apply a run of logged event batches that begins at `end`."""
         self.windows.insert_slots(run.chunks())
         for number, (meta, columns) in enumerate(zip(metas, run.columns, strict=True)):
             verdicts, originals = run.verdicts(number), run.originals[number]
@@ -207,9 +212,9 @@ class JudgedState:
     def apply_usage(
         self, data: Bytes, columns: Ints, verdicts: Bytes | None, base_offset: int, append_ns: int
     ) -> None:
-        """Have a batch's accepted events make grants, use them up, or give back.
+        """Apply a batch's accepted events to the ledger: grants, usage and refunds.
 
-        Call it where there are features.
+        There must be a feature.
         """
         version = self.rules.version
         self.ledger.apply(data, columns, self.schemas, verdicts, base_offset, append_ns, version=version)
@@ -223,7 +228,7 @@ class JudgedState:
         meta: RecordMeta,
         index: PartitionIndex,
     ) -> None:
-        """Remember the ids of a logged batch as the leader did that judged them."""
+        """Remember the event ids of a logged batch, exactly as the leader did when it judged the batch."""
         hashed = verdicts
         if len(originals) and legacy_rules.renews_ids(self.rules, meta.base_offset):
             repeated = (verdicts == _DUPLICATE) | (verdicts == _CONFLICT)
@@ -262,20 +267,22 @@ class JudgedState:
         keys_lo, keys_hi, fingerprints = (x[repeats] for x in (ids.keys_lo, ids.keys_hi, ids.fingerprints))
         conflicts = verdicts[repeats] == _CONFLICT
         if conflicts.any():
-            # The log has the other payload's fingerprint only; the index still knows the stored event's.
+            # A renewal needs the stored event's fingerprint. The record has only the conflicting event, so
+            # the fingerprint comes from the index.
             wants = np.where(conflicts, LOOK_UP_ONLY, 0).astype(np.uint8)
             found = np.zeros(len(repeats), dtype=np.uint8)
             floor = self.times.floor(index, meta.append_ns)
             fingerprints = self.dedup.judge(
                 keys_lo, keys_hi, fingerprints, wants, base + len(verdicts), floor, found, originals.copy()
             )
-            # Where the index doesn't know the id, no payload is to pass for the stored event's.
+            # If the index has lost the id, the fingerprint is inverted, so that the conflicting event never
+            # counts as a duplicate.
             lost = conflicts & (found != CONFLICT)
             fingerprints[lost] = ~fingerprints[lost]
         self.dedup.renew_record(keys_lo, keys_hi, fingerprints, base + repeats, originals)
 
     def advance(self, end_offset: int, append_ns: int) -> None:
-        """Let go of old chunks and outcomes: the records below an offset are committed and folded."""
+        """Make the records below `end_offset` final, because they are folded, and drop expired state."""
         self._elapsed.note(append_ns)
         self.windows.advance(end_offset, append_ns, self._elapsed.before(limits.PRODUCER_RETENTION_NS))
         self.keeps_chunks |= self._elapsed.total_ns > limits.PRODUCER_RETENTION_NS
@@ -287,7 +294,7 @@ class JudgedState:
         self.ledger.commit(end_offset, append_ns)
 
     def roll_back(self, fold: Fold, index: PartitionIndex) -> None:
-        """Go back to the offset of the fold."""
+        """Undo the records that aren't folded, so that this state is at the fold's offset."""
         applied = fold.applied
         if self.end > applied:
             self.dedup.truncate(applied)
@@ -297,7 +304,7 @@ class JudgedState:
             self.refusals.roll_back()
             self.taken_out = {}
             self.ledger.roll_back(applied)
-            # Metrics that only uncommitted records have brought are gone with these.
+            # The fold's schemas lack the metrics that only unfolded records have added.
             self.schemas = fold.schemas.copy()
             self.rules = fold.rules
             self.ledger.use_rules(self.rules)
@@ -306,7 +313,7 @@ class JudgedState:
         self.last_append_ns = index.append_ns_before(max(applied, index.log_start))
 
     def digests(self, fold: Fold, index: PartitionIndex) -> dict[str, int]:
-        """Return digests of this state as of the applied offset, whatever the layout of tables, by what they are of."""
+        """Return a named digest of each part of this state at the applied offset, whatever the memory layout."""
         applied = fold.applied
         last_ns = index.append_ns_before(applied)
         floor = min(self.times.floor(index, last_ns), applied)

@@ -27,7 +27,7 @@ R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange, WhatIfRow
 
 
 def named(names: AccountNames, records: Sequence[R]) -> list[R]:
-    """Return records with the name of each account that has one."""
+    """Return the records with their accounts' names filled in."""
     if not len(names):
         return list(records)
     return [
@@ -39,7 +39,7 @@ def named(names: AccountNames, records: Sequence[R]) -> list[R]:
 
 
 def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
-    """Return alerts with the names of their accounts, and with the caps that they are about."""
+    """Return the alerts with their accounts' names, and with cap labels replaced by cap and value."""
     own = judged.ledger.account_caps
     if not own.has_labels:
         return named(judged.names, alerts)
@@ -52,7 +52,7 @@ def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[Ale
 
 
 def with_names(judged: JudgedState, answer: Message) -> Message:
-    """Return the answer to a read with the names of the accounts in it."""
+    """Return the response to a read with its accounts' names filled in."""
     names = judged.names
     match answer:
         case TotalsResult() if answer.rows and answer.rows[0].account_id >= 0:

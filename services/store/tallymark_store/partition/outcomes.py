@@ -1,4 +1,4 @@
-"""Keeps the verdicts of recent records in which some events were not stored, in order to respond to retried chunks.
+"""Keeps the verdicts of recent records that have unstored events, to respond to retried chunks.
 
 A retried chunk gets the same response as its first attempt. The verdicts are in the chunk's record, but the
 log may have dropped that record, or never contained it if the replica started from a snapshot. `Outcomes`
@@ -30,18 +30,18 @@ from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, exce
 
 BYTES_MAX = 32 * 1024 * 1024
 _DUPLICATE = int(Reason.DUPLICATE)
-_ENTRY_BYTES = 200  # of memory, beside its arrays
+_ENTRY_BYTES = 200  # the memory of an entry without its arrays
 
 
 class _RecordOutcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A record with events that were not accepted."""
+    """The verdicts of a record in which some events were not accepted."""
 
     base: int
     append_ns: int
-    count: int  # of its events
-    positions: bytes  # u32: which of them, ascending
+    count: int  # the number of its events
+    positions: bytes  # u32 each: the indexes of the events that were not accepted, ascending
     reasons: bytes  # u8 each: an `errors.Reason`
-    originals: bytes  # i64: as in the record
+    originals: bytes  # i64 each: the originals of its duplicates and conflicts
 
     @property
     def size(self) -> int:
@@ -58,7 +58,8 @@ class Outcomes:
 
     def __init__(self, *, bytes_max: int = BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        # Records below are not known; records above without an entry have accepted events only.
+        # The verdicts of records below this offset are unknown. Above it, a record without an entry has only
+        # accepted events.
         self._floor = 0
         self._entries: dict[int, _RecordOutcomes] = {}  # by base offset
         # In log order: entries of folded records, and of records that may yet be truncated.
@@ -94,7 +95,7 @@ class Outcomes:
             self._drop_oldest()
 
     def advance(self, folded_end: int, folded_ns: int) -> None:
-        """Drop old verdicts: the log below `folded_end` is folded, and its last record was appended at `folded_ns`."""
+        """Drop old verdicts. The log is folded below `folded_end`, up to the append time `folded_ns`."""
         waiting, folded = self._waiting, self._folded
         while waiting and waiting[0].base < folded_end:
             entry = waiting.popleft()
@@ -127,7 +128,7 @@ class Outcomes:
         return LoggedVerdicts(base, verdicts, np.frombuffer(entry.originals, "<i8"))
 
     def repeats_of(self, event: int) -> list[int]:
-        """Return the offsets of the duplicates of an event, as far as their records are known."""
+        """Return the offsets of the known duplicates of the event at the offset `event`."""
         found = []
         for entry in itertools.chain(reversed(self._waiting), reversed(self._folded)):
             if entry.base + entry.count <= event:
@@ -145,14 +146,14 @@ class Outcomes:
             entry = self._waiting.pop()
             self._waiting_bytes -= entry.size
             del self._entries[entry.base]
-        self._floor = min(self._floor, log_end)  # records that are written there from now on are known
+        self._floor = min(self._floor, log_end)  # the verdicts of the records that replace them are known
 
     def encode(self, end: int) -> bytes:
         """Return the outcomes of the records below `end` as bytes, for a checkpoint."""
         return self.encoder(end)()
 
     def encoder(self, end: int) -> Callable[[], bytes]:
-        """Return a function for any thread that returns what `encode` returns now."""
+        """Return a function that computes the present result of `encode` later, in any thread."""
         return partial(_encoded, min(self._floor, end), end, [*self._folded, *self._waiting])
 
     def digest(self, end: int) -> int:
@@ -164,7 +165,7 @@ class Outcomes:
         """Rebuild the outcomes from the bytes of `encode`.
 
         Raises:
-            RemoteProtocolError: the bytes can't be those of outcomes.
+            RemoteProtocolError: the bytes are malformed.
         """
         try:
             part = msgspec.msgpack.decode(data, type=_SavedOutcomes)
@@ -192,7 +193,10 @@ class Outcomes:
 
 
 def _encoded(floor: int, end: int, entries: list[_RecordOutcomes]) -> bytes:
-    """Encode a `_SavedOutcomes` in pieces: one call would hold the interpreter's lock for up to 60 ms, and `join` releases it."""
+    """Encode a `_SavedOutcomes` entry by entry.
+
+    A single call would hold the GIL for up to 60 ms, whereas `join` releases it.
+    """
     pieces = [msgspec.msgpack.encode(entry) for entry in entries if entry.base < end]
     head = msgspec.msgpack.encode((floor, [None] * len(pieces)))  # each None takes one byte
     return b"".join([head[: len(head) - len(pieces)], *pieces])

@@ -54,10 +54,10 @@ class Partition:
     """The state of one replica.
 
     Args:
-        partition: its number.
+        partition: the partition's number.
         dedup_window_ns: for how long event ids are remembered.
-        indexes: of the log, by partition. The log has an index for a partition from its first record on.
-        salt: this process's own: without it, clients could choose ids that collide in the tables.
+        indexes: the log's indexes by partition. A partition has an index from its first record on.
+        salt: this process's random seed for hash tables, so that clients can't choose colliding ids.
     """
 
     def __init__(
@@ -74,35 +74,34 @@ class Partition:
         self._indexes = indexes
         self._no_index = PartitionIndex(partition)
         self.error: WireError | None = None  # why the partition is not served
-        # Exclusive; everything below it is committed. applied <= high_watermark <= log end
+        # All records below this offset are committed. applied <= high_watermark <= log end
         self.high_watermark = self.log_end
 
-        # Of this store's leadership.
-        self.epoch = 0  # 0 while there is none
-        self.epoch_due = False  # there was no room for the epoch's first record; due before the next append
-        self.history_due = False  # the store has to see before the next append whether a new history begins
-        self.schemas_stale = False  # a schema change could not be written; due before the next append
-        # Whether a thread reads cells for the next records: those that come back from files, or all for an
-        # erasure.
+        # The state of this store's leadership.
+        self.epoch = 0  # 0 while this store doesn't serve the partition as leader
+        self.epoch_due = False  # the epoch's first record didn't fit, and must precede the next append
+        self.history_due = False  # the next append must first check whether a new history begins
+        self.schemas_stale = False  # a changed metric or feature must be written before the next append
+        # Whether the fold waits for a thread that loads spilled cells, or scans all cells for an erasure.
         self.is_loading = False
-        self.loaded_end = 0  # the cells of the next run were loaded, as far as its records end here
-        self.restrictions: Restrictions | None = None  # while the store's memory is nearly full
-        self.frozen_end = 0  # the offset behind the last record that has frozen plan lines
-        self._led_since_ns = _NEVER  # when it began to take appends, by the leader's clock
+        self.loaded_end = 0  # the end offset of the run whose cells a thread has loaded; else 0
+        self.restrictions: Restrictions | None = None  # set while the store's memory is nearly full
+        self.frozen_end = 0  # the end offset of the last record that froze plan lines of bills
+        self._led_since_ns = _NEVER  # the wall time at which this leadership began to accept appends
 
         self.judged = JudgedState(dedup_window_ns=dedup_window_ns, salt=salt)
 
         # The fold's state, as of `applied`.
         self.fold = Fold(partition, hash_seed=salt)
         self.totals_lock = TotalsLock(lambda: self.fold)
-        # The newest checkpoint has rotted, or may have: another one is due, and until then the log is kept.
+        # Whether the newest checkpoint may be damaged. The log is then kept until the next checkpoint.
         self.needs_log = False
-        # By name, what is wrong with the files that only a backup can replace.
+        # An error message for each damaged file that only a backup can replace, by file name.
         self.damaged_files: dict[str, str] = {}
 
     @property
     def index(self) -> PartitionIndex:
-        """The log's index of this partition: where its records lie."""
+        """The index of this partition's records in the log."""
         return self._indexes.get(self.partition, self._no_index)
 
     @property
@@ -112,7 +111,7 @@ class Partition:
 
     @property
     def applied(self) -> int:
-        """The offset below which everything is in the cells; exclusive."""
+        """The offset below which all records are folded."""
         return self.fold.applied
 
     @property
@@ -122,7 +121,7 @@ class Partition:
 
     @property
     def fold_behind(self) -> bool:
-        """Whether a committed record waits to be folded, and may be now."""
+        """Whether a committed record is unfolded, and the fold isn't paused."""
         return not self.fold.state.held and self.fold.applied < self.high_watermark and not self.is_loading
 
     @property
@@ -131,14 +130,14 @@ class Partition:
         return bool(self.fold.corrections.by_name or self.judged.taken_out)
 
     def dedup_floor(self, append_ns: int) -> int:
-        """Return the first offset whose event ids are remembered at `append_ns`: a pure function of the log."""
+        """Return the first offset whose event ids are remembered at `append_ns`. Only the log decides it."""
         return self.judged.times.floor(self.index, append_ns)
 
     def committed_floor(self) -> int:
-        """Return the first offset whose event ids are remembered at the append time of the last folded record.
+        """Return `dedup_floor` at the append time of the last folded record.
 
-        The dedup index may forget ids below it: this copy judges no record again that could repeat them,
-        neither from the log nor behind its next checkpoint.
+        The dedup index may drop the ids below that offset. No record that this replica will still judge can
+        repeat them, also after a restart from its next checkpoint.
         """
         index = self.index
         if self.applied < index.log_start:
@@ -148,24 +147,24 @@ class Partition:
     # ------------------------------------------------------------ leading
 
     def begin_to_serve(self, epoch: int, now_ns: int) -> None:
-        """Take appends from now on: the epoch's start is committed."""
+        """Accept appends from now on: the epoch's first record is committed."""
         self.epoch = epoch
         self.epoch_due = False
         self.history_due = True
         self._led_since_ns = now_ns
 
     def can_judge_by_clock(self, now_ns: int) -> bool:
-        """Say whether a chunk that the windows don't have, and that may still be retried, is surely not in the log."""
+        """Return whether the producer windows have every stored chunk that a client may still retry."""
         if self._led_since_ns == _NEVER:
             return False  # log time alone decides until the partition is served
-        # Where chunks of an earlier leadership may be missing, those have to be too old by now to be retried.
+        # If the windows may lack chunks of an earlier leadership, those chunks must be too old to be retried.
         return self.judged.keeps_chunks or now_ns - self._led_since_ns > limits.PRODUCER_RETENTION_NS
 
     def demote(self) -> None:
-        """Lead no longer, and take the judge's state back to where the fold is.
+        """End the leadership, and roll the judge's state back to the fold's offset.
 
-        Committed records are judged again as they are folded; the others are the next leader's to keep or to
-        discard.
+        Committed records are applied to that state again as they are folded. The next leader decides whether
+        the uncommitted records stay.
         """
         self.judged.roll_back(self.fold, self.index)
         self.restrictions = None
@@ -178,7 +177,7 @@ class Partition:
     # ------------------------------------------------------------ folding
 
     def fold_items(self, items: Sequence[FoldItem], check: PageCheck | None = None) -> None:
-        """Fold the next committed records, which this store has appended: one, or several event batches that make a run.
+        """Fold the next committed record from the leader's backlog, or several event batches as a run.
 
         `check` is as in `Fold.apply`. With it, an erasure may raise `WouldScanError`.
         """
@@ -219,7 +218,7 @@ class Partition:
         self._advance(run.end_offset, run.append_ns)
 
     def _advance(self, end_offset: int, append_ns: int) -> None:
-        """Note that all records below an offset are folded, and thus committed."""
+        """Advance the fold's offset to `end_offset`, and make the judge's state final up to there."""
         self.fold.advance(end_offset)
         if self.fold.billings.count != self.judged.ledger.billings.count:
             self.fold.billings.follow(self.judged.ledger.billings, end_offset)
@@ -230,14 +229,14 @@ class Partition:
     def apply_logged(
         self, meta: RecordMeta, body: Bytes, columns: Ints, check: PageCheck | None = None
     ) -> tuple[int, int]:
-        """Fold the committed record at `applied`, and take it into the judge's state if that lacks it.
+        """Fold the committed record at `applied`. Apply it to the judge's state too, if that is not ahead.
 
-        `columns` is room for a payload's columns. Returns the record's events and its payload's bytes.
+        `columns` is scratch space. Returns the record's number of events and the size of its payload.
 
         Raises:
-            RemoteProtocolError: the record makes no sense to this version.
-            WouldWaitError: with `check`, as in `fold_items`. The judge's state has the record, and the fold
-                doesn't.
+            RemoteProtocolError: this release can't decode the record.
+            WouldWaitError: only with `check`, as in `fold_items`. The judge's state then has the record, and
+                the fold doesn't.
         """
         assert meta.base_offset == self.applied, "records are folded in order"
         content = _decoded(meta, body, columns)
@@ -255,7 +254,7 @@ class Partition:
     def apply_logged_run(
         self, records: Sequence[tuple[RecordMeta, Bytes]], columns: Ints, check: PageCheck | None = None
     ) -> tuple[int, int]:
-        """Do what `apply_logged` does, for one record, or for several event batches that are a run."""
+        """Like `apply_logged`, for one record or for a run of event batches."""
         if len(records) == 1:
             return self.apply_logged(*records[0], columns, check)
         base = records[0][0].base_offset
@@ -270,16 +269,16 @@ class Partition:
         return run.events, run.payload_bytes
 
     def judge_logged(self, meta: RecordMeta, body: Bytes, columns: Ints) -> None:
-        """Take the record at `judged.end`, ahead of the fold, into the judge's state; see `apply_logged`."""
+        """Apply the logged record at `judged.end` to the judge's state only, ahead of the fold."""
         self.judged.apply_logged(meta, _decoded(meta, body, columns), columns, self.index)
 
     # ------------------------------------------------------------ comparing replicas
 
     def digest(self) -> str:
-        """Return a digest of all replicated state at the applied offset, whatever the layout of tables.
+        """Return a digest of all replicated state at the applied offset, whatever the memory layout.
 
-        Equal on replicas at the same applied offset, and after a recount of the log. Call it with the fold at
-        the high watermark.
+        The digest is equal on all replicas at the same applied offset, and after a recount of the log. Call
+        it when the fold is at the high watermark.
         """
         return joined_digest(digest_of(self.fold), self.judged.digests(self.fold, self.index))
 

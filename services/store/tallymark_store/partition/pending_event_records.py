@@ -1,4 +1,4 @@
-"""Builds the record that stores the ledger's postings as events. Pure."""
+"""Builds the record that stores the ledger's pending events, which are overage and alerts. Pure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tallymark_store.wal.format import pack_batch_prefix
 def pending_event_record(
     partition: Partition, rows: Rows, codes: Mapping[int, str], end: int, now_ns: int
 ) -> Prepared:
-    """Return the record that stores postings as events; the arguments are those of `postings.payload_of`."""
+    """Return a record of pending events. The other arguments are those of `pending_events.payload_of`."""
     judged, n = partition.judged, len(rows)
     base, append_ns = judged.end, judged.stamp(now_ns)
     payload = payload_of(rows, codes, end, append_ns, judged.ledger.month_of)

@@ -46,35 +46,36 @@ class FoldItem(msgspec.Struct, frozen=True):
     data: AnyBytes
     columns: Ints | bytes  # see `as_columns`
     verdicts: Bytes | None
-    control: Control | None  # what the record changes, where it is no event batch
+    control: Control | None  # the content of a control record; None for an event batch
 
 
 class Prepared(msgspec.Struct, frozen=True):
-    """What the judge made of a payload.
+    """The judge's result for a payload: its response, and the record to append.
 
-    Where `item` is None, nothing is to be appended, and the fields behind it say nothing.
+    If `item` is None, there is no record, and the later fields have no meaning.
     """
 
     answer: Appended
-    commit_offset: int  # the answer may go out once everything below is committed
-    relies_on_commit: bool  # also an ASYNC answer waits for that
+    commit_offset: int  # the response may be sent once all records below this offset are committed
+    relies_on_commit: bool  # whether even an ASYNC append has to wait for that commit
     item: FoldItem | None = None  # the record for the fold
     record: Sequence[bytes | Bytes] = ()  # the record for the log
-    min_time_ns: int = 0  # of its events
+    min_time_ns: int = 0  # the earliest and the latest time of the record's events
     max_time_ns: int = 0
-    chunks: Words = NO_CHUNKS  # that the log did not have yet, as the producer windows remember them
-    originals: Ints = NO_OFFSETS  # of the record's duplicates and conflicts, in order
-    stored: int = 0  # events that are accepted
-    may_alert: bool = False  # one of the record's metrics has thresholds
-    refused: Sequence[Refusal] = ()  # the takes for which too little is left
+    chunks: Words = NO_CHUNKS  # the new chunks, as entries for the producer windows
+    originals: Ints = NO_OFFSETS  # for each duplicate and conflict, the stored event's offset
+    stored: int = 0  # the number of accepted events
+    may_alert: bool = False  # whether one of the record's metrics has thresholds
+    refused: Sequence[Refusal] = ()  # the takes that were refused because too little is left
 
 
 class JudgedChunks(NamedTuple):
     """The producer windows' verdicts about a payload's chunks."""
 
     verdicts: Bytes  # NEW, REPEAT, REUSED, UNKNOWN
-    # Of a chunk's first event. REPEAT: of the remembered chunk. NEW, and repeats of new chunks: counted as if
-    # only the new chunks were in the record; but repeats are in it, too (see `repeats`).
+    # The offset of each chunk's first event. For a retry it is the offset of the stored chunk. For a new
+    # chunk, and its repeats in the same payload, it is counted as if the record had only the new chunks;
+    # `retried_chunks` corrects that.
     first_offsets: Ints
     record_offsets: Ints  # base offsets of the records that hold the chunks
 
@@ -88,19 +89,19 @@ class LoggedVerdicts(NamedTuple):
 
 
 def as_array(data: AnyBytes) -> Bytes:
-    """Return bytes as the core's functions take them, without a copy."""
+    """Return bytes as an array for the core, without copying them."""
     return np.frombuffer(data, np.uint8) if isinstance(data, bytes) else data
 
 
 def as_columns(columns: Ints | bytes) -> Ints:
-    """Return where a payload's columns lie, as the core's functions take it."""
+    """Return a payload's column positions as an array for the core. The fast path keeps them as bytes."""
     return np.frombuffer(columns, np.int64) if isinstance(columns, bytes) else columns
 
 
 def exceptions_of(
     verdicts: Bytes | None, originals: Ints, start: int, count: int
 ) -> list[tuple[int, int, int]]:
-    """Return the events of [start, start + count) of a batch that were not stored: (index, reason, original or -1)."""
+    """Return (index, reason, original or -1) for each unstored event in [start, start + count)."""
     if verdicts is None:
         return []
     part = verdicts[start : start + count]

@@ -20,27 +20,27 @@ from tallymark_store.wal import RecordMeta
 from tallymark_store.wal.format import BATCH_PREFIX_BYTES, parse_batch
 
 RUN_RECORDS_MAX: Final = 64
-RUN_BYTES_MAX: Final = 256 * 1024  # of bodies; folding them takes a few milliseconds
-RUN_BODY_BYTES_MAX: Final = 32 * 1024  # of one body: a run with a larger one saves nothing
+RUN_BYTES_MAX: Final = 256 * 1024  # the records' total size; folding that much takes a few milliseconds
+RUN_BODY_BYTES_MAX: Final = 32 * 1024  # a larger record is folded alone, because a run would save nothing
 
 
 class Run(NamedTuple):
-    """A run, its batches placed."""
+    """A run whose payloads' columns are located."""
 
     data: Bytes
     columns: Ints  # a row for each batch
-    batches: Ints  # a row for each batch; see `Batch`
+    batches: Ints  # a row for each batch: its positions in `data`, offset and time (`Batch`)
     end_offset: int
     append_ns: int  # of the last batch
     events: int
     payload_bytes: int
-    originals: Sequence[Ints] = ()  # of each batch, in order; not of batches that were appended here
+    originals: Sequence[Ints] = ()  # for each batch; empty for a run from `of_items`
 
     def chunks(self) -> Words:
-        """Return the run's chunks as slots of the producer windows.
+        """Return the run's chunks as entries for the producer windows.
 
         Raises:
-            RemoteProtocolError: a chunk table does not add up.
+            RemoteProtocolError: a chunk table is inconsistent.
         """
         rows = np.empty((int(self.columns[:, C_CHUNKS].sum()), Chunk.WORDS), dtype=np.uint64)
         count = core.chunks_of_run(self.data, self.batches, len(self.batches), self.columns, rows)
@@ -55,10 +55,10 @@ class Run(NamedTuple):
 
 
 def of_records(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
-    """Make a run of event batches as they lie in the log.
+    """Build a run from event batches that were read from the log.
 
     Raises:
-        RemoteProtocolError: a batch makes no sense to this version.
+        RemoteProtocolError: this release can't decode a batch.
     """
     batches: list[tuple[int, ...]] = []
     start = 0
@@ -90,7 +90,7 @@ def of_records(records: Sequence[tuple[RecordMeta, Bytes]]) -> Run:
 
 
 def of_items(items: Sequence[FoldItem]) -> Run:
-    """Make a run of event batches that this store has appended."""
+    """Build a run from event batches in the leader's backlog."""
     batches: list[tuple[int, ...]] = []
     parts: list[Any] = []  # buffers of bytes
     start = 0
@@ -109,7 +109,7 @@ def of_items(items: Sequence[FoldItem]) -> Run:
 
 
 def _last_fields(record: RecordMeta | FoldItem) -> tuple[int, int, int, int]:
-    """Return the later fields of a place."""
+    """Return the fields of a `Batch` row that follow its positions."""
     return record.base_offset, record.append_ns, 0, 0
 
 

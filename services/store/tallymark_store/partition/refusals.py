@@ -5,8 +5,8 @@ other reader of the log judges the event again (`takes.logged_refusals`), so all
 refusals, and checkpoints keep them. Refusals are in no digest: a replica that began with a checkpoint of an
 earlier release knows fewer of them, and `since_ns` says so.
 
-The size is fixed: for the most recently refused accounts, the last few refusals of each feature, and a count
-for each of the last UTC days and caps. An account that is refused repeatedly drives no other account out.
+The size is bounded. For the most recently refused accounts and features, the state has the last few refusals,
+and a count for each recent UTC day and cap. Repeated refusals of one account evict no other account.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ class Refusal(NamedTuple):
     """A refused event."""
 
     account: int
-    feature_index: int  # of its feature
+    feature_index: int
     row: RefusalRow
 
 
 class RefusalCount(NamedTuple):
-    """How often an account was refused, and when last."""
+    """The number of an account's refusals, and the time of the last refusal."""
 
     count: int  # type: ignore[assignment]  # hides the method of tuples
     last_ns: int
@@ -45,18 +45,18 @@ class RefusalCount(NamedTuple):
 class _Refused(NamedTuple):
     """The refusals of an account and a feature."""
 
-    number: int
+    number: int  # the count of all refusals since `since_ns`
     since_ns: int
-    rows: bytes = b""  # the newest first
-    caps: tuple[str, ...] = ()  # by row
-    days: bytes = b""  # the row with the newest refusal first
-    day_caps: tuple[str, ...] = ()  # by day
-    values: tuple[str, ...] = ()  # by row
-    day_values: tuple[str, ...] = ()  # by day
+    rows: bytes = b""  # packed with `_ROW`, the newest first
+    caps: tuple[str, ...] = ()  # for each row, the code of the refusing cap, or ""
+    days: bytes = b""  # packed with `_DAY`, one per day and cap; the most recently used first
+    day_caps: tuple[str, ...] = ()  # the same for each entry of `days`
+    values: tuple[str, ...] = ()  # for each row, the value of the cap's first dimension
+    day_values: tuple[str, ...] = ()  # the same for each entry of `days`
 
 
 class _Record(NamedTuple):
-    """What a record that isn't folded yet changes."""
+    """The refusals and erasures of a record that isn't folded yet."""
 
     offset: int
     refused: Sequence[Refusal]
@@ -67,27 +67,27 @@ class Refusals:
     """The refusals of a partition, as of the folded offset.
 
     Attributes:
-        since_ns: accounts that aren't here have had no refusal after this instant; 0 for an empty log.
+        since_ns: an account without an entry has had no refusal after this instant; 0 for an empty log.
     """
 
     def __init__(self, since_ns: int = 0) -> None:
         self.since_ns = since_ns
-        # By account and feature; the longest unrefused first.
+        # By account and feature index, in the order of their last refusal.
         self._known: OrderedDict[tuple[int, int], _Refused] = OrderedDict()
         self._pending: deque[_Record] = deque()  # by offset
 
     # ------------------------------------------------------------ following the log
 
     def add(self, offset: int, refused: Sequence[Refusal]) -> None:
-        """Take the refusals of the record at an offset. They count once the record is folded."""
+        """Queue the refusals of the record at `offset`. They count once the record is folded."""
         self._pending.append(_Record(offset, refused, ()))
 
     def erase(self, offset: int, accounts: Collection[int]) -> None:
-        """Take the record at an offset, which erases some accounts."""
+        """Queue the erasure of accounts by the record at `offset`."""
         self._pending.append(_Record(offset, (), frozenset(accounts)))
 
     def advance(self, end_offset: int, append_ns: int) -> None:
-        """Count the records below an offset, which are folded. The last of them has `append_ns`."""
+        """Apply the queued records below `end_offset`, which are folded up to the time `append_ns`."""
         if not self.since_ns:
             self.since_ns = append_ns
         while self._pending and self._pending[0].offset < end_offset:
@@ -130,7 +130,7 @@ class Refusals:
         return RefusalsResult(feature, known.number, known.since_ns, last, days)
 
     def last_short_ns(self, account: int, feature_index: int) -> int:
-        """Return when an account was last refused by its balance, and not by a cap; 0 if that isn't known."""
+        """Return when an account was last refused by its balance rather than a cap; 0 if unknown."""
         known = self._known.get((account, feature_index))
         if known is None or "" not in known.caps:
             return 0
@@ -138,7 +138,7 @@ class Refusals:
         return time_ns
 
     def counts(self, feature_index: int, since_ns: int = 0) -> dict[int, RefusalCount]:
-        """Return by account the refusals of a feature; with `since_ns`, those from its UTC day on."""
+        """Count a feature's refusals by account; with `since_ns`, only from the start of that UTC day."""
         start_ns, found = since_ns - since_ns % DAY_NS, {}
         for (account, own_index), known in self._known.items():
             if own_index == feature_index and (last_ns := _ROW.unpack_from(known.rows)[0]) >= start_ns:
@@ -151,7 +151,7 @@ class Refusals:
     # ------------------------------------------------------------ checkpoints
 
     def encode(self, keeps: Callable[[int], bool] | None = None) -> bytes:
-        """Return the refusals of all accounts, or of some, for a checkpoint."""
+        """Encode the refusals for a checkpoint; with `keeps`, only of the accounts that it accepts."""
         items = [item for item in self._known.items() if keeps is None or keeps(item[0][0])]
         return msgspec.msgpack.encode((self.since_ns, items))
 
@@ -170,7 +170,7 @@ class Refusals:
 
 
 def _with_row(known: _Refused, row: RefusalRow) -> _Refused:
-    """Return an account's refusals with a newer one."""
+    """Return an account's refusals with one more refusal added."""
     time_ns, days, day_caps, day_values = row.time_ns, known.days, known.day_caps, known.day_values
     first_ns, count = time_ns, 0
     if row.cap in day_caps:

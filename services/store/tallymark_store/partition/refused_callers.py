@@ -1,4 +1,4 @@
-"""Tracks which callers of an event were given a refusal, to tell whether any caller was told that the event is stored.
+"""Tracks the withdrawn calls of each event, to decide when the event has to be voided.
 
 Several calls may use the same event id, for example when another process reruns a job. The event counts as
 long as one of these calls was told that it is stored. Calls that got no response are withdrawn individually,
@@ -24,12 +24,12 @@ class RefusedCallers:
         self._callers: dict[tuple[int, int], set[int]] = {}
 
     def covers(self, partition: Partition, event: int, caller: int) -> bool:
-        """Remember that a caller was told no; return whether every caller of the event was.
+        """Record that a caller was given a refusal. Return whether all callers of the event were.
 
         Args:
-            partition: of the event.
+            partition: the event's partition.
             event: the offset of the stored event.
-            caller: the offset of the refused caller's event: the same, or that of a repeat.
+            caller: the offset of the refused caller's own event: `event` itself, or a duplicate of it.
         """
         key = partition.partition, event
         refused = self._callers.pop(key, set())

@@ -15,10 +15,11 @@ from tallymark_store.wal import PartitionIndex
 
 
 class RememberedIds:
-    """The ids of a partition as of its log's end. A lookup raises IdFileError where a file of ids is damaged.
+    """A partition's event ids as of the log's end. A lookup raises IdFileError if a file is damaged.
 
     Attributes:
-        floor: the first offset whose ids are remembered without a repeat.
+        floor: the start of the dedup window. The id of an earlier event is remembered only if a repeat has
+            renewed it.
     """
 
     def __init__(self, partition: Partition, index: PartitionIndex) -> None:
@@ -27,11 +28,11 @@ class RememberedIds:
         self.floor = partition.judged.times.floor(index, partition.judged.last_append_ns)
 
     def offset_of(self, account: int, uid: int, event_id: bytes) -> int:
-        """Return the offset of the event with a canonical id; -1 where no event is remembered by the id."""
+        """Return the offset of the event with an encoded id, in the metric `uid`; -1 if it isn't remembered."""
         return int(self.offsets_of(account, [uid], [event_id])[0])
 
     def offsets_of(self, account: int, uids: Sequence[int], event_ids: Sequence[bytes]) -> Ints:
-        """Return `offset_of` for each of some metrics with each of some ids."""
+        """Return `offset_of` for every pair of a metric and an id, ordered by metric."""
         keys = np.empty((len(uids) * len(event_ids), 2), np.uint64)
         for key, (uid, event_id) in zip(keys, itertools.product(uids, event_ids), strict=True):
             core.blake2b_128(account, uid, event_id, len(event_id), key)

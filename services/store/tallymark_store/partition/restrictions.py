@@ -1,4 +1,4 @@
-"""Finds the events that a leader refuses while its store's memory is nearly full: those of new accounts, and with new values.
+"""Finds the events that a leader refuses while memory is nearly full: new accounts and new values.
 
 The store decides when a partition is restricted (`capacity.rules`). The verdicts are in the log like all
 others, so the replicas agree whatever their own memory is. Where the leader can't tell yet whether something
@@ -30,8 +30,8 @@ Mask = npt.NDArray[np.bool_]
 class Refused(enum.Flag):
     """The kinds of new things that a store refuses."""
 
-    ACCOUNTS_AND_VALUES = enum.auto()  # values of dimensions
-    COMBINATIONS = enum.auto()  # of several known values that aren't declared
+    ACCOUNTS_AND_VALUES = enum.auto()  # new accounts, and new values of dimensions
+    COMBINATIONS = enum.auto()  # new combinations of known, undeclared values of dimensions
     SET_VALUES = enum.auto()
 
 
@@ -43,40 +43,41 @@ class Restrictions:
     """The restrictions of one leadership.
 
     Args:
-        refused: what is refused.
+        refused: the kinds of new things that are refused.
         since: the log's end when the restrictions began.
     """
 
     def __init__(self, refused: Refused, since: int) -> None:
         self.refused = refused
         self._since = since
-        self._accounts: Accounts | None = None  # ascending; None until they are found
-        self._admitted: list[Accounts] = []  # while the accounts are looked for
-        self._changes = -1  # of the schemas from which the next fields are derived
-        # By slot, with a last entry for unknown metrics: whether the events may bring new accounts; the slot
-        # itself if they may bring new values, and the slot of a load's metric; else -1.
+        self._accounts: Accounts | None = None  # the known accounts, ascending; None until `use_accounts`
+        self._admitted: list[Accounts] = []  # the accounts that had events before `use_accounts`
+        self._changes = -1  # the `SchemaTable.changes` from which the next three arrays were computed
+        # These arrays are indexed by slot, and their last entry is for unknown metrics. `_has_accounts` says
+        # whether the metric's events can add accounts. `_value_slots` is the slot itself if they can add
+        # values. `_parents` is the slot of the metric to which a load belongs. -1 means none.
         self._has_accounts: Mask = np.zeros(1, np.bool_)
         self._value_slots: Ints = np.full(1, -1)
         self._parents: Ints = np.full(1, -1)
 
     @property
     def memory_bytes(self) -> int:
-        """The memory of the accounts."""
+        """The bytes of memory that the known accounts take."""
         return 0 if self._accounts is None else self._accounts.nbytes
 
     # ------------------------------------------------------------ accounts
 
     @property
     def knows_accounts(self) -> bool:
-        """Whether new accounts with numbers are refused yet."""
+        """Whether the known accounts are loaded. Until then no event is refused for its account."""
         return self._accounts is not None
 
     def use_accounts(self, accounts: Accounts) -> None:
-        """Take the accounts that the partition had when the restrictions began."""
+        """Set the accounts that the partition had when the restrictions began."""
         self._accounts, self._admitted = sorted_distinct(accounts, *self._admitted), []
 
     def admit(self, accounts: Accounts) -> None:
-        """Count accounts as known: something is stored for them."""
+        """Add accounts to the known accounts, because events are stored for them."""
         if self._accounts is None:
             self._admitted.append(sorted_distinct(accounts))
         elif (is_new := self._are_new(accounts)).any():
@@ -109,22 +110,22 @@ class Restrictions:
         derived: Sequence[tuple[int, str]],
         append_ns: int,
     ) -> Mask:
-        """Return which events of a checked payload are refused.
+        """Return a mask of the refused events of a validated payload.
 
         Args:
-            fold: has the known values.
-            schemas: the judge's.
-            payload: its bytes and columns.
-            slots: of its metrics.
-            derived: each place in its metric table whose events count again, with the derived metric's code.
-            append_ns: of the record.
+            fold: the partition's fold, which has the known values.
+            schemas: the judge's schemas.
+            payload: the payload's bytes and columns.
+            slots: the slots of its metrics.
+            derived: pairs of an index in its metric table and the code of a derived metric.
+            append_ns: the record's append time.
         """
         data, columns = payload
         self._read_schemas(schemas)
         refused = self._has_accounts[slots][metric_numbers(data, columns)]
         refused[refused] = self._refuse_accounts(account_numbers(data, columns)[refused])
         if fold.applied < self._since:
-            return refused  # the fold lacks values that are stored already
+            return refused  # the fold doesn't have all stored values yet, so none can be called new
 
         def new_in(looked_at: Ints) -> Mask:
             is_new = np.zeros(int(columns[C_EVENTS]), np.bool_)
@@ -134,7 +135,7 @@ class Restrictions:
             )  # fmt: skip
             return is_new
 
-        # A load numbers its values apart from its metric's, but only values that neither has are new.
+        # A load has its own table of values. A value is new only if neither the load nor its metric has it.
         value_slots, parents = self._value_slots[slots], self._parents[slots]
         parents[value_slots < 0] = -1
         is_new = new_in(np.where(value_slots < fold.schemas.count, value_slots, parents))

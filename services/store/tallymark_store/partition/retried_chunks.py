@@ -1,4 +1,4 @@
-"""Handles retried chunks that are, or may have been, in the log already: marks them, and rebuilds their original response.
+"""Rebuilds the original response for retried chunks that are, or may be, in the log already.
 
 Retried chunks stay in the record, marked as retries, so that the gateway's bytes are stored unchanged.
 """
@@ -41,7 +41,7 @@ def write_verdicts(verdicts: Bytes, chunk_verdicts: Bytes, starts: Ints, counts:
 
 
 def rely_on_earlier(judged: JudgedChunks) -> bool:
-    """Say whether the answer for some chunk relies on a chunk that was stored before."""
+    """Return whether the response for some chunk depends on a chunk that was stored earlier."""
     return bool(((judged.verdicts == REPEAT) | (judged.verdicts == REUSED)).any())
 
 
@@ -72,13 +72,15 @@ def answer(
     own: LoggedVerdicts,
     read_verdicts: Callable[[int], LoggedVerdicts],
 ) -> tuple[list[ChunkOutcome], int]:
-    """Return the outcome of each chunk, and the offset below which the repeats among them have to be committed.
+    """Return each chunk's outcome, and the offset below which the earlier chunks must be committed.
 
-    `firsts` are the offsets that the payload's chunks get if it is appended, and `own` its verdicts.
-    `stored_counts` differ from `counts` for chunks that other partitions share (`inherited_chunks`).
+    `firsts` are the offsets that the payload's chunks get if it is appended, and `own` are its verdicts.
+    `stored_counts` is the result of `recognise_inherited`. `kept` has the verdicts of records that the log
+    has dropped.
     """
     base = own.base_offset
-    # A new chunk's own offset differs from the windows' count, which leaves out events that are not new.
+    # The windows count offsets without the retried chunks, so their offsets of new chunks are mapped to the
+    # real offsets.
     own_firsts = {
         int(judged.first_offsets[c]): int(firsts[c]) for c in np.flatnonzero(judged.verdicts == NEW).tolist()
     }
@@ -87,7 +89,8 @@ def answer(
     for c, verdict in enumerate(judged.verdicts.tolist()):
         first, count, record = int(firsts[c]), int(stored_counts[c]), int(judged.record_offsets[c])
         if verdict == REUSED:
-            # Rests on the chunk that is there under this sequence: of its record one offset stands for all.
+            # The error is final once the chunk with this sequence is committed. Records are committed whole,
+            # so that chunk's first offset is enough.
             commit_offset = max(commit_offset, min(int(judged.first_offsets[c]) + 1, base))
             outcomes.append(ChunkOutcome(-1, [], _REUSED_ERROR))
             continue
@@ -102,7 +105,7 @@ def answer(
         if first >= base:
             found: LoggedVerdicts | None = own
         elif record < index.log_start:
-            found = kept.find(record)  # the log has dropped it, or never held it
+            found = kept.find(record)  # the log has dropped the record, or began after it
         else:
             found = read_verdicts(record)
         if found is None:

@@ -58,11 +58,11 @@ _TAKE_ID: Final = encode_event_id(TAKE_ID_PREFIX)
 
 
 class NewUsage(NamedTuple):
-    """Events of a chunk that are new usage, and a payload that stores them."""
+    """The events of one chunk that are new usage, and a new payload that stores them."""
 
-    chunk: int  # the number of their chunk in the payload in which they came
-    positions: list[int]  # of the events in that chunk, ascending
-    rows: list[int]  # of the events in the payload in which they came
+    chunk: int  # the index of the chunk in the original payload
+    positions: list[int]  # the events' indexes in that chunk, ascending
+    rows: list[int]  # the events' indexes in the original payload
     payload: Bytes
 
 
@@ -76,13 +76,7 @@ def new_usage(
 ) -> list[NewUsage]:
     """Return the events of a judged payload that repeat the id of a voided event, and are new usage.
 
-    Args:
-        partition: led by this store.
-        index: of the partition's records.
-        payload: that was judged.
-        columns: where the payload's columns lie.
-        slots: of the payload's metrics.
-        outcomes: of the payload's chunks.
+    `outcomes` are those of the payload's chunks. The other arguments are those of `judge.prepare`.
     """
     schemas = partition.judged.schemas
     voids_uids = np.array([_voids_uid(schemas, slot) for slot in slots.tolist()], np.uint64)
@@ -135,7 +129,7 @@ def new_usage(
 def _stored_offsets(
     partition: Partition, ids: RememberedIds, payload: Bytes, columns: Ints, slots: Ints
 ) -> Ints:
-    """Return for each event of a payload the offset of the stored event with its id; -1 where there is none."""
+    """Return for each event of a payload the offset of the stored event with its id, or -1."""
     verdicts = np.zeros(len(metric_numbers(payload, columns)), np.uint8)
     verdicts[slots[metric_numbers(payload, columns)] < 0] = Reason.UNKNOWN_METRIC
     keys = ids_of(payload, columns, slots, partition.judged.schemas.arrays, verdicts)
@@ -143,9 +137,10 @@ def _stored_offsets(
 
 
 def _own_repeats(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
-    """Find this partition's events among the exceptions of a shared chunk, by the stored events that both repeat.
+    """Match the exceptions of a chunk from before a move to this partition's events, by their originals.
 
-    Return the numbers of these exceptions, and the places of their events among the partition's own.
+    The exceptions cover the events of all successor partitions. Returns the indexes of the matching
+    exceptions, and the indexes of their events among this partition's events of the chunk.
     """
     positions: defaultdict[int, list[int]] = defaultdict(list)
     for position in reversed(np.flatnonzero(stored >= 0).tolist()):
@@ -160,7 +155,7 @@ def _own_repeats(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
 
 
 def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
-    """Return the answer to a payload, with the outcome of the new usage among its events."""
+    """Return a payload's response, with the verdicts of its new usage replaced by those in `stored`."""
     assert answer.chunks is not None, "a payload with repeats has an outcome for each chunk"
     before = answer.chunks[usage.chunk]
     after = ChunkOutcome(stored.base_offset) if stored.chunks is None else stored.chunks[0]
@@ -182,7 +177,7 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
 
 
 class _Voided:
-    """Finds the voids of a partition among the ids that it remembers."""
+    """Finds out whether events are voided, by looking up the event ids that their voids would have."""
 
     def __init__(self, partition: Partition, ids: RememberedIds) -> None:
         self._number = partition.partition
@@ -190,7 +185,7 @@ class _Voided:
         self._ids = ids
 
     def before(self, accounts: Words, uids: Words, offsets: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
-        """Return whether each event was voided below the end that belongs to it; `uids` are those of voided events."""
+        """Return whether each event was voided before its offset in `ends`. `uids` are the void metrics'."""
         origins, copies = self._rules.origins(self._number, offsets), np.empty(len(offsets), np.int64)
         for origin in sorted_distinct(origins).tolist():
             chosen = np.flatnonzero(origins == origin)
@@ -201,15 +196,15 @@ class _Voided:
         return found
 
     def has_no_amendment(self, account: int, uid: int, voids_uid: int, offset: int, end: int) -> bool:
-        """Return whether no amended event stood in place of a voided one at an end.
+        """Return whether a voided event had no amendment in force at `end`, following repeated amendments.
 
         Args:
-            account: of the events.
-            uid: of their metric.
-            voids_uid: of the metric's voided events.
-            offset: of the voided event.
-            end: the offset of the event that came with the id. What was voided later changes nothing for a
-                repeated chunk.
+            account: the events' account.
+            uid: the uid of their metric.
+            voids_uid: the uid of the internal metric that holds the metric's voids.
+            offset: the offset of the voided event.
+            end: the offset of the event that reuses the id. Later voids are ignored, so that a retried chunk
+                gets the same result.
         """
         while True:
             event_id = id_of_amended(self._rules.origin(self._number, offset), offset)
@@ -223,7 +218,7 @@ class _Voided:
 
 
 def _voids_uid(schemas: SchemaTable, slot: int) -> int:
-    """Return the uid of a metric's voided events; 0 where the partition has none."""
+    """Return the uid of the internal metric that holds a metric's voids; 0 if the partition has none."""
     parts = schemas.parts_of(slot) if slot >= 0 else ()
     return next((int(schemas.uids[one.slot]) for one in parts if one.part.subtracts), 0)
 
@@ -231,18 +226,18 @@ def _voids_uid(schemas: SchemaTable, slot: int) -> int:
 def _usage_of(
     chunk: Words, number: int, events: list[Event], kept: list[tuple[int, int]], *, is_shared: bool
 ) -> list[NewUsage]:
-    """Return payloads with events of a chunk.
+    """Build the payloads that store a chunk's new usage.
 
-    Their identity follows from that of the chunk in which the events came, so a repeated chunk makes the same
-    payloads again.
+    Their producer id is a hash of the original chunk's producer id and sequence, so a retried chunk gives the
+    same payloads, and they are stored once.
 
     Args:
-        chunk: its entry in the chunk table.
-        number: of the chunk.
-        events: to store.
-        kept: by event, its place in the chunk and its row in the payload.
-        is_shared: whether the chunk's first payloads had events of other partitions, too. Then the identity
-            is another one, and the events' ids keep them from counting twice.
+        chunk: the original chunk's entry in the chunk table.
+        number: the index of that chunk.
+        events: the events to store.
+        kept: for each event, its index in the chunk and its index in the payload.
+        is_shared: whether the chunk was first stored before a move, with events of other partitions. The
+            producer id then differs, and the event ids prevent double counting.
     """
     key = np.empty(2, np.uint64)
     producer, sequence, first_sent_ns = int(chunk[0]), int(chunk[1]), int(chunk.view(np.int64)[2])

@@ -37,17 +37,18 @@ def moved(
     sealing_ns: int,
     are_duplicates: Callable[[Bytes, Ints, Mask], Mask],
 ) -> BuiltPayload | None:
-    """Return a checked payload with its late changes at the first open instant; None where it has no such change.
+    """Move the changes in sealed periods to the first open instant. Return None if there are none.
 
     Args:
-        schemas: of the partition.
-        billings: of its accounts.
+        schemas: the partition's schemas.
+        billings: the billing days of its accounts.
         payload: the gateway's bytes.
         columns: where the payload's columns lie.
-        slots: of the payload's metrics.
-        append_ns: of the record.
-        sealing_ns: the time by which periods are sealed.
-        are_duplicates: says which of some events of a payload equal stored events with their ids.
+        slots: the slots of the payload's metrics.
+        append_ns: the record's append time.
+        sealing_ns: the time that decides which periods are sealed.
+        are_duplicates: is given a payload, its columns and a mask of events, and returns which of these
+            events are duplicates.
     """
     carrying = schemas.sealed_carrying_slots
     if carrying.isdisjoint(slots.tolist()):
@@ -61,7 +62,8 @@ def moved(
     is_late = (sealed != 0) & np.isin(slots, list(carrying))[metrics]
     if not is_late.any():
         return None
-    # By event: the first open instant, and the instant that was open before it.
+    # For each event: the first open instant, and the start of the period before it, to which an earlier
+    # attempt may have been moved.
     instants, late = np.zeros((len(metrics), 2), np.int64), np.flatnonzero(is_late)
     accounts = account_numbers(payload, columns)[late] if billings.count else np.zeros(len(late), np.uint64)
     keys, key_of_event = np.unique(

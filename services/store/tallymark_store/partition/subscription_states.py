@@ -51,7 +51,7 @@ def default_subscription(partition: Partition, account: int, now_ns: int) -> lis
 def subscription_in(
     partition: Partition, account: int, timeline: Timeline, now_ns: int
 ) -> SubscriptionInfo | None:
-    """Return the current subscription of a timeline; else the next one, or else the last one."""
+    """Return a timeline's current subscription, or else its next, or else its last."""
     coming = phases_from(timeline, now_ns)
     outer = next((one for one in (*coming, *reversed(timeline)) if one.subscriptions()), None)
     if outer is None:
@@ -101,5 +101,5 @@ def _state_of(phase: Phase, later: Timeline, now_ns: int) -> SubscriptionState:
 
 
 def _shown_of(phase: Phase) -> tuple[object, ...]:
-    """Return what a caller sees of a phase, which isn't the paid subscription beneath a trial."""
+    """Return the fields of a phase that callers see, without the paid subscription that a trial suspends."""
     return phase.is_pause, settings_of(replace((phase.subscriptions() or [NO_PLAN])[0], suspended=None))

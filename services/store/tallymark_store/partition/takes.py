@@ -1,8 +1,8 @@
-"""Judges the events that depend on the ledger: grants, and takes, which are stored only if the account has enough left.
+"""Judges the events whose verdict depends on the ledger: grants, takes and reservations.
 
 Takes are judged sequentially, each seeing the effect of earlier takes, so that no two takes spend the same
 balance. An event either takes its cost from a feature or reserves an amount of the feature. Under a soft
-limit, the available amount extends beyond the grants, as overage. A take also needs room in each of its
+limit, the available amount extends beyond the grants, as overage. A take must also fit into each of its
 account's caps.
 """
 
@@ -43,7 +43,8 @@ from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusal
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
-# By `FeatureBalance.draws_on`, the reaches of the events that compete with an event.
+# An event's reach (`FeatureBalance.draws_on`) is present grants, ended ones, or both. For each reach, these
+# are the reaches of the events that compete for the same amounts.
 _COMPETING_REACHES: Final = {
     PRESENT: (PRESENT, PRESENT | PAST),
     PAST: (PAST, PRESENT | PAST),
@@ -51,8 +52,8 @@ _COMPETING_REACHES: Final = {
 }
 
 
-# An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, the
-# overage, and a cap that refuses.
+# What an account has after an event: the amount that is left, when it resets, the overage, and the cap that
+# refuses the event.
 Remaining = tuple[int, int, int, CapRefusal | None]
 _NOTHING_REMAINS: Final = (0, TIME_END_NS, 0, None)
 _REPEAT: Final = int(Reason.REPEAT)
@@ -62,7 +63,7 @@ _LIMIT_REACHED: Final = int(Reason.LIMIT_REACHED)
 def takes_answer(
     chunks: list[ChunkOutcome] | None, base_offset: int, remaining_after: list[Remaining]
 ) -> Appended:
-    """Return the answer to a payload, with what each of its events leaves; no rooms: its events don't take."""
+    """Return a payload's response. `remaining_after` has an entry per event of takes, and else none."""
     overs = {event: over for event, (_, _, over, _) in enumerate(remaining_after) if over}
     caps = {event: cap for event, (_, _, _, cap) in enumerate(remaining_after) if cap is not None}
     return Appended(chunks, base_offset, [remaining[:2] for remaining in remaining_after], overs, caps)
@@ -81,7 +82,7 @@ def judge_grants(
     verdicts: Bytes,
     earliest_ns: int,
 ) -> None:
-    """Refuse the accepted events of a payload that are no grants, that an account has already, or that start before `earliest_ns`."""
+    """Refuse a payload's grants that are invalid, that exist already, or that start before `earliest_ns`."""
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new(data, columns, found, verdicts)
     for number, (feature_index, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
@@ -103,7 +104,7 @@ def judge_grants(
 
 
 def raw_events_ns(ledger: Ledger, schemas: SchemaTable, feature_index: int, now_ns: int) -> int:
-    """Return the instant from which on the metrics of a feature keep all raw events."""
+    """Return the instant since which all metrics of a feature still have their raw events."""
     slots = [slot for slot in map(schemas.slot_of_uid, ledger.features[feature_index].metrics) if slot >= 0]
     days = [schemas.record(slot).schema.retain_raw_days for slot in slots]
     return max((now_ns - count * DAY_NS for count in days if count is not None), default=0)
@@ -131,13 +132,13 @@ def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int) 
     return _ACCEPTED
 
 
-# ---------------------------------------------------------------- events that take
+# ---------------------------------------------------------------- takes
 
 
 def stale_chains(
     ledger: Ledger, schemas: SchemaTable, data: Bytes, columns: Ints, slots: Ints
 ) -> list[tuple[int, int]]:
-    """Return those of `chains_of` whose recounts are due: no take is decided from their balances."""
+    """Return the `chains_of` a payload that need a recount before its takes can be judged."""
     if not ledger.features or not ledger.tables.counters.item(LedgerCounters.HAS_STALE):
         return []
     ledger.sync_metrics(schemas)
@@ -151,7 +152,7 @@ def stale_chains(
 def chains_of(
     ledger: Ledger, schemas: SchemaTable, data: Bytes, columns: Ints, slots: Ints
 ) -> list[tuple[int, int]]:
-    """Return the accounts of a payload of takes, each with the place of a feature that it takes from."""
+    """Return the distinct pairs of an account and a feature index on which a payload's takes draw."""
     ledger.sync_metrics(schemas)
     feature_indexes = _features_of(ledger, slots)
     accounts, metrics, _, _ = taking_columns(data, columns)
@@ -160,7 +161,7 @@ def chains_of(
 
 
 def _features_of(ledger: Ledger, slots: Ints) -> list[int]:
-    """Return for each metric the feature that its events take from or reserve; -1 for none."""
+    """Return for each metric the index of the feature that its events take or reserve; -1 for none."""
     return [
         ledger.feature_of_grants(slot) if (drawing := ledger.drawing(slot)) is None else drawing.feature_index
         for slot in slots.tolist()
@@ -170,12 +171,15 @@ def _features_of(ledger: Ledger, slots: Ints) -> list[int]:
 def judge_single_take(
     ledger: Ledger, data: Bytes, columns: Ints, schemas: SchemaTable, slots: Ints, append_ns: int
 ) -> Remaining | None:
-    """Return what the only event of a payload leaves, as `judge_takes` does; None where that has to judge the event."""
+    """Judge a payload's only take, as a shortcut for `judge_takes`. Return what is left if the take fits.
+
+    None means that `judge_takes` has to decide. Nothing is changed.
+    """
     if ledger.lacks_feature(schemas, slots) or columns[C_TIME_ENCODING] != ABSENT:
         return None
     drawing = ledger.drawing(int(slots[0]))
     if drawing is None:
-        return None  # the event reserves something
+        return None  # the event is no take, but may be a reservation
     event = read_event(data, columns, 0)
     cost = _cost(drawing, data, columns, 0, event.value)
     balance = ledger.balance(event.account, drawing.feature_index, append_ns, append_ns)
@@ -199,17 +203,17 @@ def judge_single_take(
 
 
 class _CapJudge:
-    """Judges the events of one payload by their caps.
+    """Checks the events of one payload against their caps.
 
-    Accepted events and reservations count until `Caps.end_judging`.
+    Accepted events and open reservations count towards the caps provisionally, until `Caps.end_judging`.
     """
 
     def __init__(self, ledger: Ledger, caps: Caps, data: Bytes, columns: Ints, append_ns: int) -> None:
         self._ledger, self._caps, self._append_ns = ledger, caps, append_ns
         self._data, self._columns = data, columns
         self._numbers: list[int] = property_numbers(data, columns).tolist()
-        self._held: set[tuple[int, int]] = set()  # the accounts and features whose reservations count
-        self._properties = b""  # of the event that was judged last
+        self._held: set[tuple[int, int]] = set()  # (account, feature index) whose reservations are counted
+        self._properties = b""  # the properties of the last event that was checked
 
     def refusal(
         self,
@@ -224,7 +228,11 @@ class _CapJudge:
         is_reservation: bool,
         counts: bool,
     ) -> CapRefusal | None:
-        """Return why a cap refuses an event, after earlier events have taken some amount; else count the event, if it `counts`."""
+        """Return the refusal of a cap that an event exceeds, or None.
+
+        `taken` is the amount that earlier events of the payload have used or reserved. With `counts`, an
+        event that fits is added to the caps' counts.
+        """
         if balance.reserved and (account, feature_index) not in self._held:
             self._held.add((account, feature_index))
             self._ledger.count_reservations(account, feature_index, self._append_ns)
@@ -245,7 +253,7 @@ class _CapJudge:
         )
 
     def cause(self, cap: CapRefusal) -> tuple[str, int | None, str]:
-        """Return the last fields of a `RefusalRow`, for the event that was judged last."""
+        """Return the cap's code, its amount left and the dimension value, for the last checked event."""
         value = parse_properties(self._properties).get(cap.dimensions[0], "") if cap.dimensions else ""
         return cap.code, cap.left, value[: limits.REFUSAL_VALUE_CHARACTERS_MAX]
 
@@ -261,19 +269,19 @@ def judge_takes(
     keys: list[tuple[int, int]],
     refused: list[Refusal],
 ) -> list[Remaining]:
-    """Refuse the accepted events of a payload for which too little is left, and return what each event leaves.
+    """Refuse the takes for which too little is left. Return what the account has left after each event.
 
     Args:
-        ledger: as of the log's end.
+        ledger: the ledger as of the log's end.
         data: the payload.
         columns: where its columns lie.
-        schemas: of the partition.
-        slots: of the payload's metrics.
-        append_ns: of its record.
-        verdicts: of its events.
-        keys: of the events' ids; (0, 0) for none. A repeat of an accepted one takes nothing: the judge finds
-            it later.
-        refused: gets the events for which too little is left.
+        schemas: the partition's schemas.
+        slots: the slots of the payload's metrics.
+        append_ns: the record's append time.
+        verdicts: the events' verdicts so far. Refusals are written here.
+        keys: the hash of each event's id, or (0, 0). A repeat of an id that this payload has accepted takes
+            nothing; the judge gives it its verdict later.
+        refused: the list to which the refused events are appended.
     """
     try:
         return _judge_takes(ledger, data, columns, schemas, slots, append_ns, verdicts, keys, refused)
@@ -285,9 +293,9 @@ def judge_takes(
 def logged_refusals(
     ledger: Ledger, data: Bytes, columns: Ints, schemas: SchemaTable, append_ns: int, verdicts: Bytes
 ) -> list[Refusal]:
-    """Return the events of a logged record for which too little was left, with what its leader has found.
+    """Recompute why the takes of a logged record were refused, with the same result as its leader.
 
-    `ledger` is as before the record. Only the events of refused accounts are judged again.
+    `ledger` must be in its state before the record. Only the events of refused accounts are judged again.
     """
     if _LIMIT_REACHED not in verdicts.tobytes():
         return []
@@ -299,7 +307,7 @@ def logged_refusals(
         np.where(is_refused, np.uint8(_ACCEPTED), verdicts),
     )
     refused: list[Refusal] = []
-    try:  # the log's verdicts have settled the repeats of ids, so no keys are needed
+    try:  # repeated ids already have their verdicts, so no keys are needed
         keys = [(0, 0)] * len(verdicts)
         _judge_takes(ledger, data, columns, schemas, slots, append_ns, again, keys, refused, only)
     finally:
@@ -321,7 +329,8 @@ def _judge_takes(
     only: Container[int] | None = None,
 ) -> list[Remaining]:
     remaining_after: list[Remaining] = []
-    # By account, feature and reach, what the rivals in this payload have used, and what they have reserved.
+    # By account, feature index and reach: the amounts that competing events of this payload have used and
+    # reserved.
     taken: dict[tuple[int, int, int], tuple[int, int]] = {}
     known: set[tuple[int, int]] = set()
     if not ledger.sync_metrics(schemas):
@@ -369,7 +378,7 @@ def _judge_takes(
             if (account, feature_index) not in renewals:
                 renewals[account, feature_index] = ledger.renewal(account, feature_index, append_ns)
             balance = balance._replace(resets_ns=min(balance.resets_ns, renewals[account, feature_index]))
-        # The answer to a repeated chunk names the cap too, in case that its event was refused.
+        # The response to a retried chunk names the cap too, in case its first attempt was refused.
         if by_caps is not None and feature_index in capped and cost > 0 and (is_new or verdict == _REPEAT):
             cap = by_caps.refusal(
                 event,
@@ -408,7 +417,7 @@ def _judge_takes(
 
 
 def _fits(balance: FeatureBalance, taken: int, cost: int) -> bool:
-    """Say whether an account may take a cost, after earlier events of the payload have taken some amount."""
+    """Return whether a cost fits a balance of which earlier events of the payload have `taken` a part."""
     left, _, over, overage_max, held, _, _ = balance
     if cost <= left - held - taken:
         return True
@@ -420,12 +429,12 @@ def _fits(balance: FeatureBalance, taken: int, cost: int) -> bool:
 
 
 def _overage_of(balance: FeatureBalance, taken: int, cost: int) -> int:
-    """Return the overage that a cost adds, together with that of reservations and of earlier events of the payload."""
+    """Return the overage of a cost, plus that of reservations and of the payload's earlier events."""
     return 0 if balance.left == UNLIMITED else max(balance.held + taken + cost - max(balance.left, 0), 0)
 
 
 def _remaining_after(balance: FeatureBalance, used: int, reserved: int) -> Remaining:
-    """Return what an account has left once events of a payload have used and reserved some amounts."""
+    """Return what is left of a balance after a payload's events have `used` and `reserved` amounts."""
     left, resets_ns, over, _, held, _, _ = balance
     if left == UNLIMITED:
         return left, resets_ns, over, None
@@ -435,7 +444,7 @@ def _remaining_after(balance: FeatureBalance, used: int, reserved: int) -> Remai
 
 
 def _cost(drawing: MetricDraw, data: Bytes, columns: Ints, event: int, value: int) -> int:
-    """Return the cost of a payload's event; below 0 for a negative value, also where the event's rate is 0."""
+    """Return the cost of a payload's event. It is negative for a negative value, even at a rate of 0."""
     if value < 0 and not drawing.counts:
         return -1
     has_rates = drawing.draw.by is not None
@@ -446,10 +455,14 @@ def _cost(drawing: MetricDraw, data: Bytes, columns: Ints, event: int, value: in
 def _reserved(
     ledger: Ledger, event: SingleEvent, feature_index: int, append_ns: int, verdict: int
 ) -> tuple[int, int]:
-    """Return what an event reserves, and until when: 0 where a reservation with its id has ended; -1 for no reservation."""
+    """Return the amount that an event reserves, and when the reservation expires.
+
+    The amount is -1 if the event is no valid reservation. For an event that isn't accepted, the time is that
+    of the existing reservation with its id, or 0 if there is none.
+    """
     hold = hold_of(parse_properties(event.properties))
     if hold is None or not event.id:
-        return -1, 0  # which no event can take
+        return -1, 0  # a negative cost is refused as out of range
     if verdict == _ACCEPTED:
         return hold.amount, append_ns + hold.for_ns
     key = key_of(event.account, ledger.features[feature_index].uid, event.id).tobytes()

@@ -4,12 +4,12 @@ A copy of the state, a digest or a ranking of all accounts must reflect one offs
 stall the event loop. Copying all totals first would stall it too. A thread therefore does the work while the
 partition's fold pauses. Appends, the log and the judge continue; reads wait.
 
-Only one function at a time holds a partition's totals, and it first folds the committed records, so the fold
-makes progress however many functions run in a row. A read that waits for one function doesn't also wait for
-the next.
+Only one function at a time holds the lock, and it first folds the committed records, so the fold makes
+progress however many functions run in a row. A read that waits for one function doesn't also wait for the
+next.
 
-The fold's own scan for an erasure is the exception. The function whose turn it is may be waiting for that
-record, so the scan takes no turn, and may run beside the function.
+The fold's own scan for an erasure is the exception. The function that holds the lock may be waiting for the
+erasure's record to be folded, so the scan skips `exclusive`, and may run beside the function.
 
 The threads are dedicated to this work, and no more functions run than there are threads, so a function never
 holds totals while it waits for a thread.
@@ -27,28 +27,29 @@ from tallymark_store.fold import Fold
 
 T = TypeVar("T")
 
-LOCKED_PARTITIONS_MAX: Final = 2  # of all partitions at once: each keeps a processor busy
+# the most partitions whose totals are read at once; each occupies a processor
+LOCKED_PARTITIONS_MAX: Final = 2
 
 
 class TotalsLock:
-    """The right to hold a partition's totals, for one function after the other."""
+    """Lets one function at a time read a partition's totals in a thread, while the fold pauses."""
 
     def __init__(self, fold: Callable[[], Fold]) -> None:
         self._fold = fold  # a function, because a partition's fold can be replaced
         self._lock = asyncio.Lock()
-        self._released = asyncio.Event()  # of the present hold
+        self._released = asyncio.Event()  # is set when the last reading thread has finished
         self._readers = 0  # threads that read the totals now
 
     @contextlib.asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
-        """Keep other functions from holding the totals in the block. The fold goes on until `run`."""
+        """Exclude other functions during the block. The fold continues until `run` is called."""
         async with self._lock:
             yield
 
     async def run(self, running: Awaitable[T]) -> T:
-        """Hold the totals until `running` has ended, also where the caller is cancelled.
+        """Pause the fold until `running` has ended, even if the caller is cancelled.
 
-        All but the fold call it inside `taken`.
+        Every caller except the fold itself calls this inside `exclusive`.
         """
         self._readers += 1
         self._fold().state.held = True
@@ -59,9 +60,9 @@ class TotalsLock:
             self._readers -= 1
             if not self._readers:
                 self._fold().state.held = False
-                self._released.set()  # reads that wait come before the next function
+                self._released.set()  # waiting reads resume before the next function starts
 
     async def wait(self) -> None:
-        """Wait until nobody holds the totals; nobody will for the rest of this turn of the loop."""
+        """Wait until no thread reads the totals. That stays true until the caller's next `await`."""
         while self._fold().state.held:
             await self._released.wait()

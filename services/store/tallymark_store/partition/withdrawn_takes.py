@@ -29,9 +29,9 @@ REASON: Final = "the caller was told no, as no answer had come in time"
 def with_derived_events(
     data: Bytes, columns: Ints, verdicts: Bytes | None, event: int, counting: Callable[[str], list[str]]
 ) -> list[int]:
-    """Return the places in a record of an accepted event, and of the same event for the metrics that count it as well.
+    """Return the index of an accepted event in its record, and the indexes of its derived events.
 
-    `counting` returns these metrics by the code of the event's own.
+    `counting` returns the codes of the metrics that are derived from a metric.
     """
     chunks = chunk_words(data, columns)
     counts = counts_of(chunks)
@@ -42,7 +42,7 @@ def with_derived_events(
     same = metrics[:first_added] == metrics[event]
     if verdicts is not None:
         same &= verdicts[:first_added] == 0
-    # The events of a second metric have the order of their originals.
+    # A derived metric's events are in the same order as their source events.
     rank = int(np.count_nonzero(same[:event]))
     derived_codes = counting(codes[int(metrics[event])])
     added = metrics[first_added:]
@@ -55,7 +55,10 @@ def with_derived_events(
 
 
 def undeclared_in(schemas: SchemaTable, slot: int, properties: Mapping[str, str], offset: int) -> list[str]:
-    """Return the dimensions whose value in an event was declared after the event came, so that it counts as another value."""
+    """Return the dimensions whose value in an event was declared only after the event's `offset`.
+
+    The event was counted as having an undeclared value in these dimensions.
+    """
     return [
         dimension.key
         for dimension, declared in zip(
@@ -73,7 +76,7 @@ def copy_of(
     schemas: SchemaTable,
     code_of: Callable[[str], str],
 ) -> Event:
-    """Return the copy that voids an event of a record; `code_of` returns the code of a metric's voided events."""
+    """Return the copy that voids an event of a record. `code_of` maps a metric to its void metric."""
     code = metric_codes(data, columns)[int(metric_numbers(data, columns)[event])]
     stored, time_ns = read_event(data, columns, event), read_time(data, columns, event)
     offset, slot = meta.base_offset + event, schemas.slot_of(code)

@@ -183,7 +183,7 @@ async def test_a_copy_that_is_far_behind_keeps_no_thread_busy(cluster: Cluster) 
     try:
         entering = asyncio.ensure_future(enter(folding.held(partition, fold_s=None)))
         await begun.wait()
-        assert folding._slots._value == LOCKED_PARTITIONS_MAX
+        assert folding._free_threads._value == LOCKED_PARTITIONS_MAX
         # A ranking with little time goes on with the records folded so far.
         assert await folding._fold_first(partition, 0.001) is None
     finally:
@@ -205,14 +205,14 @@ async def test_a_hold_waits_for_a_thread_without_holding(cluster: Cluster) -> No
     await cluster.append("a", sums(1), (1, 0))
     folding = node.store.folding
     for _ in range(LOCKED_PARTITIONS_MAX):
-        await folding._slots.acquire()
+        await folding._free_threads.acquire()
     asked = asyncio.ensure_future(node.call(ranking(cluster)))
     for _ in range(20):
         await asyncio.sleep(0)
     assert not node.store.partitions[0].fold.state.held
     await cluster.append("a", sums(1), (1, 1))
     assert await cluster.count("a", 7) == 2
-    folding._slots.release()
+    folding._free_threads.release()
     answer = await asked
     assert isinstance(answer, TotalsResult)
     assert answer.rows[0].stats.count == 2

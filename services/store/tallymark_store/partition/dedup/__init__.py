@@ -1,4 +1,4 @@
-"""Deduplication state: the event ids (`id_index`) and the chunks (`producer_windows`) that a partition has stored.
+"""Deduplication state: a partition's stored event ids (`id_index`) and chunks (`producer_windows`).
 
 Both are replicated state, rebuilt from the checkpoint and the log. Their verdicts depend only on offsets and
 append times.

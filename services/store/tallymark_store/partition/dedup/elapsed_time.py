@@ -1,4 +1,4 @@
-"""A lower bound on the time elapsed since a record was appended, which holds even if a clock stamped the log far in the future.
+"""A lower bound on the real time since a record was appended, even if log time has jumped ahead.
 
 Log time jumps when a store starts with a clock that is ahead, and the log of an idle partition looks the
 same. Each step in log time between two records therefore counts as at most `STEP_NS_MAX`. With this measure,
@@ -14,13 +14,13 @@ STEP_NS_MAX = 10 * 10**9
 
 
 class ElapsedTime:
-    """The time that has surely passed, by the append times of a partition's records."""
+    """A lower bound on elapsed time, computed from the append times of a partition's records."""
 
     def __init__(self) -> None:
         self.total_ns = 0  # since the first record
         self._last_ns = 0  # append time of the last record
-        # (append time, total until then) of the first record, and of each record behind a larger step;
-        # ascending in both.
+        # (append time, `total_ns` at that time) of the first record, and of each record after a step above
+        # STEP_NS_MAX. Both values ascend.
         self._jumps: deque[tuple[int, int]] = deque()
 
     def note(self, append_ns: int) -> None:
@@ -36,9 +36,9 @@ class ElapsedTime:
         self._last_ns = append_ns
 
     def before(self, span_ns: int) -> int:
-        """Return the latest log time that surely lies `span_ns` or more back, or 0.
+        """Return the latest log time that is certainly at least `span_ns` old, or 0.
 
-        Later calls must not ask for less.
+        Older history is dropped, so later calls must not ask about an earlier point in time.
         """
         then = self.total_ns - span_ns
         while len(self._jumps) > 1 and self._jumps[1][1] <= then:

@@ -1,4 +1,4 @@
-"""The file format for remembered event ids: written once, sorted by key, memory-mapped, and looked up in batches.
+"""The file format for remembered event ids: immutable, sorted by key, and memory-mapped.
 
 Little-endian, in pages of 4 KiB::
 
@@ -47,7 +47,7 @@ ENTRY_DTYPE = np.dtype([("lo", "<u8"), ("hi", "<u8"), ("fingerprint", "<u8"), ("
 PAGE_BYTES = 4_096
 ENTRY_WORDS = 4
 BLOCK_ENTRIES = 128
-LINE_WORDS = 8  # of a filter
+LINE_WORDS = 8  # the words in one cache line of the Bloom filter
 BITS_PER_ID = 16
 MERGE_BLOCKS = 4_096  # blocks of entries that a step of a merge reads
 _ENTRY_BYTES = ENTRY_DTYPE.itemsize
@@ -55,7 +55,7 @@ _MAGIC = b"TMKIDS01"
 _HEAD = struct.Struct("<8sqqQQI")
 _CRC = struct.Struct("<I")
 _COUNT_MAX = 1 << 40
-_DIGEST_BLOCKS = 512  # blocks of entries that are searched together for renewals
+_DIGEST_BLOCKS = 512  # blocks of entries that a digest checks for renewals in one step
 
 U64 = npt.NDArray[np.uint64]
 U32 = npt.NDArray[np.uint32]
@@ -73,9 +73,9 @@ class IdFile:
     """An open id file. `open_id_file` makes one.
 
     Attributes:
-        start: of the offsets that it covers, [start, end).
-        end: exclusive.
-        count: entries in it.
+        start: the first offset that the file covers.
+        end: the end of the offsets that it covers, exclusive.
+        count: the number of entries.
     """
 
     def __init__(
@@ -117,13 +117,13 @@ class IdFile:
 
     @property
     def fences(self) -> U64:
-        """The first key lo of each block."""
+        """The low half of the first key of each block."""
         return self._fences
 
     def list_pages(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64, pages: Pages) -> bool:
-        """Add the blocks that `judge` would read to `pages`, without reading the file.
+        """Add the blocks that `judge` would read to `pages`, without reading them.
 
-        Return whether there are any.
+        Return whether any exist.
         """
         blocks = self._blocks_of(keys_lo, keys_hi, wants, chosen)
         if len(blocks):
@@ -131,7 +131,7 @@ class IdFile:
         return len(blocks) > 0
 
     def _blocks_of(self, keys_lo: U64, keys_hi: U64, wants: U8, chosen: I64) -> I64:
-        """Write the places of the wanted keys that pass the filter to `chosen`, and return the first block of each."""
+        """Fill `chosen` with the wanted keys' indexes that pass the filter. Return each key's first block."""
         many = core.pass_id_filter(self._bits, len(self._bits), keys_lo, keys_hi, wants, len(wants), chosen)
         blocks = np.empty(many, dtype=np.int64)
         if many:
@@ -149,10 +149,10 @@ class IdFile:
         original: I64,
         chosen: I64,
     ) -> None:
-        """Judge the wanted events whose ids have an entry here at or above the floor, and take their wishes away.
+        """Judge the events whose ids have an entry here at or above the floor, and clear their `wants`.
 
-        The fingerprint of a conflict becomes the remembered one.
-        `chosen` is room for as many numbers as there are events.
+        For a conflict, `fingerprints` gets the stored event's fingerprint. `chosen` is scratch space with an
+        element per event. The other arguments are those of `DedupIndex.judge`.
 
         Raises:
             IdFileError: a block is damaged; some of the events may have been judged.
@@ -181,12 +181,12 @@ class IdFile:
                 original,
                 unverified,
             )
-            if done < many:  # rare: keys that share their first half go on in the next block
+            if done < many:  # rare: keys with the same low half continue in the next block
                 block = int(unverified[0])
                 self.verify(block, block + 1)
 
     def verify(self, first: int, end: int) -> None:
-        """Check that blocks are as they were written.
+        """Verify the checksums of the blocks [first, end).
 
         Raises:
             IdFileError: a block is damaged.
@@ -223,7 +223,7 @@ class IdFile:
             raise IdFileError(f"checkpoint file {self.name} is missing") from None
 
     def pieces(self) -> Iterator[U64]:
-        """Yield the words of all entries, verified, in pieces that keep equal first halves of keys together.
+        """Yield the words of all entries, verified, in pieces. Keys with equal low halves are in one piece.
 
         Raises IdFileError.
         """
@@ -238,8 +238,8 @@ class IdFile:
         Raises:
             IdFileError: a block of these entries is damaged.
         """
-        # Not through the mapping: that takes a page fault for every page, and waits for the disk with the
-        # interpreter's lock.
+        # The mapping isn't used, because it would take a page fault for every page, and hold the GIL while
+        # waiting for the disk.
         first = max(int(self._fences.searchsorted(np.uint64(low), side="left")) - 1, 0)
         end = len(self._fences)
         if past <= 2**64 - 1:
@@ -272,7 +272,7 @@ class IdFile:
     def digest(
         self, low: int, past: int, pass_over: Callable[[U64, U8], None] | None = None
     ) -> tuple[int, int]:
-        """Return this file's part of an index's digest: two sums over the entries with `low <= offset < past`.
+        """Return this file's part of a digest: two sums over the entries with `low <= offset < past`.
 
         `pass_over(words, wants)` sets `wants` to 0 for the entries in `words` that don't count.
 
@@ -343,7 +343,7 @@ def open_id_file(disk: Disk, name: str, start: int, end: int) -> IdFile:
 
 
 class IdWriter:
-    """Writes a file from entries in the order of their keys, piece by piece; `capacity` entries at most."""
+    """Writes an id file in pieces, from at most `capacity` entries that are sorted by key."""
 
     def __init__(self, disk: Disk, name: str, *, start: int, end: int, capacity: int) -> None:
         self.count = 0
@@ -352,7 +352,7 @@ class IdWriter:
         self._bits = _zeroed(max(words, LINE_WORDS))
         self._fences: list[U64] = []
         self._checksums: list[int] = []
-        self._rest: U64 = np.zeros(0, dtype=np.uint64)  # less than a block
+        self._rest: U64 = np.zeros(0, dtype=np.uint64)  # unwritten entries, less than a block
         self._position = PAGE_BYTES
         self._file: File = disk.create(name)
         self._paced = PacedFile(self._file)
@@ -382,7 +382,7 @@ class IdWriter:
         self._position += len(raw)
 
     def finish(self) -> None:
-        """Write the last entries and the index, and make the file durable; a sync of the folder makes its name durable."""
+        """Write the last entries and the index, and sync the file. The caller syncs the folder."""
         assert self.count > 0, "a file without ids is not written"
         if len(self._rest):
             last = np.zeros(BLOCK_ENTRIES * ENTRY_WORDS, dtype=np.uint64)
@@ -402,12 +402,12 @@ class IdWriter:
         self._paced.seal(head + _CRC.pack(google_crc32c.value(head)))
 
     def close(self) -> None:
-        """Close the file; without `finish` it is of no use."""
+        """Close the file. It is invalid unless `finish` was called."""
         self._file.close()
 
 
 def write_id_file(disk: Disk, name: str, entries: npt.NDArray[Any], start: int, end: int) -> None:
-    """Write and sync the file of the ids of [start, end), at least one, in any order.
+    """Write and sync the id file for the offsets [start, end). `entries` is unsorted, and not empty.
 
     Raises:
         DiskError: the disk refuses.
@@ -425,7 +425,7 @@ def write_id_file(disk: Disk, name: str, entries: npt.NDArray[Any], start: int, 
 
 
 def _newest_in_order(rows: U64) -> I64:
-    """Return the places of the newest entry of each key, by key lo."""
+    """Return the row of each key's newest entry, sorted by the keys' low halves."""
     keys = rows[:, 0].copy()
     order = np.argsort(keys)
     keys = keys[order]
@@ -442,7 +442,8 @@ class IdMerge:
     """The merge of several neighbouring files into one, in steps of bounded work and memory.
 
     Call `step` until it returns False, then `close`. Entries below `floor_offset`, and entries that a later
-    one has renewed, are left out. Where `count` is 0 in the end, no entry was left, and there is no file.
+    entry has renewed, are left out. If `count` is 0 at the end, no entry was left, and the output is no valid
+    file.
 
     Raises (also of `step`):
         DiskError: the disk refuses.
@@ -452,12 +453,13 @@ class IdMerge:
     def __init__(self, disk: Disk, files: Sequence[IdFile], name: str, floor_offset: int) -> None:
         self._files = files
         self._floor = floor_offset
-        # Between two of these keys there is a bounded number of blocks, however the keys are spread.
+        # Each step merges the keys between two of `_lows`, which is a bounded number of blocks however the
+        # keys are distributed.
         fences = np.sort(np.concatenate([file.fences for file in files]))
         self._lows = sorted_distinct(fences[::MERGE_BLOCKS])
         self._lows[0] = 0
         self._next = 0
-        self._out: U64 = np.zeros(0, dtype=np.uint64)  # kept: touching fresh pages takes longer than merging
+        self._out: U64 = np.zeros(0, dtype=np.uint64)  # reused: new pages cost more than the merge
         self._readers = [file.reader() for file in files]
         self._writer = IdWriter(
             disk,
@@ -473,7 +475,7 @@ class IdMerge:
         return self._writer.count
 
     def step(self) -> bool:
-        """Merge the next entries; return False when all are written, and the file is durable but for its name."""
+        """Merge the next entries. Return False once the file is synced; the caller syncs the folder."""
         if self._next == len(self._lows):
             if self.count:
                 self._writer.finish()
@@ -494,14 +496,14 @@ class IdMerge:
         return True
 
     def close(self) -> None:
-        """Close the files; not while another thread is in `step`."""
+        """Close the files. No other thread may be in `step`."""
         self._writer.close()
         for reader in self._readers:
             reader.close()
 
 
 def _zeroed(words: int) -> U64:
-    """Return zeros that begin at a page, so that a line of a filter is a line of the cache."""
+    """Return page-aligned zeros, so that each line of a filter is one cache line."""
     mapping = mmap.mmap(-1, words * 8)
     system_calls.advise(mapping, system_calls.HUGE_PAGES, 0, len(mapping))
     return np.frombuffer(mapping, dtype=np.uint64)

@@ -56,23 +56,22 @@ CONFLICT = 2
 """Verdict of `DedupIndex.judge`: the id is remembered, with another payload."""
 
 SHARD_COUNT = 64
-IDS_PER_ITERATION = 64  # that are read in a moment, where a shard has fewer
-STEPS = 4096  # of append time, in a window
+IDS_PER_ITERATION = 64  # the most ids that one loop iteration reads from several small shards
+STEPS = 4096  # the number of steps into which the window is divided
 _SLOT_WORDS = 4
-_STAMP_BIAS = 2  # a slot has its offset plus this
-_ORIGIN = np.uint64(
-    1 << 63
-)  # the bit in which the high half of an origin's key differs from that of its entry
+_STAMP_BIAS = 2  # a slot stores its offset plus this bias, as its stamp
+# An origin's key is the key of its renewal with this bit of the high half flipped.
+_ORIGIN = np.uint64(1 << 63)
 
 _LOAD_MAX = 0.82
 _GROWTH = 1.25
 _REFILL_MAX = 0.92
 _SLOTS_MAX = 2**31  # 64 GiB of address space; it costs nothing until it is used
 _SWEEP_SPENT_MIN = 16  # a shard is swept when one in this many of its entries is spent
-_PAUSED_ENTRIES_MIN = 16_384  # of a shard
-_PAUSE_S_PER_ENTRY = 60e-9  # about twice the time that an entry takes
-_NEVER = 2**64 - 1  # above every mark
-_OFFSET_WORD = 3  # of a slot, as of an entry of `ENTRY_DTYPE`: the offset
+_PAUSED_ENTRIES_MIN = 16_384  # the entries per shard from which `pause_s` pauses
+_PAUSE_S_PER_ENTRY = 60e-9  # about twice the time that reading an entry takes
+_NEVER = 2**64 - 1  # above every stamp
+_OFFSET_WORD = 3  # the word with the offset, in a slot and in `ENTRY_DTYPE`
 
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
@@ -81,7 +80,7 @@ _Scalar = TypeVar("_Scalar", bound=np.generic)
 
 
 class DedupIndex:
-    """The event ids that a partition remembers: at most 48 bytes of memory each, from 100,000 on.
+    """The event ids that a partition remembers. From 100,000 ids on, each takes at most 48 bytes.
 
     Attributes:
         native: the table, for functions of the core.
@@ -105,11 +104,11 @@ class DedupIndex:
         self.native: Structure = self._arena.native
         self._keep_offset = 0
         self.spilled_end = 0
-        self._files: tuple[IdFile, ...] = ()  # by what they cover, ascending
+        self._files: tuple[IdFile, ...] = ()  # sorted by offset
         self._scratch: U64 = np.empty(0, dtype=np.uint64)  # see `_scratch_for`
         self._sweep_next = 0  # the shard that the next sweep begins with
         self.has_renewals = False
-        # By shard: the end of the entries whose renewals have dropped what they renewed; exclusive.
+        # For each shard: below this offset, the older entries of renewed ids are already dropped.
         self._dropped_end: I64 = np.zeros(SHARD_COUNT, dtype=np.int64)
 
     @property
@@ -119,28 +118,28 @@ class DedupIndex:
 
     @property
     def files(self) -> tuple[IdFile, ...]:
-        """The files in which entries are looked up, by what they cover, ascending."""
+        """The files in which entries are looked up, sorted by offset."""
         return self._files
 
     @property
     def table_low(self) -> int:
-        """Entries below this offset in the table count for nothing."""
+        """Entries below this offset are ignored if they are still in the table."""
         return max(self._keep_offset, self.spilled_end)
 
     def shards_per_iteration(self) -> int:
-        """Return how many shards may be read in one turn of the loop: one, unless all have next to nothing."""
+        """Return how many shards to read in one loop iteration: one, unless the shards are nearly empty."""
         return min(max(SHARD_COUNT * IDS_PER_ITERATION // max(len(self), 1), 1), SHARD_COUNT)
 
     def pause_s(self) -> float:
-        """Return how long to rest between two shards of a sweep or a checkpoint.
+        """Return how long to sleep between two shards of a sweep or a checkpoint.
 
-        A call takes several turns of the loop, and would wait for a large shard in each of them.
+        A request needs several loop iterations. Without the sleep, it would wait for a large shard in each.
         """
         entries = len(self) // SHARD_COUNT
         return entries * _PAUSE_S_PER_ENTRY if entries >= _PAUSED_ENTRIES_MIN else 0.0
 
     def spill(self, end: int, files: Sequence[IdFile]) -> None:
-        """Look entries below `end` up in `files` from now on; `sweep` gives their memory back.
+        """Look the entries below `end` up in `files` from now on. `sweep` frees their memory.
 
         The files hold every entry of [keep_offset, end), all of them committed; they may hold entries from
         `end` on as well. To exchange files for others with the same entries, call it with the present end.
@@ -164,24 +163,24 @@ class DedupIndex:
     ) -> U64:
         """Look up and remember the ids of one batch, in order; event i has offset `base_offset + i`.
 
-        `wants[i]` is 0 for an event to be passed over, `LOOK_UP_AND_REMEMBER` (1), or `LOOK_UP_ONLY` (2) for
-        an event that will be rejected unless it repeats an earlier one. Where an entry of the key is live
-        (its offset is at least `floor_offset`), also one from this same batch, `verdict[i]` becomes
-        `DUPLICATE` or `CONFLICT` and `original[i]` the stored event's offset. Otherwise both stay as they
-        are, and the id is remembered if `wants[i]` says so.
+        `wants[i]` is 0 to skip the event, `LOOK_UP_AND_REMEMBER`, or `LOOK_UP_ONLY` for an event that will be
+        rejected unless it repeats an earlier event. If the key has a live entry (its offset is at least
+        `floor_offset`), even from this same batch, `verdict[i]` becomes `DUPLICATE` or `CONFLICT`, and
+        `original[i]` the stored event's offset. Otherwise both are unchanged, and the id is remembered if
+        `wants[i]` says so.
 
-        Returns the fingerprints that are remembered with the ids, for `renew`: the given ones, except where a
-        conflict is.
+        Returns the fingerprints for `renew`: the given fingerprints, but the stored event's for each
+        conflict.
 
-        `base_offset` is the log end. The floor must not be below `keep_offset`. To back out, call
+        `base_offset` is the log end. The floor must not be below `keep_offset`. To undo the call, use
         `truncate(base_offset)`.
 
         Raises:
             TableFullError: the reserved range is exhausted; nothing of the batch is remembered, but
                 `verdict` and `original` may have been written.
             IdFileError: a file is damaged; the same holds for the batch.
-            WouldWaitError: of `check`, which gets the blocks that would be read from files; nothing has
-                changed.
+            WouldWaitError: raised by `check`, which is called with the file blocks before they are read.
+                Nothing has changed.
         """
         assert floor_offset >= self._keep_offset, "a floor below what has been swept"
         assert base_offset >= floor_offset
@@ -192,7 +191,7 @@ class DedupIndex:
         assert len(verdict) == len(original) == n
         table_low = self.table_low
         if floor_offset < self.spilled_end and n:
-            # All live entries of a key agree, so the table needs not look up an id that a file has.
+            # All live entries of a key agree, so an id that is found in a file needs no lookup in the table.
             wants = wants.copy()
             chosen = np.empty(n, dtype=np.int64)
             files = [file for file in self._files if file.end > floor_offset]
@@ -228,10 +227,10 @@ class DedupIndex:
                 raise
 
     def apply(self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64) -> None:
-        """Remember entries whose verdicts are known, from the log.
+        """Remember the ids of logged events, whose verdicts are known.
 
-        Entries that the index has already are no change. Only accepted events with an id belong here, in any
-        order.
+        Pass only accepted events that have an id, in any order. Entries that the index already has are
+        ignored.
 
         Raises:
             TableFullError: the reserved range is exhausted; the entries before are remembered.
@@ -251,10 +250,10 @@ class DedupIndex:
             self._rebuild(self._shard(int(keys_lo[done])))
 
     def renew(self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64, originals: I64) -> None:
-        """Remember ids for as long as if they had been stored at `offsets`, where they were repeated.
+        """Remember repeated ids for as long as if their events were stored at the repeats' `offsets`.
 
-        `fingerprints` are those of the stored events, which lie at `originals`. Renewals that the index has
-        already are no change.
+        `fingerprints` are those of the stored events, whose offsets are `originals`. Renewals that the index
+        already has are ignored.
 
         Raises:
             TableFullError: the reserved range is exhausted; some may be remembered.
@@ -270,10 +269,10 @@ class DedupIndex:
     def renew_record(
         self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64, originals: I64
     ) -> None:
-        """Do as `renew` for the repeats of one record, with one renewal for each id.
+        """Like `renew`, for the repeats in one record, with only one renewal for each id.
 
-        Windows, truncations and checkpoints never divide a record, so an id's last repeat stands for its
-        others. All entries of an id lie in one probe chain, where many would take quadratic time.
+        Windows, truncations and checkpoints never divide a record, so an id's last repeat is enough. All
+        entries of an id lie in one probe sequence, and many of them would take quadratic time.
         """
         if np.diff(np.sort(keys_lo)).all():
             self.renew(keys_lo, keys_hi, fingerprints, offsets, originals)
@@ -283,7 +282,7 @@ class DedupIndex:
         self.renew(keys_lo[last], keys_hi[last], fingerprints[last], offsets[last], originals[last])
 
     def reserve(self, n: int) -> None:
-        """Make room for about `n` more ids at once, before a bulk load; `judge` and `apply` grow by themselves."""
+        """Grow the table for about `n` more ids before a bulk load. `judge` and `apply` grow it as needed."""
         spare = n // SHARD_COUNT
         for shard in np.flatnonzero(self._arena.used + spare > self._arena.limit).tolist():
             self._rebuild(shard, spare=spare)
@@ -296,11 +295,12 @@ class DedupIndex:
         return sum(core.truncate_ids(arena.native, shard, lowest) for shard in arena.filled())
 
     def sweep(self, floor_offset: int, max_shards: int, settled_end: int = 0) -> int:
-        """Drop spent and spilled entries from the next `max_shards` shards and give memory back; return how many.
+        """Drop the spent and spilled entries of the next `max_shards` shards. Return how many were dropped.
 
         `floor_offset` becomes the new `keep_offset` if it is higher. It must be the floor of a *committed*
-        record: dropped entries can't come back when an uncommitted record is truncated. Entries that others
-        below `settled_end` have renewed are dropped as well: a checkpoint must hold everything below it.
+        record, because dropped entries can't come back when an uncommitted record is truncated. An entry is
+        also dropped if a renewal below `settled_end` replaces it. A checkpoint must cover the log below
+        `settled_end`.
         """
         self._keep_offset = max(self._keep_offset, floor_offset)
         arena = self._arena
@@ -323,7 +323,7 @@ class DedupIndex:
         return dropped
 
     def entries(self, shard: int, min_offset: int, max_offset: int, *, shards: int = 1) -> npt.NDArray[Any]:
-        """Return the entries with `min_offset <= offset < max_offset` of some shards from `shard` on, as `ENTRY_DTYPE`, in no fixed order.
+        """Return the entries in [min_offset, max_offset) of `shards` shards from `shard` on, unsorted.
 
         Entries never change, so reading shard by shard while ingest goes on yields exactly the entries as of
         `max_offset`, as long as `keep_offset` does not pass `min_offset` meanwhile. Spilled entries are not
@@ -341,11 +341,12 @@ class DedupIndex:
         return words.view(ENTRY_DTYPE)
 
     def load(self, entries: npt.NDArray[Any]) -> None:
-        """Remember entries that `entries` has returned, on this replica or another, whatever the shard.
+        """Remember entries that `entries` has returned, on this replica or another, from any shard.
 
         The array comes from a checkpoint whose checksum the caller has verified.
         """
-        # A file's are sorted, and those of a renewal share the first half of their keys.
+        # The entries of a file are sorted, and a renewal has the same low half of its key as its origin.
+        # Strictly ascending keys therefore mean that there is no renewal.
         if not (entries["lo"][1:] > entries["lo"][:-1]).all():
             self.has_renewals = True
             self._dropped_end[:] = 0
@@ -353,9 +354,10 @@ class DedupIndex:
         self.apply(entries["lo"], entries["hi"], entries["fingerprint"], entries["offset"])
 
     def digest(self, floor_offset: int, end_offset: int) -> int:
-        """Return a 128-bit digest of the entries with `floor_offset <= offset < end_offset`, wherever they are.
+        """Return a 128-bit digest of the entries in [floor_offset, end_offset), in the table and in files.
 
-        Of each key the newest entry counts. The end must not be below a `settled_end` that `sweep` was given.
+        Only the newest entry of each key counts. The end must not be below a `settled_end` that `sweep` was
+        given.
 
         Raises:
             IdFileError: a file is damaged.
@@ -404,11 +406,11 @@ class DedupIndex:
 
     @property
     def spilled_count(self) -> int:
-        """How many entries the files hold, those included that have left the window or are in the table as well."""
+        """The number of entries in files, including expired entries and those that the table has too."""
         return sum(file.count for file in self._files)
 
     def __len__(self) -> int:
-        """Return how many entries the table holds, spent ones that have not been swept included."""
+        """Return the number of entries in the table, including spent entries that aren't swept yet."""
         return sum(self._arena.used.tolist())
 
     def _shard(self, lo: int) -> int:
@@ -419,7 +421,7 @@ class DedupIndex:
         return core.count_ids(self._arena.native, shard, _stamp(min_offset), past)
 
     def _rebuild(self, shard: int, spare: int = 1) -> None:
-        """Write the shard anew without its spent entries, in the size that fits the others."""
+        """Rebuild a shard without its spent entries, in a size that fits the others and `spare` more."""
         arena = self._arena
         kept = self._scratch_for(int(arena.used[shard]))
         count = core.collect_ids(arena.native, shard, _stamp(self.table_low), _NEVER, kept)
@@ -431,7 +433,7 @@ class DedupIndex:
     def _scratch_for(self, entries: int) -> U64:
         """Return a buffer for a shard's entries.
 
-        It is kept: touching fresh pages would take longer than the rebuild.
+        The buffer is reused, because page faults on a new buffer would take longer than the rebuild.
         """
         if len(self._scratch) < entries * _SLOT_WORDS:
             self._scratch = np.empty(int(entries * 1.1) * _SLOT_WORDS, dtype=np.uint64)
@@ -439,12 +441,12 @@ class DedupIndex:
 
 
 class WindowTimes:
-    """Where a partition's window of remembered ids begins, by the log and by what is kept of dropped records."""
+    """Finds the first offset of a partition's dedup window, also after the log has dropped that record."""
 
     def __init__(self, window_ns: int, step_starts: I64 | None = None) -> None:
         self._window_ns = window_ns
         self._step_ns = max(window_ns // STEPS, 1)
-        # (step, first offset appended in it), ascending in both; may reach into what is still in the log.
+        # Rows of (step, first offset appended in that step), ascending. The last rows may overlap the log.
         self._step_starts: I64 = np.empty((0, 2), np.int64) if step_starts is None else step_starts
 
     def floor(self, index: PartitionIndex, append_ns: int) -> int:
@@ -461,7 +463,7 @@ class WindowTimes:
         return int(index.column("base_offset")[row]) if row < len(times) else index.log_end
 
     def below(self, index: PartitionIndex, offset: int) -> I64:
-        """Return the marks that a log needs that begins at `offset`, a boundary of this one."""
+        """Return the step starts that are needed if the log begins at `offset`, a record boundary."""
         rows = index.rows_of(index.log_start, offset)[1]
         times, bases = index.column("append_ns", 0, rows), index.column("base_offset", 0, rows)
         steps, first = np.unique(times // self._step_ns, return_index=True)
@@ -474,17 +476,21 @@ class WindowTimes:
         return step_starts[step_starts[:, 0] >= oldest]
 
     def drop(self, index: PartitionIndex, offset: int) -> None:
-        """Keep the marks of everything below `offset`, which is committed: the log is about to drop it."""
+        """Save the step starts of the committed records below `offset`, which the log is about to drop."""
         self._step_starts = self.below(index, offset)
 
 
 def stored_offsets(entries: npt.NDArray[Any]) -> I64:
-    """Return for each entry of a file the offset of the stored event: its own, unless it is a renewal or the origin beside one."""
+    """Return for each entry of a file the offset of the stored event.
+
+    That is the entry's own offset, unless the entry is a renewal or a renewal's origin.
+    """
     offsets: I64 = entries["offset"].copy()
     first, second = entries[:-1], entries[1:]
     pairs = np.flatnonzero((first["lo"] == second["lo"]) & (first["hi"] ^ second["hi"] == _ORIGIN))
-    # The origin has an earlier offset in place of a fingerprint. Where the fingerprint is as small, nobody
-    # can tell the two apart.
+    # In each pair the origin holds an earlier offset where the renewal holds a fingerprint. If the
+    # fingerprint is below the pair's offset too, the two can't be told apart, and the pair keeps its own
+    # offset.
     low, high = np.sort(entries["fingerprint"][[pairs, pairs + 1]], axis=0)
     is_clear = high >= offsets[pairs].astype(np.uint64)
     offsets[[pairs[is_clear], pairs[is_clear] + 1]] = low[is_clear]

@@ -1,4 +1,4 @@
-"""Deduplicates chunks: tracks the (producer id, sequence) of every chunk in a partition's log that may still be retried.
+"""Deduplicates chunks: tracks the (producer id, sequence) of every logged chunk that may be retried.
 
 There is one entry per chunk, about 80 bytes, in open-addressing tables of a `ShardArena` that are sharded by
 producer. Verdicts follow from the rules below, regardless of any dead entries left in the table, so replicas
@@ -44,17 +44,17 @@ from tallymark_store.partition.dedup.shard_arena import ShardArena
 NEW = 0
 """The chunk is not in the log: append it, then `ProducerWindows.insert` it."""
 REPEAT = 1
-"""The log has an equal chunk already: the chunk gets the same answer."""
+"""The log already has an equal chunk, and the retry gets the same response."""
 REUSED = 2
-"""The producer has used this sequence for another chunk: an error of the client."""
+"""The producer has used this sequence for another chunk, which is an error of the client."""
 UNKNOWN = 3
-"""The chunk may have been in the log, but that is no longer remembered: never a guess."""
+"""The chunk is too old for the windows to know whether it was stored."""
 
 SHARD_COUNT = 16
 CHUNK_WORDS = 6
 """The words of a remembered chunk; `tm_chunk` in the core has their names."""
 
-_STAMP_BIAS = 2  # a slot has its first event's offset plus this
+_STAMP_BIAS = 2  # a slot stores its first event's offset plus this bias, as its stamp
 
 ENTRY_DTYPE = np.dtype(
     [
@@ -70,14 +70,15 @@ ENTRY_DTYPE = np.dtype(
 """One remembered chunk, as checkpoints carry it."""
 
 NOTHING_EXPIRED_NS = PRODUCER_RETENTION_NS
-"""A time to judge at, at which no entry has expired. A chunk that is dated so counts as just sent."""
+"""A value of `now_ns` at which no entry has expired. A chunk with this first-sent time counts as new."""
 
 _LOAD_MAX = 0.70
 _GROWTH = 1.5
 _REFILL_MAX = 0.60
 _SLOTS_MAX = 2**27  # 6 GiB of address space
 _NEVER = 2**63 - 1
-# The words of a chunk table's entry that go into a slot, in its order; three places for what `insert` adds.
+# The words of a chunk table's entry that a slot begins with, then three placeholders that `chunk_entries`
+# overwrites.
 _SLOT_OF_ENTRY = np.array([0, 1, 3, 0, 0, 0])
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
@@ -85,11 +86,11 @@ U8 = npt.NDArray[np.uint8]
 
 
 class ProducerWindows:
-    """The chunks that a partition remembers, and the verdict about each that arrives.
+    """The chunks that a partition remembers, and the verdict on each arriving chunk.
 
-    For each append the leader calls `judge`, which changes nothing, and then `insert` with the chunks that
-    the record holds; followers and recovery only `insert`. `truncate` takes chunks back, `advance` lets old
-    ones go.
+    For each append the leader calls `judge`, which changes nothing, and then `insert` with the record's new
+    chunks. Followers and recovery only `insert`. `truncate` removes the chunks of truncated records, and
+    `advance` allows old chunks to be dropped.
 
     `salt` (any 64 bits, random in production) decides where entries lie; no result depends on it.
 
@@ -109,17 +110,16 @@ class ProducerWindows:
         )
         self.native: Structure = self._arena.native
         self._committed_end = 0  # exclusive; every record below this offset is committed
-        self._committed_ns = 0  # append time of the last of them
-        self._kept_ns = _NEVER  # entries that were appended from then on stay, even if they have expired
-        self._scratch: U64 = np.empty(
-            (0, CHUNK_WORDS), dtype=np.uint64
-        )  # a shard's entries while it is rebuilt
+        self._committed_ns = 0  # the append time of the last committed record
+        self._kept_ns = _NEVER  # entries with this append time or later are kept, even if expired
+        # Holds a shard's entries while the shard is rebuilt.
+        self._scratch: U64 = np.empty((0, CHUNK_WORDS), dtype=np.uint64)
 
     def advance(self, committed_end: int, committed_ns: int, kept_ns: int = _NEVER) -> None:
         """Declare the log below `committed_end` committed, its last record appended at `committed_ns`.
 
-        Entries that are dead by then may be dropped, a shard at a time, whenever a shard is full. Lower
-        values than before change nothing. Expired entries stay that were appended at `kept_ns` or later.
+        Entries that are dead by then may be dropped whenever their shard is full. Values below those of an
+        earlier call are ignored. Expired entries are kept if they were appended at `kept_ns` or later.
         """
         self._kept_ns = kept_ns
         self._committed_end = max(self._committed_end, committed_end)
@@ -134,20 +134,20 @@ class ProducerWindows:
         first_offset: I64,
         original_base: I64,
     ) -> int:
-        """Judge the chunks of one append in order, each after the new ones before it; return how many are `NEW`.
+        """Judge the chunks of one append in order. Return how many are `NEW`.
 
-        `chunks` has a row of four words a chunk: producer, sequence, checksum | count << 32, when it was
-        first sent. `now_ns` is the append time that the record would get, not below that of the log's last
-        record; `record_base` is the log end. Written for every chunk:
+        `chunks` has four words per chunk: producer, sequence, checksum | count << 32, and first-sent time.
+        `now_ns` is the append time that the record would get, not below that of the log's last record.
+        `record_base` is the log end. The outputs have an element per chunk:
 
         - `verdict`: `NEW`, `REPEAT`, `REUSED` or `UNKNOWN`;
-        - `first_offset`: where its events begin. `NEW`: counted from `record_base` over the new chunks
-          before it. `REPEAT`, `REUSED`: of the chunk remembered (for `REPEAT` the count is the same). Else
+        - `first_offset`: the offset of its first event. For `NEW` it is `record_base` plus the events of the
+          new chunks before it. For `REPEAT` and `REUSED` it is that of the remembered chunk. Otherwise it is
           -1;
         - `original_base`: base offset of the record that holds it, `record_base` for new chunks. Else -1.
 
-        A repeat of a new chunk of this same call refers to that one's offsets. A first sending in the future
-        counts as now. Nothing is remembered.
+        A repeat of a new chunk in the same call gets that chunk's offsets. A first-sent time in the future
+        counts as `now_ns`. Nothing is remembered.
 
         Raises:
             TableFullError: the reserved range is exhausted; nothing has changed but the outputs.
@@ -166,15 +166,15 @@ class ProducerWindows:
             if new == NO_MEMORY:
                 raise MemoryError("there is no memory to judge the chunks of an append")
             full_shard = -1 - new  # the core returns a full shard as a negative number
-            # Two slots a chunk are enough for all of them; most calls need far fewer.
+            # Two slots per chunk always suffice, and most calls need far fewer.
             self._rebuild(full_shard, spare=min(spare, 2 * n))
             spare *= 4
 
     def insert(self, chunks: U64, first_offset: I64, record_base: int, append_ns: int) -> None:
         """Remember the chunks of one record of the log; records come in log order.
 
-        `chunks` are rows of a payload's chunk table, as words. Chunks that are there already (the record was
-        applied before) are no change.
+        `chunks` are rows of a payload's chunk table, as words. Chunks that are already remembered, because
+        the record was applied before, are ignored.
 
         Raises:
             TableFullError: the reserved range is exhausted; the chunks before are remembered.
@@ -184,7 +184,7 @@ class ProducerWindows:
         self.insert_slots(chunk_entries(chunks, first_offset, record_base, append_ns))
 
     def insert_slots(self, rows: U64) -> None:
-        """Remember as `insert` does, the chunks of several records: `rows` has `SLOT_WORDS` words a chunk."""
+        """Like `insert`, for the chunks of any number of records, in the form that `chunk_entries` returns."""
         arena = self._arena
         done = 0
         while True:
@@ -194,7 +194,7 @@ class ProducerWindows:
             self._rebuild(core.chunk_shard(arena.native, int(rows[done, 0])), spare=2)
 
     def truncate(self, log_end: int) -> None:
-        """Forget the chunks of records at or above `log_end`, a record boundary not below the committed end."""
+        """Forget the chunks of the uncommitted records from `log_end` on, which is a record boundary."""
         assert log_end >= self._committed_end, "committed records are never truncated"
         for shard in self._arena.filled():
             self._rebuild(shard, log_end=log_end)
@@ -202,9 +202,9 @@ class ProducerWindows:
     def entries(self, max_offset: int, now_ns: int | None = None) -> npt.NDArray[Any]:
         """Return the chunks of records below `max_offset`, as `ENTRY_DTYPE`, in log order.
 
-        With `now_ns`, only the entries that are live at that time: the same on every replica. Without it, all
-        entries in the table, which give the same verdicts. Entries that were live at `max_offset` and are
-        dead for good at the committed end may be missing: the log between the two says why.
+        With `now_ns`, the result has only the entries that are live at that time, and is the same on every
+        replica. Without it, the result has all entries in the table, which give the same verdicts. An entry
+        that was live at `max_offset` may be missing if later committed records have made it dead.
         """
         filled = self._arena.filled()
         out = np.empty(sum(filled.values()), dtype=ENTRY_DTYPE)
@@ -236,7 +236,7 @@ class ProducerWindows:
         return int(newest["checksum"]), int(newest["count"])
 
     def load(self, entries: npt.NDArray[Any]) -> None:
-        """Remember the entries of a checkpoint, in any number of parts, beside those already there.
+        """Add the entries of a checkpoint, or of a part of one, to the remembered chunks.
 
         The arrays come from `entries`, here or on another replica, under a checksum that the caller has
         verified.
@@ -244,7 +244,8 @@ class ProducerWindows:
         held = self.entries(2**63 - 1)
         merged = np.concatenate([held, entries.astype(ENTRY_DTYPE)])
         merged = merged[np.lexsort((merged["first_offset"], merged["record_base"]))]
-        # Heads are built in log order, so everything goes in again.
+        # Each producer's head slot is built by inserting its chunks in log order, so the table is emptied and
+        # refilled.
         for shard in self._arena.filled():
             self._rebuild(shard, log_end=-1)
         rows = merged.view(np.uint64).reshape(-1, CHUNK_WORDS)
@@ -267,7 +268,7 @@ class ProducerWindows:
         return self._arena.memory_bytes + self._scratch.nbytes
 
     def __len__(self) -> int:
-        """Return how many slots are in use: entries, dead ones included, and one head for each producer."""
+        """Return the number of used slots: live and dead entries, and one head slot for each producer."""
         return int(self._arena.used.sum())
 
     def _collect(self, shard: int, out: U64, log_end: int) -> tuple[int, int]:
@@ -285,11 +286,11 @@ class ProducerWindows:
         return count, int(heads[0])
 
     def _rebuild(self, shard: int, *, spare: int = 0, log_end: int = 2**63 - 1) -> None:
-        """Write the shard anew without entries that are dead for good, in the size that fits the others."""
+        """Rebuild a shard without its finally dead entries, in a size that fits the others and `spare` more."""
         arena = self._arena
         used = int(arena.used[shard])
         if len(self._scratch) < used:
-            # Kept for the next time: touching fresh pages would take longer than the rebuild.
+            # The buffer is reused, because page faults on a new buffer would take longer than the rebuild.
             self._scratch = np.empty((used + used // 4, CHUNK_WORDS), dtype=np.uint64)
         kept = self._scratch
         count, heads = self._collect(shard, kept, log_end)
@@ -298,7 +299,7 @@ class ProducerWindows:
 
 
 def chunk_entries(chunks: U64, first_offset: I64, record_base: int, append_ns: int) -> U64:
-    """Return the chunks of one record as `ProducerWindows.insert_slots` takes them; the arguments are those of `insert`."""
+    """Return a record's chunks as rows for `insert_slots`. The arguments are those of `insert`."""
     rows: U64 = chunks.take(_SLOT_OF_ENTRY, axis=1)
     rows[:, 3] = first_offset
     rows[:, 4] = record_base

@@ -35,10 +35,9 @@ class ShardArena:
     """Reserved memory for `shards` tables of fixed-size slots.
 
     `table` is the whole range as uint64 words: shard `s` begins at word `s * stride_words` and has
-    `capacity[s]` slots of `slot_words` words. Of these at most `limit[s]` may be filled; `used[s]` is kept by
-    the table's functions in the core, which take `native`. `salt` decides where keys lie. A shard is rebuilt
-    into a size that it fills to `refill_max` of that limit at most, so that the next rebuild is a good many
-    inserts away.
+    `capacity[s]` slots of `slot_words` words. At most `limit[s]` slots may be filled. The core's table
+    functions take `native`, and keep `used[s]` up to date. `salt` seeds the hash of keys. After a rebuild a
+    shard is filled to at most `refill_max` of its limit, so that many inserts pass before the next rebuild.
     """
 
     def __init__(
@@ -65,7 +64,7 @@ class ShardArena:
         self._slots = _capacities(shards, growth, max(slots_max // shards, 2 * _BASE_SLOTS))
         self._load_max = load_max
         self._refill_max = refill_max
-        self._huge_end = [0] * shards  # bytes from the shard's start that lie in huge pages
+        self._huge_end = [0] * shards  # for each shard, how many of its first bytes are in huge pages
         self.capacity = np.array([sizes[0] for sizes in self._slots], dtype=np.int64)
         self.limit = (self.capacity * load_max).astype(np.int64)
         self.used = np.zeros(shards, dtype=np.int64)
@@ -83,17 +82,17 @@ class ShardArena:
         return shard * self.stride_words
 
     def filled(self, first: int = 0, end: int | None = None) -> dict[int, int]:
-        """Return the used slots of the shards [first, end) that have any.
+        """Return the number of used slots for each shard in [first, end) that isn't empty.
 
-        A look into an empty shard would cost a page fault.
+        Callers skip empty shards, because reading an empty shard would cause a page fault.
         """
         return {shard: used for shard, used in enumerate(self.used[first:end].tolist(), first) if used}
 
     def size_for(self, shard: int, entries: int, spare: int) -> int:
-        """The smallest step at which the shard holds `entries` with some slack, and `spare` more.
+        """Return the index of the smallest capacity that holds `entries` with slack, and `spare` more.
 
         Raises:
-            TableFullError: the reserved range has no room for that.
+            TableFullError: the reserved address range is too small.
         """
         for step, slots in enumerate(self._slots[shard]):
             limit = int(slots * self._load_max)
@@ -102,7 +101,7 @@ class ShardArena:
         raise TableFullError(f"{entries + spare} entries do not fit into one shard of the table")
 
     def resize(self, shard: int, step: int) -> None:
-        """Set the shard's capacity; the caller has saved its slots and writes all of the new ones."""
+        """Set a shard's capacity. The caller has saved the old slots, and then writes every new slot."""
         slot_bytes = self.slot_words * WORD_BYTES
         start = shard * self.stride_words * WORD_BYTES
         old_end = _round_up(int(self.capacity[shard]) * slot_bytes, mmap.PAGESIZE)
@@ -110,13 +109,14 @@ class ShardArena:
         new_end = _round_up(slots * slot_bytes, mmap.PAGESIZE)
         if new_end < old_end:
             system_calls.advise(self._map, system_calls.NOT_NEEDED, start + new_end, old_end - new_end)
-        # Whole huge pages only: a partly used one would cost memory without need.
+        # Only completely used huge pages are requested, because a partly used huge page would waste memory.
         huge_end = new_end // _HUGE_BYTES * _HUGE_BYTES
         if huge_end > self._huge_end[shard]:
             fresh = start + self._huge_end[shard]
             length = huge_end - self._huge_end[shard]
             system_calls.advise(self._map, system_calls.HUGE_PAGES, fresh, length)
-            # The old part of the range has small pages, and would keep them for minutes.
+            # Pages that were already touched are small, and the kernel would take minutes to merge them by
+            # itself.
             system_calls.advise(self._map, system_calls.HUGE_PAGES_NOW, fresh, length)
         self._huge_end[shard] = huge_end
         self.capacity[shard] = slots
@@ -131,7 +131,7 @@ class ShardArena:
 
 @functools.lru_cache(maxsize=8)  # two kinds of table in a process
 def _capacities(shards: int, growth: float, slots_max: int) -> tuple[tuple[int, ...], ...]:
-    """The capacities of each shard, by step, ascending: the same for all tables of one kind."""
+    """Return each shard's possible capacities, ascending. All tables of one kind have the same."""
     found = []
     for shard in range(shards):
         sizes = []
@@ -149,11 +149,11 @@ def _reserve(length: int) -> mmap.mmap:
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise
-        # The collector counts objects, not the ranges they hold: two thousand discarded tables that wait for
-        # it in reference cycles are little to it, and all the address space there is.
+        # The garbage collector counts objects, not their address ranges. Two thousand discarded tables in
+        # reference cycles don't trigger it, but use up the whole address space.
         gc.collect()
         mapping = system_calls.reserve(length)
-    # Where huge pages are given out unasked, a shard of a few kilobytes would take two megabytes.
+    # With transparent huge pages always on, a shard of a few kilobytes would otherwise take two megabytes.
     system_calls.advise(mapping, system_calls.SMALL_PAGES, 0, length)
     return mapping
 
