@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from tallymark import Alert, Webhook
+from tallymark import Alert, DeadLetter, Webhook
 from tallymark_documents import values
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Timestamp, read_from
@@ -54,3 +54,8 @@ class DeadLetterOut(msgspec.Struct, frozen=True):
 def webhook_out(webhook: Webhook) -> WebhookOut:
     """Return the document of a webhook."""
     return convert(WebhookOut, webhook)
+
+
+def dead_letter_out(letter: DeadLetter, decimals: Mapping[str, int | None]) -> DeadLetterOut:
+    """Return the document of a dead letter."""
+    return DeadLetterOut(alert_out(letter.alert, decimals), letter.attempts, letter.error)

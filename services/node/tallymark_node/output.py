@@ -14,6 +14,8 @@ import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TextIO
 
+import msgspec
+
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 
 if TYPE_CHECKING:
@@ -36,7 +38,7 @@ def console(*, stderr: bool = False) -> Console:
 
 
 def document(value: Any, *, stderr: bool = False) -> None:
-    """Print one JSON document on one line."""
+    """Print one JSON document on one line. The value may contain the Structs of `tallymark_documents`."""
     stream = sys.stderr if stderr else sys.stdout
     stream.write(_json(value, stream) + "\n")
 
@@ -45,7 +47,7 @@ def _json(value: Any, stream: TextIO) -> str:
     # If the output can't show every character, use JSON's own escapes; those set by `main` would make it
     # invalid.
     is_unicode = (stream.encoding or "").lower().startswith("utf")
-    return json.dumps(value, ensure_ascii=not is_unicode)
+    return json.dumps(value, ensure_ascii=not is_unicode, default=msgspec.to_builtins)
 
 
 class LongList:
@@ -311,37 +313,3 @@ def _local(seconds: int, zone: ZoneTable | None) -> dt.datetime:
 def zone_name(zone: ZoneTable | None) -> str:
     """Return the name of the zone in which times are shown."""
     return "UTC" if zone is None else zone.name
-
-
-def period_json(start_ns: int, end_ns: int) -> dict[str, Any]:
-    """Return an interval for JSON. The end is null if the interval never ends."""
-    from tallymark_protocol.periods.zones import TIME_END_NS
-
-    return {"start": iso(start_ns), "end": None if end_ns >= TIME_END_NS else iso(end_ns)}
-
-
-def stats_json(aggregation: Aggregation, stats: Any, decimals: int = 0) -> dict[str, Any]:
-    """Return totals for JSON."""
-    units = total_decimals(aggregation, decimals)
-    if aggregation.counts_distinct:
-        return {**exact(total=stats.unique or 0), "count": stats.count}
-    if aggregation.is_over_time:
-        return {
-            **exact(total=plain(total(aggregation, stats), units)),
-            "count": stats.count,
-            **exact(
-                sum=plain(stats.sum, decimals),
-                amount=plain(stats.held.amount, decimals),
-                average=plain(stats.held.average, units),
-            ),
-        }
-    return {
-        **exact(total=plain(total(aggregation, stats), units)),
-        "count": stats.count,
-        **exact(
-            sum=plain(stats.sum, decimals),
-            min=plain(stats.min, decimals),
-            max=plain(stats.max, decimals),
-            last_value=plain(stats.last_value, decimals),
-        ),
-    }

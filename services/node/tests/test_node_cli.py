@@ -61,6 +61,9 @@ def test_a_metric_is_created_listed_updated_and_deleted(tally):
     )
     assert document(made) == {
         "code": "life",
+        "aggregation": "sum",
+        "dimensions": [{"key": "provider", "values": ["aws", "gcp"]}, {"key": "region", "values": []}],
+        "period": "calendar",
         "agg_type": "SUM",
         "filters": [{"key": "provider", "values": ["aws", "gcp"]}, {"key": "region", "values": []}],
         "thresholds": [

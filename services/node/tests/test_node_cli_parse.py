@@ -4,7 +4,8 @@ import re
 
 import pytest
 
-from tallymark import AggType, AlertThreshold, DimensionFilter, Held, InvalidRequestError, Totals
+from tallymark import AggType, AlertThreshold, DimensionFilter, Held, InvalidRequestError, Period, Totals
+from tallymark_documents.fields.kinds import Interval, interval
 from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.querying.usage import choose_period, heard_text
@@ -287,7 +288,7 @@ def test_times_are_shown_exactly():
     assert output.span(0, 60 * 10**9) == "1970-01-01 00:00 to 1970-01-01 00:01 (UTC)"
     assert output.span(DAY_NS, TIME_END_NS).startswith("1970-01-02 to the end")
     assert output.span(0, TIME_END_NS) == "all time"
-    assert output.period_json(0, TIME_END_NS) == {"start": "1970-01-01T00:00:00Z", "end": None}
+    assert interval(Period(0, TIME_END_NS)) == Interval("1970-01-01T00:00:00Z", None)
     assert (
         output.span(0, DAY_NS, transitions("Asia/Tokyo"))
         == "1970-01-01 09:00 to 1970-01-02 09:00 (Asia/Tokyo)"

@@ -8,7 +8,7 @@ from tallymark.cluster.webhooks import secret_of
 from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Route
 from tallymark_api.routes.metering.event_lists import decimals_of
-from tallymark_documents.alerts import DeadLetterOut, WebhookOut, alert_out, webhook_out
+from tallymark_documents.alerts import DeadLetterOut, WebhookOut, dead_letter_out, webhook_out
 from tallymark_protocol.limits import WEBHOOK_DEAD_LETTERS_MAX
 
 
@@ -76,10 +76,7 @@ async def list_dead_letters(context: ApiContext, call: Call) -> Answer:
         call.path["id"], limit=WEBHOOK_DEAD_LETTERS_MAX, timeout=limits.CALL_SECONDS
     )
     places = await decimals_of(context, {letter.alert.metric_code for letter in found})
-    letters = [
-        DeadLetterOut(alert_out(letter.alert, places), letter.attempts, letter.error) for letter in found
-    ]
-    return Answer(200, DeadLettersOut(letters, found.total))
+    return Answer(200, DeadLettersOut([dead_letter_out(letter, places) for letter in found], found.total))
 
 
 async def redeliver(context: ApiContext, call: Call) -> Answer:

@@ -32,6 +32,7 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
     be none or two after a change of the billing day.
     """
     from tallymark import InvalidRequestError
+    from tallymark_documents.bills import bill_document
     from tallymark_node import output
     from tallymark_protocol.periods.zones import transitions
 
@@ -43,7 +44,7 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
         raise InvalidRequestError("no billing month of the account ends in this period")
     for number, one in enumerate(found):
         if options.as_json:
-            output.document(_json(one, units))
+            output.document(bill_document(one, units.get))
             continue
         if number:
             output.line()
@@ -63,6 +64,7 @@ async def list_bills(options: Options, period: str) -> None:
 
     PERIOD is a month such as 2026-11, last-month, last or current.
     """
+    from tallymark_documents.bills import bill_document
     from tallymark_node import output
 
     rows = []
@@ -70,7 +72,7 @@ async def list_bills(options: Options, period: str) -> None:
         units = await unit_names(client) if options.as_json else {}
         async for one in client.bills(period):
             if options.as_json:
-                output.document(_json(one, units))
+                output.document(bill_document(one, units.get))
             else:
                 counts = (len(one.usage) + len(one.features), len(one.adjustments))
                 rows.append((one.account, _span(one.period), _state(one), *map(str, counts)))
@@ -93,8 +95,6 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
 
     Exit status: 1 if some bills can't be computed.
     """
-    import msgspec
-
     from tallymark_node import output
 
     if not yes and sys.stdin.isatty():
@@ -105,7 +105,7 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
     async with connected(options) as client:
         found = await client.close_bills(month, account=account)
     if options.as_json:
-        output.document(msgspec.to_builtins(found))
+        output.document(found)
         return STATUS_REFUSED if found.unanswered else None
     before = f"; {found.closed_before:,} closed before" if found.closed_before else ""
     output.line(f"closed {many(found.closed, 'bill')}{before}")
@@ -117,14 +117,6 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
     for name, reason in found.unanswered.items():
         output.line(output.printable(f"the bill of {name} stays open{': ' * bool(reason)}{reason}"))
     return STATUS_REFUSED if found.unanswered else None
-
-
-def _json(found: Bill, units: Mapping[str, str]) -> object:
-    import msgspec
-
-    from tallymark_documents.bills import bill_document
-
-    return msgspec.to_builtins(bill_document(found, units.get))
 
 
 def _span(period: Period, zone: ZoneTable | None = None) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -13,9 +13,7 @@ from tallymark_node.cli.period import instant_by_clocks
 from tallymark_protocol.definitions.senders import KINDS, REPORT_TIMES, reported_metric
 
 if TYPE_CHECKING:
-    import datetime as dt
-
-    from tallymark import Backlog, Sender, Unclear
+    from tallymark import Backlog, Sender
 
 _CUSTOMER_COLUMNS = ("customer", "stripe_customer_id")
 
@@ -87,6 +85,7 @@ async def create(
     METRIC must be a count or a sum.
     """
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         made = await client.senders.create(
@@ -102,7 +101,7 @@ async def create(
             in_units=in_units,
         )
     if options.as_json:
-        output.document(sender_json(made))
+        output.document(json_output.sender(made))
         return None
     output.line(f"created sender {made.id}")
     output.facts(
@@ -118,11 +117,12 @@ async def create(
 async def list_senders(options: Options) -> int | None:
     """List all senders and their backlogs."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.senders.list()
     if options.as_json:
-        output.document([sender_json(sender) for sender in found])
+        output.document([json_output.sender(sender) for sender in found])
         return None
     if not found:
         output.line("there are no senders yet; create one with `tallymark senders create METRIC`")
@@ -151,11 +151,12 @@ async def list_senders(options: Options) -> int | None:
 async def show(options: Options, sender_id: str) -> int | None:
     """Show the state of SENDER, the usage that it hasn't reported, and how to resolve any problems."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         sender = await client.senders.get(sender_id)
     if options.as_json:
-        output.document(sender_json(sender))
+        output.document(json_output.sender(sender))
         return None
     checked = "not yet" if sender.checked_at is None else f"{sender.checked_at:%Y-%m-%d %H:%M} UTC"
     output.facts(
@@ -337,64 +338,12 @@ def _read_customers(file: Path) -> dict[int | str, str]:
     return listed
 
 
-def sender_json(sender: Sender) -> dict[str, Any]:
-    """Return a sender for JSON."""
-    return {
-        "id": sender.id,
-        "kind": sender.kind,
-        "url": sender.url,
-        "metric": sender.metric_code,
-        "event_name": sender.event_name,
-        "name": sender.name,
-        "accounts": sender.accounts,
-        "start": _time(sender.start),
-        "created_at": _time(sender.created_at),
-        "report_time": sender.report_time,
-        "in_units": sender.in_units,
-        "ledger": sender.ledger_code,
-        "paused": sender.paused or None,
-        "last_error": sender.last_error or None,
-        "owner": sender.owner or None,
-        "checked_at": None if sender.checked_at is None else _time(sender.checked_at),
-        "behind": _backlog_json(sender.behind),
-        "without_customer": _backlog_json(sender.unknown),
-        "refused": _backlog_json(sender.refused),
-        "too_old": _backlog_json(sender.expired),
-        "shared_customer": _backlog_json(sender.shared),
-        "withheld": _backlog_json(sender.withheld),
-        "uninvoiced": _backlog_json(sender.uninvoiced),
-        "uninvoiced_metric": sender.uninvoiced_code,
-        "unclear": [_unclear_json(one) for one in sender.unclear],
-        "unclear_count": sender.unclear_count,
-        "notes": sender.notes,
-    }
-
-
-def _backlog_json(backlog: Backlog) -> dict[str, Any]:
-    return {"amount": str(backlog.amount), "accounts": backlog.accounts, "examples": backlog.examples}
-
-
-def _unclear_json(report: Unclear) -> dict[str, Any]:
-    from tallymark_protocol.periods.instants import rfc3339
-
-    return {
-        "identifier": report.identifier,
-        "account": report.account,
-        "from": rfc3339(report.period.start_ns),
-        "to": rfc3339(report.period.end_ns),
-        "amount": str(report.amount),
-    }
-
-
-def _time(moment: dt.datetime) -> str:
-    return moment.isoformat().replace("+00:00", "Z")
-
-
 def _say(options: Options, sender: Sender) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     if options.as_json:
-        output.document(sender_json(sender))
+        output.document(json_output.sender(sender))
     else:
         output.line(f"sender {sender.id}: {_state(sender)}")
 

@@ -62,6 +62,7 @@ async def difference(options: Options, account: int | str | None, code: str | No
     """
     from tallymark_documents.exports import countable
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         schemas = (
@@ -78,7 +79,7 @@ async def difference(options: Options, account: int | str | None, code: str | No
         if code in {None, PLANS_CODE}:
             found += await _of_plans(client, account, settled=settled, is_named=code is not None)
     if options.as_json:
-        output.document([shown.adjustment_json(one) for one in found])
+        output.document([json_output.adjustment(one, shown.totals) for one in found])
     elif found:
         shown.adjustments(found)
     else:
@@ -130,6 +131,7 @@ async def settle(
     seats is tallymark.plans.
     """
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     if not ids and account is None:
         raise click.UsageError("give adjustment ids from `tallymark bills adjustments`, or --account")
@@ -153,7 +155,7 @@ async def settle(
                     "the document covers them"
                 )
     if options.as_json:
-        output.document([shown.adjustment_json(one) for one in found])
+        output.document([json_output.adjustment(one, shown.totals) for one in found])
     else:
         shown.adjustments(found)
 

@@ -160,9 +160,10 @@ def _unit(text: str | None, old: Unit | None) -> Unit | None:
 
 def _report(options: Options, feature: Feature, text: str) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     if options.as_json:
-        output.document(_feature_json(feature))
+        output.document(json_output.feature(feature))
     else:
         output.line(text)
 
@@ -217,13 +218,14 @@ async def update(options: Options, **definition: Any) -> None:
 async def list_(options: Options, shows_rates: bool) -> None:
     """List all features."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.features.list()
         measures = await feature_measures(client)
         default_plan = None if options.as_json else await _default_plan(client)
     if options.as_json:
-        output.document([_feature_json(feature) for feature in found])
+        output.document([json_output.feature(feature) for feature in found])
     elif not found:
         output.line("there are no features yet; create one with `tallymark features create CODE`")
     else:
@@ -354,9 +356,3 @@ def _alert_thresholds(feature: Feature, measure: Measure) -> str:
     return "; ".join(
         [*(f"{mark}%" for mark in feature.alert_at_percent), *below, *[_PACE] * feature.alert_on_pace]
     )
-
-
-def _feature_json(feature: Feature) -> Any:
-    import msgspec
-
-    return msgspec.to_builtins(feature)

@@ -234,12 +234,13 @@ def _backfilled(found: Backfilled, source: str) -> str:
 async def list_metrics(options: Options, scaled: bool) -> int | None:
     """List all metrics."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         schemas = await client.metrics.list()
     units = Units(schemas, scaled=scaled)
     if options.as_json:
-        output.document([schema_json(schema) for schema in schemas])
+        output.document([json_output.metric(schema) for schema in schemas])
         return None
     if not schemas:
         output.line("there are no metrics yet; create one with `tallymark metrics create CODE`")
@@ -409,48 +410,12 @@ async def delete(options: Options, code: str, yes: bool) -> int | None:
     return None
 
 
-def schema_json(schema: MetricSchema) -> dict[str, Any]:
-    """Return a schema for JSON: its fields, with enums by name."""
-    import msgspec
-
-    from tallymark_node.output import exact
-
-    return {
-        "code": schema.code,
-        **({"name": schema.name} if schema.name else {}),
-        "agg_type": schema.agg_type.name,
-        "filters": [{"key": item.key, "values": list(item.values)} for item in schema.filters],
-        "thresholds": [
-            {
-                "code": item.code,
-                **exact(value=item.value),
-                "recurring": item.recurring,
-                **({"retired": True} if item.retired else {}),
-            }
-            for item in schema.thresholds
-        ],
-        "period_type": schema.period_type.name,
-        "billing_cycle_day": schema.billing_cycle_day,
-        "time_zone": schema.time_zone,
-        "unique_type": schema.unique_type.name,
-        "grace_seconds": schema.grace_seconds,
-        "description": schema.description,
-        "retain_raw_days": schema.retain_raw_days,
-        "decimals": schema.decimals,
-        "source": None if schema.source is None else msgspec.to_builtins(schema.source),
-        **(
-            {"time_unit": schema.time_unit, "ends_with_period": schema.ends_with_period}
-            if schema.aggregation.is_over_time
-            else {}
-        ),
-    }
-
-
 def _report(options: Options, schema: MetricSchema, text: str) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     if options.as_json:
-        output.document(schema_json(schema))
+        output.document(json_output.metric(schema))
     else:
         output.line(text)
 

@@ -294,8 +294,6 @@ async def delete(options: Options, code: str, yes: bool) -> None:
 @client_command
 async def subscribers(options: Options, code: str | None, limit: int | None) -> None:
     """List the current and scheduled subscriptions to the plan CODE, or to all plans."""
-    import msgspec
-
     from tallymark_documents.plans import subscription_document
     from tallymark_node import output
 
@@ -310,7 +308,7 @@ async def subscribers(options: Options, code: str | None, limit: int | None) -> 
             if limit is not None and count > limit:
                 break
             if options.as_json:
-                listed.add(msgspec.to_builtins(subscription_document(one, decimals_by_feature(measures))))
+                listed.add(subscription_document(one, decimals_by_feature(measures)))
             else:
                 rows.append(one)
     if options.as_json:

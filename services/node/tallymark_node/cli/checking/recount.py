@@ -230,7 +230,8 @@ async def recount(
     Exit status: 0 if the totals match; 1 if they differ.
     """
     from tallymark_node import output
-    from tallymark_node.cli.querying.events import event_json, event_row
+    from tallymark_node.cli import json_output
+    from tallymark_node.cli.querying.events import event_row
 
     choose_period(period, start_ns, end_ns, with_units=False)  # as in `usage`
     async with connected(options) as client:
@@ -263,7 +264,7 @@ async def recount(
                 continue
             counted.take(event)
             if with_events and options.as_json:
-                listed.add(event_json(event, units))
+                listed.add(json_output.event(event, units))
             elif with_events:
                 rows.append(event_row(event, units))
         refused = await client.refused(account, code, answer.period.start_ns, answer.period.end_ns)

@@ -18,7 +18,7 @@ from tallymark_node.cli.common import (
 )
 from tallymark_node.cli.correcting.effects import EffectShown, many
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
-from tallymark_node.cli.text.feature_usage import refusals_json, show_refusals
+from tallymark_node.cli.text.feature_usage import show_refusals
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Correction, Period
@@ -61,6 +61,7 @@ async def explain(
 ) -> None:
     """Break ACCOUNT's total of METRIC down into events, loads and voided events, and show what was refused."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         schema = await metric(client, code)
@@ -69,32 +70,9 @@ async def explain(
         made = await _corrections_in(client, account, code, found.period)
         adjustments = await client.adjustments.list(code, account=account, settled=True) if made else ()
     refused = found.refused
-    rejected = {reason.name.lower(): count for reason, count in refused.rejected.items()}
     if options.as_json:
-        output.document(
-            {
-                "account": str(account),
-                "metric": code,
-                "period": output.period_json(found.period.start_ns, found.period.end_ns),
-                "total": _shown(found.value.total),
-                "events": found.value.count,
-                "lines": [
-                    {
-                        "kind": line.kind,
-                        "load": line.load or None,
-                        "total": _shown(line.value.total),
-                        "events": line.value.count,
-                        **({"account": line.account} if line.account else {}),
-                    }
-                    for line in found.lines
-                ],
-                "duplicates": refused.duplicates,
-                "rejected": rejected,
-                **({} if found.closed is None else {"closed": _shown(found.closed.total)}),
-                **refusals_json(found.refusals),
-                **({"corrections": [_correction_json(one) for one in made]} if made else {}),
-            }
-        )
+        refusals = json_output.refusals(found.refusals, schema.places)
+        output.document(json_output.explanation(found, account, made) | refusals)
         return
     names = {"events": "events", "voided": "voided events", "load": "load"}
     rows = [
@@ -126,8 +104,8 @@ async def explain(
         )
     if refused.duplicates:
         output.line(f"{refused.duplicates:,} duplicate events were ignored")
-    for name, count in rejected.items():
-        output.line(f"{count:,} events were refused: {name.replace('_', ' ')}")
+    for reason, count in refused.rejected.items():
+        output.line(f"{count:,} events were refused: {reason.name.lower().replace('_', ' ')}")
     show_refusals(found.refusals, schema.places or 0)
 
 
@@ -138,13 +116,14 @@ async def explain(
 async def voided(options: Options, account: int | str, code: str) -> None:
     """List ACCOUNT's voided events of METRIC, with the reasons. The list includes amended events."""
     from tallymark_node import output
-    from tallymark_node.cli.querying.events import event_json, event_row
+    from tallymark_node.cli import json_output
+    from tallymark_node.cli.querying.events import event_row
 
     async with connected(options) as client:
         units = Units([await metric(client, code)], scaled=False)
         found = [one async for one in client.list_voided(account, code)]
     if options.as_json:
-        output.document([{**event_json(one.event, units), "reason": one.reason} for one in found])
+        output.document([json_output.event(one.event, units) | {"reason": one.reason} for one in found])
     elif found:
         rows = []
         for one in found:
@@ -166,6 +145,7 @@ def corrections() -> None:
 @client_command
 async def list_(options: Options, code: str, account: int | str | None) -> None:
     """List the corrections of METRIC, oldest first."""
+    from tallymark_documents.corrections import correction_out
     from tallymark_node import output
     from tallymark_protocol.periods.instants import to_ns
 
@@ -173,7 +153,7 @@ async def list_(options: Options, code: str, account: int | str | None) -> None:
         zone = (await clocks(client, [await metric(client, code)])).get(code)
         found = await client.corrections.list(code, account=account)
     if options.as_json:
-        output.document([_correction_json(one) for one in found])
+        output.document([*map(correction_out, found)])
     elif found:
         rows = [
             (
@@ -251,23 +231,3 @@ async def _corrections_in(
 
 def _overlap(one: Period, other: Period) -> bool:
     return one.start_ns < other.end_ns and other.start_ns < one.end_ns
-
-
-def _correction_json(one: Correction) -> dict[str, Any]:
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
-    return {
-        "name": one.name,
-        "state": one.state,
-        "events": one.events,
-        "period": output.period_json(one.period.start_ns, one.period.end_ns),
-        "reason": one.reason,
-        "author": one.author,
-        "created_at": output.iso(to_ns(one.created_at)),
-        "reverted_at": one.reverted_at and output.iso(to_ns(one.reverted_at)),
-    }
-
-
-def _shown(total: Any) -> str | None:
-    return None if total is None else str(total)

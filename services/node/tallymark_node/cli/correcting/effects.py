@@ -176,59 +176,6 @@ class EffectShown(NamedTuple):
 
     def json(self, effect: CorrectionEffect) -> dict[str, Any]:
         """Return what a correction changes, for JSON."""
-        from tallymark_node.cli.querying.events import event_json
+        from tallymark_node.cli import json_output
 
-        return {
-            "name": effect.terms.name or None,
-            "is_new": effect.is_new,
-            "events": effect.events,
-            "out_already": effect.out_already,
-            "changes": [self._change_json(change) for change in effect.changes],
-            "change_count": effect.change_count,
-            "examples": [event_json(event, self.units) for event in effect.examples],
-            "firsts": [event_json(event, self.units) for event in effect.firsts],
-            "uncorrected": effect.uncorrected,
-            **({"joined": effect.joined} if effect.joined else {}),
-        }
-
-    def adjustment_json(self, one: Adjustment) -> dict[str, Any]:
-        """Return an adjustment for JSON."""
-        import msgspec
-
-        from tallymark_documents.fields.conversion import convert
-        from tallymark_documents.plan_lines import PlanLine
-        from tallymark_node import output
-        from tallymark_protocol.periods.instants import to_ns
-
-        return {
-            "id": one.id,
-            **self._change_json(one.change),
-            "correction": one.correction,
-            "is_revert": one.is_revert,
-            "created_at": output.iso(to_ns(one.created_at)),
-            "settled_by": one.settled_by,
-            "reference": one.reference or None,
-            **(
-                {"plans": msgspec.to_builtins([convert(PlanLine, line) for line in one.plans])}
-                if one.plans
-                else {}
-            ),
-        }
-
-    def _change_json(self, change: TotalChange) -> dict[str, Any]:
-        from tallymark_node import output
-
-        totals = {"before": change.before, "after": change.after, "difference": change.difference}
-        decimals = self.totals.get(change.metric_code, 0)
-        return {
-            "account": change.account,
-            **output.exact(account_id=change.account_id),
-            "metric": change.metric_code,
-            "period": output.period_json(change.period.start_ns, change.period.end_ns),
-            **{
-                name: None if total is None else output.decimal(total, decimals)
-                for name, total in totals.items()
-            },
-            "events": change.events,
-            "is_sealed": change.is_sealed,
-        }
+        return json_output.effect(effect, self.units, self.totals)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -26,6 +26,7 @@ async def list_(options: Options, metric: str) -> None:
     """List the loads of METRIC with their totals."""
     from tallymark.reading.kept_time import unless_deleted
     from tallymark_node import output
+    from tallymark_node.cli import json_output
     from tallymark_protocol.periods.boundaries import ALL_TIME
     from tallymark_protocol.periods.instants import to_ns
 
@@ -38,7 +39,7 @@ async def list_(options: Options, metric: str) -> None:
         output.document(
             [
                 {
-                    **_document(load),
+                    **json_output.load(load),
                     "total": None if (usage := usages[load.code]) is None else str(usage.total),
                     "events": None if usage is None else usage.count,
                     "accounts": None if usage is None else usage.value.accounts,
@@ -151,28 +152,9 @@ def _versions(load: Load) -> list[_Version]:
 
 def _tell(options: Options, load: Load, what: str) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     if options.as_json:
-        output.document(_document(load))
+        output.document(json_output.load(load))
     else:
         output.line(f"the load {load.name} of {load.metric_code} {what}")
-
-
-def _document(load: Load) -> dict[str, Any]:
-    return {
-        "name": load.name,
-        "metric": load.metric_code,
-        "state": load.state.value,
-        "code": load.code,
-        "is_replaced": load.is_replaced,
-        "created_at": load.created_at.isoformat(),
-        "changed_at": None if load.changed_at is None else load.changed_at.isoformat(),
-        "versions": [
-            {
-                "code": version.code,
-                "created_at": version.created_at.isoformat(),
-                "is_complete": version.is_complete,
-            }
-            for version in load.versions
-        ],
-    }

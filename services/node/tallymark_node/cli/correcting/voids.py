@@ -14,7 +14,6 @@ from tallymark_node.cli.common import (
     INSTANT,
     STATUS_REFUSED,
     Options,
-    Units,
     client_command,
     confirm,
     connected,
@@ -161,7 +160,7 @@ async def void(options: Options, with_load: str, **given: Any) -> int | None:
             return await _correct(options, client, schema, request, {}, with_load)
         assert request.account is not None, "one event is of one account"
         found = await client.void(request.account, request.code, **request.event, reason=request.reason)
-    _tell(options, found, Units([schema], scaled=False), "voided")
+    _tell(options, found, schema, "voided")
     return None
 
 
@@ -229,7 +228,7 @@ async def amend(
             properties=properties,
             reason=request.reason,
         )
-    _tell(options, found, Units([schema], scaled=False), "amended", right=value)
+    _tell(options, found, schema, "amended", right=value)
     return None
 
 
@@ -314,16 +313,16 @@ def _user() -> str:
     return ""
 
 
-def _tell(options: Options, found: Voided, units: Units, what: str, *, right: str | None = None) -> None:
+def _tell(
+    options: Options, found: Voided, schema: MetricSchema, what: str, *, right: str | None = None
+) -> None:
     from tallymark_node import output
-    from tallymark_node.cli.querying.events import event_json
+    from tallymark_node.cli import json_output
 
     if options.as_json:
-        output.document(
-            {"event": event_json(found.event, units), "reason": found.reason, "is_new": found.is_new}
-        )
+        output.document(json_output.voided(found, schema))
         return
-    value = output.number(found.event.value, units.of(found.event.metric_code))
+    value = output.number(found.event.value, schema.places or 0)
     when = output.moment(found.event.timestamp_ns)
     if found.is_new:
         change = f"with the value {value}" if right is None else f"from the value {value} to {right}"

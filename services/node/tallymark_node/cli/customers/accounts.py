@@ -28,6 +28,7 @@ def accounts() -> None:
 async def list_(options: Options, prefix: str, limit: int | None) -> None:
     """List named accounts and their numbers."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     limit = limit if limit is not None or options.as_json else LIMIT
     rows: list[tuple[str, str]] = []
@@ -40,7 +41,7 @@ async def list_(options: Options, prefix: str, limit: int | None) -> None:
                 break
             count += 1
             if options.as_json:
-                listed.add({"account": found.account, **output.exact(account_id=found.account_id)})
+                listed.add(json_output.named_account(found.account, found.account_id))
             else:
                 rows.append((found.account, str(found.account_id)))
     if options.as_json:
@@ -73,8 +74,7 @@ async def billing(
     A change takes effect at the end of the current billing month. Setting the same day again keeps the time
     of day that a subscription's anchor has set.
     """
-    import msgspec
-
+    from tallymark_documents.accounts import billing_document
     from tallymark_node import output
     from tallymark_protocol.periods.zones import transitions
 
@@ -85,11 +85,7 @@ async def billing(
             await client.accounts.set_billing(account, day=day, time_zone=zone, since=since)
         found = await client.accounts.billing(account)
     if options.as_json:
-        output.document(
-            found
-            and msgspec.to_builtins(found)
-            | {"period": output.period_json(found.period.start_ns, found.period.end_ns)}
-        )
+        output.document(found and billing_document(found))
     elif found is None:
         output.line("the account has no billing day: each metric's own billing period applies")
     else:

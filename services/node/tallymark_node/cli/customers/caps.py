@@ -136,13 +136,9 @@ async def known_caps(client: AsyncClient, account: int | str, feature: str | Non
 
 def caps_json(found: Sequence[CapState], measures: Measures) -> list[Any]:
     """Return caps with their usage as the HTTP API has them."""
-    import msgspec
-
     from tallymark_documents.caps import cap_state_document
 
-    return [
-        msgspec.to_builtins(cap_state_document(one, decimals_of(measures.get(one.feature)))) for one in found
-    ]
+    return [cap_state_document(one, decimals_of(measures.get(one.feature))) for one in found]
 
 
 def show_caps(found: Sequence[CapState], measures: Measures, *, is_one_value: bool = False) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -12,10 +12,10 @@ from tallymark_node.cli.customers.caps import caps_json, known_caps, show_caps
 from tallymark_node.cli.customers.subscriptions import show_subscriptions, subscriptions_json
 from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measure, amount_text, decimals_of
-from tallymark_node.cli.text.feature_usage import known_refusals, refusals_json, show_months, show_refusals
+from tallymark_node.cli.text.feature_usage import known_refusals, show_months, show_refusals
 
 if TYPE_CHECKING:
-    from tallymark import AsyncClient, Entitlement, Estimate
+    from tallymark import AsyncClient, Estimate
     from tallymark_protocol.periods.zones import ZoneTable
 
 _HAS_RUN_OUT: Final = "has run out"
@@ -41,6 +41,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
     Exit status: 1 if the account may not use FEATURE.
     """
     from tallymark_node import output
+    from tallymark_node.cli import json_output
     from tallymark_protocol.periods.instants import to_ns
 
     if feature is None:
@@ -53,7 +54,10 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         measure = measures.get(feature)
         if period is not None:
             months = await client.feature_usage(account, feature, period)
-            show_months(months, measure, await _zone(client, account, feature), as_json=options.as_json)
+            if options.as_json:
+                output.document([json_output.month(month, measure) for month in months])
+            else:
+                show_months(months, measure, await _zone(client, account, feature))
             return 0
         found = await client.entitlement(account, feature)
         grants = await client.grants(account, feature)
@@ -63,7 +67,8 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
     resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
     if options.as_json:
         of_caps = {"caps": caps_json(caps, measures)} if caps else {}
-        output.document({**_json(found), **of_caps, **refusals_json(refusals)})
+        document = json_output.entitlement(account, feature, found, measure)
+        output.document(document | of_caps | json_output.refusals(refusals, measure))
         return 0 if found.allowed else 1
 
     def shown(amount: int | None) -> str:
@@ -133,38 +138,9 @@ def _estimate_facts(estimate: Estimate, measure: Measure, zone: ZoneTable | None
     ]
 
 
-def _estimate_json(estimate: Estimate) -> dict[str, Any]:
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
-    return {
-        "per_day": estimate.per_day,
-        "runs_out_at": None if estimate.runs_out_at is None else output.iso(to_ns(estimate.runs_out_at)),
-        "has_run_out": estimate.has_run_out,
-        **output.exact(month_total=estimate.month_total),
-        "month_ends_at": output.iso(to_ns(estimate.month_ends_at)),
-        "days": estimate.days,
-    }
-
-
-def _json(found: Entitlement) -> dict[str, Any]:
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
-    return {
-        "allowed": found.allowed,
-        **output.exact(left=found.left, used=found.used, held=found.held, overage=found.overage),
-        **output.exact(total_used=found.total_used, amount=found.amount),
-        "resets_at": None if found.resets_at is None else output.iso(to_ns(found.resets_at)),
-        **({"limit": "soft", **output.exact(max_overage=found.max_overage)} if found.limit == "soft" else {}),
-        **(output.exact(rolled_over=found.rolled_over) if found.rolled_over else {}),
-        **({"name": found.name} if found.name else {}),
-        **({} if found.estimate is None else {"estimate": _estimate_json(found.estimate)}),
-    }
-
-
 async def _show_all(options: Options, account: int | str) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
     from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
@@ -182,7 +158,10 @@ async def _show_all(options: Options, account: int | str) -> None:
     if options.as_json:
         output.document(
             {
-                "entitlements": {code: _json(one) for code, one in found.items()},
+                "entitlements": {
+                    code: json_output.entitlement(account, code, one, measures.get(code))
+                    for code, one in found.items()
+                },
                 "subscriptions": subscriptions_json(subscriptions, measures),
                 **({"caps": caps_json(caps, measures)} if caps else {}),
             }

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 import click
 
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, STATUS_INCOMPLETE, Options, client_command, confirm, connected
-
-if TYPE_CHECKING:
-    from tallymark.cluster.erasures import Erasure
 
 _FINISHED: Final = (
     "nothing is left in the cluster except the account's totals; existing backups are unchanged"
@@ -42,6 +39,7 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
     Exit status: 4 if some data remains; run the command again to see where.
     """
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     if name_only:
         await _forget(options, str(account))
@@ -60,7 +58,7 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
         if seconds and not found.is_finished:
             found = await client.accounts.erasure(found.account_id, wait=seconds)
     if options.as_json:
-        output.document(_document(found))
+        output.document(json_output.erasure(found))
     elif found.is_finished:
         output.line(_FINISHED)
     else:
@@ -75,6 +73,7 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
 async def erasures(options: Options) -> None:
     """List erased accounts and any data that remains."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = [
@@ -82,7 +81,7 @@ async def erasures(options: Options) -> None:
             for one in await client.accounts.erasures()
         ]
     if options.as_json:
-        output.document([_document(one) for one in found])
+        output.document([json_output.erasure(one) for one in found])
     elif found:
         rows = [
             (
@@ -98,17 +97,6 @@ async def erasures(options: Options) -> None:
         output.line("no account was erased")
 
 
-def _document(erasure: Erasure) -> dict[str, Any]:
-    from tallymark_node import output
-
-    return {
-        **output.exact(account_id=erasure.account_id),
-        "requested": output.iso(erasure.requested_ns),
-        "finished": output.iso(erasure.finished_ns),
-        "left": list(erasure.left),
-    }
-
-
 @click.command(hidden=True)
 @click.argument("name")
 @client_command
@@ -119,11 +107,12 @@ async def forget(options: Options, name: str) -> None:
 
 async def _forget(options: Options, name: str) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.accounts.forget(name)
     if options.as_json:
-        output.document({"account": found.account, **output.exact(account_id=found.account_id)})
+        output.document(json_output.named_account(found.account, found.account_id))
     else:
         output.line(
             f"removed the name {output.printable(name)}; its usage remains under the number "

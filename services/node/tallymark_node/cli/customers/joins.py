@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 from tallymark_node.cli.text.allowances import feature_measures
-from tallymark_node.cli.text.amounts import Measures, amount_text, decimals_of
+from tallymark_node.cli.text.amounts import Measures, amount_text
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Join
@@ -48,12 +48,13 @@ async def separate(options: Options, account: int | str, leave_credits: bool) ->
 async def joins(options: Options) -> None:
     """List joined accounts."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.accounts.joins()
         measures = await feature_measures(client) if found else {}
     if options.as_json:
-        output.document([_document(one, measures) for one in found])
+        output.document([json_output.join(one, measures) for one in found])
     elif found:
         rows = [
             (one.account, one.into, one.changed_at.strftime("%Y-%m-%d %H:%M:%S"), _credits(one, measures))
@@ -66,10 +67,11 @@ async def joins(options: Options) -> None:
 
 async def _show(options: Options, client: AsyncClient, found: Join) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     measures = await feature_measures(client) if found.credits else {}
     if options.as_json:
-        output.document(_document(found, measures))
+        output.document(json_output.join(found, measures))
         return
     account, into = output.printable(found.account), output.printable(found.into)
     if found.is_joined:
@@ -84,24 +86,6 @@ def _credits(found: Join, measures: Measures) -> str:
         return "not yet: see `tallymark operations --running`"
     moved = [f"{amount_text(amount, measures.get(code))} of {code}" for code, amount in found.credits.items()]
     return ", ".join(moved) or "none"
-
-
-def _document(found: Join, measures: Measures) -> dict[str, Any]:
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
-    moved = {
-        code: output.plain(amount, decimals_of(measures.get(code)) or 0)
-        for code, amount in (found.credits or {}).items()
-    }
-    return {
-        "account": found.account,
-        "into": found.into,
-        **output.exact(account_id=found.account_id, into_id=found.into_id),
-        "is_joined": found.is_joined,
-        "changed_at": output.iso(to_ns(found.changed_at)),
-        "credits": None if found.credits is None else moved,
-    }
 
 
 COMMANDS: list[click.Command] = [join, separate, joins]

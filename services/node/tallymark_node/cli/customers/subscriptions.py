@@ -278,11 +278,9 @@ def _report(options: Options, found: Sequence[Subscription], measures: Measures)
 
 def subscriptions_json(found: Sequence[Subscription], measures: Measures) -> list[Any]:
     """Return subscriptions for JSON."""
-    import msgspec
-
     from tallymark_documents.plans import subscription_document
 
-    return [msgspec.to_builtins(subscription_document(one, decimals_by_feature(measures))) for one in found]
+    return [subscription_document(one, decimals_by_feature(measures)) for one in found]
 
 
 def show_subscriptions(

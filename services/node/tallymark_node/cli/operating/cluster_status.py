@@ -10,7 +10,7 @@ from tallymark_node.cli.common import tell
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from tallymark_protocol.messages import Capacity, ClusterChange, ClusterInfo, PartitionInfo, StoreInfo
+    from tallymark_protocol.messages import ClusterChange, ClusterInfo, PartitionInfo, StoreInfo
 
 
 PARTITIONS_NAMED = 5  # how many partitions a message lists
@@ -208,41 +208,20 @@ def show_status(info: ClusterInfo) -> None:
     )
 
 
-def capacity_json(capacity: Capacity) -> dict[str, Any]:
-    """Return a store's memory and disk for JSON, as the HTTP API has them."""
-    from msgspec import to_builtins
-
-    from tallymark_documents.capacity import capacity_document
-
-    found: dict[str, Any] = to_builtins(capacity_document(capacity))
-    return found
-
-
 def info_json(info: ClusterInfo) -> dict[str, Any]:
     """Return a cluster's status for JSON."""
-    from msgspec.structs import asdict
+    from tallymark_node.cli import json_output
 
     copies, leaders = remaining(info)
     away = _away(info)
-    return {
-        "is_settled": is_settled(info),
-        "copies_to_move": copies,
-        "leaderships_to_move": leaders,
-        "replication_factor": info.replication_factor,
-        "epoch_base": info.epoch_base,
-        "stores": [
-            {
-                **asdict(store),
-                "capacity": store.capacity and capacity_json(store.capacity),
-                "state": store_state(store),
-            }
-            for store in info.stores
-        ],
-        "partitions": [
-            {**asdict(item), "is_settled": item.is_settled, "state": partition_state(item, away)}
-            for item in info.partitions
-        ],
-    }
+    return json_output.extended(
+        json_output.cluster(info),
+        is_settled=is_settled(info),
+        copies_to_move=copies,
+        leaderships_to_move=leaders,
+        stores=[{"state": store_state(store)} for store in info.stores],
+        partitions=[{"state": partition_state(item, away)} for item in info.partitions],
+    )
 
 
 def change_json(change: ClusterChange) -> dict[str, Any]:

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 import click
 
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
-
-if TYPE_CHECKING:
-    from tallymark import Key
 
 RIGHTS = ("ingest", "read", "manage", "credit", "admin")
 _COLUMNS = ("name", "allows", "accounts", "metrics", "created", "expires")
@@ -55,6 +50,7 @@ async def create(
     The secret can't be shown again later.
     """
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     rights = [right.strip() for right in ",".join(allow).split(",") if right.strip()]
     expires_in = None if expires is None else parse.duration_seconds(expires)
@@ -63,7 +59,7 @@ async def create(
             name, rights, accounts=accounts, metric_codes=codes, expires_in=expires_in
         )
     if options.as_json:
-        output.document({**_document(made), "secret": made.secret})
+        output.document(json_output.key(made))
     else:
         output.line(made.secret)
 
@@ -73,11 +69,12 @@ async def create(
 async def list_(options: Options) -> None:
     """List all keys."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.keys.list()
     if options.as_json:
-        output.document({"required": found.required, "keys": [_document(key) for key in found]})
+        output.document(json_output.keys(found))
         return
     rows = [
         (
@@ -150,6 +147,7 @@ async def token(options: Options, account: int | str, expires: str, sets_caps: b
     The command needs a key with the right `read` in TALLYMARK_KEY, and the token stops working when that key
     does. Customers send the token over HTTP as `Authorization: Bearer tmc_…`.
     """
+    from tallymark_documents.keys import TokenOut
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -157,7 +155,7 @@ async def token(options: Options, account: int | str, expires: str, sets_caps: b
             account, expires_in=parse.duration_seconds(expires), sets_caps=sets_caps
         )
     if options.as_json:
-        output.document({"token": made})
+        output.document(TokenOut(made))
     else:
         output.line(made)
 
@@ -177,14 +175,3 @@ async def renew_tokens(options: Options, end_earlier: bool) -> None:
         output.line(
             "a new secret signs customer tokens" + (", and earlier tokens are invalid" if end_earlier else "")
         )
-
-
-def _document(key: Key) -> dict[str, Any]:
-    return {
-        "name": key.name,
-        "allow": key.allow,
-        "accounts": key.accounts,
-        "metrics": key.metric_codes,
-        "created_at": key.created_at.isoformat().replace("+00:00", "Z"),
-        "expires_at": None if key.expires_at is None else key.expires_at.isoformat().replace("+00:00", "Z"),
-    }

@@ -27,8 +27,6 @@ async def operations(
 
     The server finishes an operation by itself, even after the command that submitted the operation exits.
     """
-    import msgspec
-
     from tallymark_node import output
 
     found: list[Operation] = []
@@ -40,7 +38,7 @@ async def operations(
     if options.as_json:
         from tallymark_documents.operations import operation_out
 
-        output.document(msgspec.to_builtins([operation_out(one) for one in found[:limit]]))
+        output.document([*map(operation_out, found[:limit])])
     elif found:
         output.table(
             ("when (UTC)", "change", "of", "accounts", "key", "reason", "state"), [*map(_row, found[:limit])]

@@ -9,7 +9,7 @@ import click
 
 from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected
 from tallymark_node.cli.operating.cluster import open_gateway
-from tallymark_node.cli.operating.cluster_status import capacity_json, named_partitions, store_state
+from tallymark_node.cli.operating.cluster_status import named_partitions, store_state
 from tallymark_node.cli.operating.retention_status import retention_status
 
 if TYPE_CHECKING:
@@ -134,6 +134,7 @@ async def status(options: Options) -> int | None:
     import asyncio
 
     from tallymark import NotAllowedError, TallymarkError
+    from tallymark_documents.capacity import capacity_document
     from tallymark_node import output
 
     async def summarise(name: str, client: AsyncClient) -> _Summary:
@@ -158,7 +159,7 @@ async def status(options: Options) -> int | None:
     lines |= {name: one.text for name, one in zip(_LINES, found, strict=True)}
     problems = [problem for one in found for problem in one.problems]
     if options.as_json:
-        documents = {name: capacity_json(one) for name, one in capacities.items()}
+        documents = {name: capacity_document(one) for name, one in capacities.items()}
         output.document({**lines, "capacity": documents, "problems": problems})
     else:
         output.facts(lines.items())

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from tallymark_node.cli.common import ACCOUNT, Options, Units, client_command, confirm, connected
-from tallymark_node.cli.querying.alerts import alert_json
 
 if TYPE_CHECKING:
     from tallymark import DeadLetter, Webhook
@@ -56,6 +55,7 @@ async def create(
     verifies alerts. The secret can't be shown again later.
     """
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         made = await client.webhooks.create(
@@ -67,7 +67,7 @@ async def create(
             from_start=from_start,
         )
     if options.as_json:
-        output.document({**webhook_json(made), "secret": made.secret})
+        output.document(json_output.webhook(made))
         return None
     output.line(f"created webhook {made.id}")
     output.facts([("url", made.url), ("secret", made.secret)])
@@ -79,11 +79,12 @@ async def create(
 async def list_webhooks(options: Options) -> int | None:
     """List all webhooks, oldest first."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.webhooks.list()
     if options.as_json:
-        output.document([webhook_json(webhook) for webhook in found])
+        output.document([json_output.webhook(webhook) for webhook in found])
         return None
     if not found:
         output.line("there are no webhooks yet; create one with `tallymark webhooks create URL`")
@@ -146,13 +147,14 @@ async def dead_letters(options: Options, webhook_id: str, limit: int | None, sca
     A dead letter is an alert that could not be delivered.
     """
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         limit = limit or (LIMIT_MAX if options.as_json else LIMIT)
         letters = await client.webhooks.dead_letters(webhook_id, limit=limit)
         units = Units(await client.metrics.list(), scaled=scaled)
     if options.as_json:
-        output.document([_letter_json(letter, units) for letter in letters])
+        output.document([json_output.dead_letter(letter, units) for letter in letters])
     elif not letters:
         output.line("there are no dead letters")
     else:
@@ -191,45 +193,17 @@ def _letter_table(letters: list[DeadLetter]) -> None:
 async def redeliver(options: Options, webhook_id: str, alert_ids: tuple[str, ...]) -> int | None:
     """Retry the delivery of WEBHOOK's dead letters: the given ALERT ids, or all of them."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         webhook = await client.webhooks.redeliver(webhook_id, list(alert_ids) or None)
     if options.as_json:
-        output.document(webhook_json(webhook))
+        output.document(json_output.webhook(webhook))
     else:
         output.line(
             f"webhook {webhook.id}: {_state(webhook)}, {webhook.pending:,} pending, {webhook.dead:,} dead"
         )
     return None
-
-
-def webhook_json(webhook: Webhook) -> dict[str, Any]:
-    """Return a webhook for JSON, without its secret."""
-    return {
-        "id": webhook.id,
-        "url": webhook.url,
-        "accounts": webhook.accounts,
-        "account_ids": webhook.account_ids,
-        "account_ids_text": [str(account) for account in webhook.account_ids],
-        "metric_codes": webhook.metric_codes,
-        "description": webhook.description,
-        "created_at": webhook.created_at.isoformat().replace("+00:00", "Z"),
-        "pending": webhook.pending,
-        "dead": webhook.dead,
-        "paused": webhook.paused or None,
-        "last_error": webhook.last_error or None,
-        "owner": webhook.owner or None,
-    }
-
-
-def _letter_json(letter: DeadLetter, units: Units) -> dict[str, Any]:
-    return {
-        "alert": alert_json(letter.alert, units),
-        "attempts": letter.attempts,
-        "first_at": letter.first_at.isoformat().replace("+00:00", "Z"),
-        "last_at": letter.last_at.isoformat().replace("+00:00", "Z"),
-        "error": letter.error,
-    }
 
 
 def _state(webhook: Webhook) -> str:

@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -114,6 +114,7 @@ async def _list(
     scaled: bool,
 ) -> int | None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     parse.check_range(start_ns or 0, 2**63 - 1 if end_ns is None else end_ns)
     async with connected(options) as client:
@@ -132,7 +133,7 @@ async def _list(
                         more = True
                         break
                     count += 1
-                    listed.add(alert_json(alert, units))
+                    listed.add(json_output.alert(alert, units))
             listed.end()
         else:
             limit = limit or LIMIT
@@ -240,6 +241,7 @@ async def _print(
     limit: int | None,
 ) -> None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     count = 0
     problem = ""
@@ -258,7 +260,7 @@ async def _print(
                 continue
             count += 1
             if options.as_json:
-                output.document(alert_json(alert, units))
+                output.document(json_output.alert(alert, units))
             else:
                 output.line("  ".join(_line(alert, zones, units)))
             sys.stdout.flush()
@@ -354,44 +356,3 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
         amount_text(alert.value_at_cross, measure),
         f"{alert.triggered_at:%Y-%m-%d %H:%M:%S}",
     )
-
-
-def _of_feature(alert: Alert, units: Units) -> dict[str, Any]:
-    """Return what a feature's alert says besides; nothing for another alert."""
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
-    if alert.feature is None:
-        return {}
-    amounts = {"used": alert.used, "included": alert.included, "left": alert.left}
-    shown = {
-        name: amount and output.plain(amount, units.of(alert.metric_code)) for name, amount in amounts.items()
-    }
-    of_cap = {} if alert.cap is None else {"cap": alert.cap, "cap_value": alert.cap_value}
-    of_pace = {} if alert.runs_out_at is None else {"runs_out_at": output.iso(to_ns(alert.runs_out_at))}
-    return {"feature": alert.feature, **output.exact(**shown), **of_cap, **of_pace}
-
-
-def alert_json(alert: Alert, units: Units) -> dict[str, Any]:
-    """Return an alert for JSON."""
-    from tallymark_node import output
-
-    return {
-        "id": alert.id,
-        "account": alert.account,
-        **output.exact(account_id=alert.account_id),
-        "metric": alert.metric_code,
-        "threshold": alert.threshold_code,
-        **output.exact(threshold_value=output.plain(alert.threshold_value, units.of(alert.metric_code))),
-        "period": output.period_json(alert.period.start_ns, alert.period.end_ns),
-        **output.exact(
-            value_at_cross=output.plain(alert.value_at_cross, units.of(alert.metric_code)),
-            first_multiple=alert.first_multiple,
-            last_multiple=alert.last_multiple,
-        ),
-        "triggered_at": alert.triggered_at.isoformat().replace("+00:00", "Z"),
-        **_of_feature(alert, units),
-        "partition": alert.partition,
-        "position": alert.position,
-        "event_offset": alert.event_offset,
-    }

@@ -48,6 +48,7 @@ async def events(
     from tallymark.history.corrections import voided_among
     from tallymark_documents.copied_events import copies_among
     from tallymark_node import output
+    from tallymark_node.cli import json_output
     from tallymark_protocol.periods.zones import TIME_END_NS
 
     start = 0 if start_ns is None else start_ns
@@ -81,10 +82,7 @@ async def events(
                 place = event.partition, event.offset
                 is_voided, copy_of = place in voided, copies.get(place, "")
                 if options.as_json:
-                    marks = {"voided": is_voided, "copy_of": copy_of}
-                    output.document(
-                        event_json(event, units) | {name: mark for name, mark in marks.items() if mark}
-                    )
+                    output.document(json_output.event(event, units, is_voided=is_voided, copy_of=copy_of))
                 else:
                     rows.append(event_row(event, units, is_voided=is_voided, copy_of=copy_of))
             cursor = page.next
@@ -121,24 +119,3 @@ def event_row(event: Any, units: Units, *, is_voided: bool = False, copy_of: str
         f"(copy of {copy_of})" if copy_of else event.id_text,
         f"{event.partition}:{event.offset}",
     )
-
-
-def event_json(event: Any, units: Units) -> dict[str, Any]:
-    """Return an event for JSON."""
-    from tallymark_node import output
-
-    return {
-        "account": event.account,
-        **output.exact(account_id=event.account_id),
-        "metric": event.metric_code,
-        **output.exact(value=output.plain(event.value, units.of(event.metric_code))),
-        "time": output.iso(event.timestamp_ns),
-        "stored_at": output.iso(event.stored_at_ns),
-        "operation": event.operation_type.name,
-        "properties": dict(event.properties),
-        **output.exact(id=event.id if isinstance(event.id, str | int | None) else event.id_text),
-        "partition": event.partition,
-        "offset": event.offset,
-        **({"load": event.load} if event.load else {}),
-        **({"correction": event.correction} if event.correction else {}),
-    }

@@ -24,7 +24,7 @@ from tallymark_node.cli.common import (
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
 
 if TYPE_CHECKING:
-    from tallymark import AsyncClient, MetricSchema, Period
+    from tallymark import AsyncClient, MetricSchema
     from tallymark_protocol.periods.zones import ZoneTable
 
 CONSISTENCIES = ("leader", "stale", "quorum")
@@ -208,6 +208,7 @@ async def top(
 ) -> int | None:
     """Show the accounts with the highest usage of METRIC."""
     from tallymark_node import output
+    from tallymark_node.cli import json_output
 
     wanted = parse.filters(where)
     choose_period(period, start_ns, end_ns, with_units=False)  # as in `usage`
@@ -223,16 +224,7 @@ async def top(
     more = len(rows) > limit
     shown = rows[:limit]
     if options.as_json:
-        output.document(
-            [
-                {
-                    "account": row.account,
-                    **output.exact(account_id=row.account_id),
-                    **output.stats_json(schema.aggregation, row.value, decimals),
-                }
-                for row in shown
-            ]
-        )
+        output.document([json_output.account_row(row, schema.aggregation, decimals) for row in shown])
         if more or limit == len(rows) == TOP_LIMIT_MAX:
             there = "there are" if more else "there may be"
             output.say_more(f"{there} more than {limit:,} accounts: see --limit and --filter", as_json=True)
@@ -291,18 +283,16 @@ class _Shown:
 
     def total(self, answer: Any) -> None:
         """Print one total."""
+        from tallymark_node.cli import json_output
+
         output, stats, bounds = self._output, answer.value, answer.period
         crossed = [
             item.code for bit, item in enumerate(self._schema.thresholds) if stats.alert_flags >> bit & 1
         ]
         if self._as_json:
-            shown = {
-                **self._head(bounds),
-                **output.stats_json(self._aggregation, stats, self._decimals),
-                "thresholds_crossed": crossed,
-                **_age_json(answer),
-            }
-            output.document(shown)
+            shown = json_output.usage(answer, self._account, self._schema, self._decimals)
+            shown |= {"agg_type": self._schema.agg_type.name, "thresholds_crossed": crossed}
+            output.document(shown | self._origin(answer))
             return
         facts = [
             ("account", self._account),
@@ -340,16 +330,14 @@ class _Shown:
             whole: the answer to the same question without groups. It has the instants of a named period, and
                 the total for aggregations whose total doesn't follow from the groups.
         """
+        from tallymark_documents.fields.kinds import interval
+        from tallymark_node.cli import json_output
+
         output, bounds = self._output, whole.period
         if self._as_json:
-            groups = [
-                {
-                    "group": {key: _group_json(row.group[key]) for key in keys},
-                    **output.stats_json(self._aggregation, row.value, self._decimals),
-                }
-                for row in rows
-            ]
-            output.document({**self._head(bounds), "rows": groups, **_age_json(rows)})
+            groups = [json_output.group_row(row, keys, self._aggregation, self._decimals) for row in rows]
+            more = {"agg_type": self._schema.agg_type.name, "period": interval(bounds), **self._origin(rows)}
+            output.document(json_output.usage_rows(self._account, self._schema, groups, **more))
             return
         title = f"account {self._account}, {self._schema.code}, {output.span(bounds.start_ns, bounds.end_ns, self._zone)}"
         if not rows:
@@ -388,29 +376,16 @@ class _Shown:
 
     def series(self, series: Any, unit: str, *, trim: bool) -> None:
         """Print a row for each bucket; with `trim` without the empty ones at both ends."""
+        from tallymark_node.cli import json_output
+
         output = self._output
-        age, silence_ms = _age_json(series), series.silence_ms
+        origin, silence_ms = self._origin(series), series.silence_ms
         if trim:
             used = [number for number, (_, stats) in enumerate(series) if stats.has_usage]
             series = series[used[0] : used[-1] + 1] if used else []
         if self._as_json:
-            buckets = [
-                {
-                    **output.period_json(bounds.start_ns, bounds.end_ns),
-                    **output.stats_json(self._aggregation, stats, self._decimals),
-                }
-                for bounds, stats in series
-            ]
-            output.document(
-                {
-                    "account": self._account,
-                    **output.exact(account_id=self._number_of_account),
-                    "metric": self._schema.code,
-                    "unit": unit,
-                    "rows": buckets,
-                    **age,
-                }
-            )
+            buckets = [json_output.bucket_row(*one, self._aggregation, self._decimals) for one in series]
+            output.document(json_output.usage_rows(self._account, self._schema, buckets, unit=unit, **origin))
             return
         title = f"account {self._account}, {self._schema.code} by {unit} ({output.zone_name(self._zone)})"
         labels = [_bucket(output.moment(bounds.start_ns, self._zone), unit) for bounds, _ in series]
@@ -442,14 +417,10 @@ class _Shown:
         if heard := heard_text(silence_ms):
             self._output.line(f"answered {heard}")
 
-    def _head(self, bounds: Period) -> dict[str, Any]:
-        return {
-            "account": self._account,
-            **self._output.exact(account_id=self._number_of_account),
-            "metric": self._schema.code,
-            "agg_type": self._schema.agg_type.name,
-            "period": self._output.period_json(bounds.start_ns, bounds.end_ns),
-        }
+    def _origin(self, answer: Any) -> dict[str, Any]:
+        """Return for JSON the account's number, the offsets that the answer covers, and the replicas' lag."""
+        freshness = {"as_of": answer.as_of, "lag": answer.lag, "silence_ms": answer.silence_ms}
+        return self._output.exact(account_id=self._number_of_account) | freshness
 
     def _value(self, stats: Any) -> int | None:
         return self._output.total(self._aggregation, stats)
@@ -471,11 +442,6 @@ def heard_text(silence_ms: dict[int, int]) -> str:
     return f"from a replica that heard from its leader {max(silence_ms.values()):,} ms ago"
 
 
-def _age_json(answer: Any) -> dict[str, Any]:
-    """Return for JSON the offsets up to which an answer counts, by partition, and `lag` and `silence_ms` of replicas."""
-    return {"as_of": answer.as_of, "lag": answer.lag, "silence_ms": answer.silence_ms}
-
-
 def group_text(value: Any) -> str:
     """Return a group's value for people.
 
@@ -488,13 +454,6 @@ def group_text(value: Any) -> str:
     if value is OTHER:
         return "(other)"
     return '""' if value == "" else str(value)
-
-
-def _group_json(value: Any) -> Any:
-    from tallymark import OTHER
-
-    # The row of undeclared values can't be a string, because any string may be a value.
-    return {"other": True} if value is OTHER else value
 
 
 def _bucket(text: str, unit: str) -> str:

@@ -17,7 +17,7 @@ from tallymark_node.cli.common import (
     metric,
 )
 from tallymark_node.cli.text.allowances import feature_measures
-from tallymark_node.cli.text.amounts import Measure, amount_text, decimals_of
+from tallymark_node.cli.text.amounts import Measure, amount_text
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Receipt, Taken
@@ -125,6 +125,7 @@ async def send(
 
 
 def _show_receipt(options: Options, receipt: Receipt) -> int | None:
+    from tallymark_documents.usage import Stored
     from tallymark_node import output
 
     if receipt.rejected:
@@ -133,7 +134,7 @@ def _show_receipt(options: Options, receipt: Receipt) -> int | None:
         text = "another event is stored under this id; use a new id, or `tallymark corrections amend`"
         raise Failure(text, STATUS_REFUSED, as_json=options.as_json, code="conflict")
     if options.as_json:
-        output.document({"stored": receipt.n_stored, "duplicates": receipt.n_duplicates})
+        output.document(Stored(receipt.n_stored, receipt.n_duplicates))
     else:
         output.line("stored" if receipt.n_stored else "already stored: the event counts once")
     return None
@@ -141,20 +142,12 @@ def _show_receipt(options: Options, receipt: Receipt) -> int | None:
 
 def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
     from tallymark_node import output
+    from tallymark_node.cli import json_output
     from tallymark_protocol.periods.instants import to_ns
 
     retry_ns = None if taken.retry_at is None else to_ns(taken.retry_at)
     if options.as_json:
-        left = output.exact(left=output.plain(taken.left, decimals_of(measure) or 0))
-        refusal = {
-            "cap": taken.cap,
-            **output.exact(cap_left=output.plain(taken.cap_left, decimals_of(measure) or 0)),
-            "retry_at": output.iso(retry_ns),
-            "retry_after": taken.retry_after,
-        }
-        output.document(
-            {"allowed": taken.allowed, **left, "message": taken.message, **({} if taken else refusal)}
-        )
+        output.document(json_output.take(taken, measure))
     else:
         outcome = "stored" if taken else f"refused: {taken.message}"
         if taken.cap_left is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from tallymark_node.cli.text.amounts import Measure, amount_text
 
@@ -13,21 +13,11 @@ if TYPE_CHECKING:
     from tallymark_protocol.periods.zones import ZoneTable
 
 
-def show_months(months: Sequence[FeatureUsage], measure: Measure, zone: ZoneTable, *, as_json: bool) -> None:
+def show_months(months: Sequence[FeatureUsage], measure: Measure, zone: ZoneTable) -> None:
     """Show what was used in some months of a zone, with the included part and the overage."""
     from tallymark_node import output
 
-    if as_json:
-        output.document(
-            [
-                {
-                    "period": output.period_json(month.period.start_ns, month.period.end_ns),
-                    **output.exact(used=month.used, included=month.included, over=month.over),
-                }
-                for month in months
-            ]
-        )
-    elif months:
+    if months:
         rows = [
             (
                 *output.span_ends(month.period.start_ns, month.period.end_ns, zone),
@@ -51,44 +41,6 @@ async def known_refusals(client: AsyncClient, account: int | str, feature: str) 
         if is_unknown_call(error):
             return None
         raise
-
-
-def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
-    """Return the entry of a document for some refusals; nothing where there was none."""
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
-    if refusals is None or not refusals.count:
-        return {}
-    last = [
-        {
-            "at": output.iso(to_ns(one.at)),
-            **output.exact(amount=one.amount, left=one.left, over=one.over),
-            "is_reservation": one.is_reservation,
-            **({"cap": one.cap, **output.exact(cap_left=one.cap_left)} if one.cap else {}),
-            **({"cap_value": one.cap_value} if one.cap_value else {}),
-        }
-        for one in refusals.last
-    ]
-    days = [
-        {
-            "first_at": output.iso(to_ns(one.first_at)),
-            "last_at": output.iso(to_ns(one.last_at)),
-            "count": one.count,
-            "cap": one.cap,
-            **({"cap_value": one.cap_value} if one.cap_value else {}),
-        }
-        for one in refusals.days
-    ]
-    return {
-        "refusals": {
-            "feature": refusals.feature,
-            "count": refusals.count,
-            "since": output.iso(to_ns(refusals.since)),
-            "last": last,
-            "days": days,
-        }
-    }
 
 
 def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
