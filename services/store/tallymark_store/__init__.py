@@ -1,9 +1,10 @@
-"""The store: it judges every event once, logs it on a quorum of machines, adds it to the totals and answers queries.
+"""The store: judges each event once, logs it on a quorum, adds it to the totals, and answers queries.
 
 Each subpackage imports only from the subpackages listed below it:
 
     (here)         the store process: startup, wiring, serving and shutdown
     calls/         request handlers: reads, status, backups
+    capacity/      counts memory and disk, and restricts partitions near the limit
     corrections/   removes events from the totals, and restores them
     split/         splits a partition, for a move to more partitions
     verify/        verifies the files of a stopped store
@@ -14,6 +15,7 @@ Each subpackage imports only from the subpackages listed below it:
     queries/       answers queries from cells and raw events
     replication/   consensus with other stores on each partition's log
     partition/     judges events as they are appended to the log
+    ledger/        grants, subscriptions, reservations and caps
     fold/          a partition's totals as of an offset
     wal/           the write-ahead log, shared by all partitions
 """

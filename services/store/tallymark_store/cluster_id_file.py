@@ -24,7 +24,7 @@ def has_cluster(disk: Disk) -> bool:
 
 
 def check_cluster(disk: Disk, cluster: Cluster) -> None:
-    """Check that a data directory belongs to this cluster; mark an empty directory as belonging to it.
+    """Check that a data directory belongs to this cluster. An empty directory gets the CLUSTER file.
 
     Raises:
         UnavailableError: it belongs to another cluster, or the coordinator's state is gone; nothing was

@@ -67,8 +67,8 @@ if TYPE_CHECKING:
 
 _Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
-_READ_THREADS: Final = 2  # make long answers, beside the event loop
-_REMOTE_THREADS: Final = 4  # copy files to the archive's remote storage, and fetch them from there
+_READ_THREADS: Final = 2  # build long responses outside the event loop
+_REMOTE_THREADS: Final = 4  # upload archive files to remote storage, and download them
 
 
 class StoreParts(NamedTuple):
@@ -107,7 +107,7 @@ class Erasures(NamedTuple):
     """The erasures that the coordinator has."""
 
     catalog: ErasureCatalog
-    requested: dict[int, list[int]]  # their accounts by partition, in the order in which they came
+    requested: dict[int, list[int]]  # the erased accounts by partition, in order of arrival
 
 
 class _Base(NamedTuple):
@@ -139,17 +139,17 @@ def compose(
     on_erasure: Callable[[], None],
     spawn: _Spawn,
 ) -> StoreParts:
-    """Make the parts of a store. Nothing of it runs yet.
+    """Create the parts of a store, without starting any of them.
 
     Args:
         config: settings.
-        ports: the surroundings.
+        ports: the disk, the clock, the network and the threads.
         opened: the data directory.
         definitions: the metrics and features.
-        erasures: those that the coordinator has, now and later.
+        erasures: the requested erasures, which the caller keeps up to date.
         address: "host:port" by which others reach this store.
         failed: set when the log has failed.
-        on_erasure: called when another store tells of an erasure; starts the purger.
+        on_erasure: is called when another store reports an erasure, and starts the purger.
         spawn: runs a coroutine until the store stops.
     """
     base = _make_base(config, ports, opened, definitions, erasures, lambda: snapshots, failed)
@@ -474,7 +474,7 @@ def _make_lease(config: StoreConfig, ports: Ports) -> LeaseKeeper:
 
 
 def _make_archiver(base: _Base, remote_threads: DedicatedThreads | None) -> Archiver:
-    # Late: a store without an archive needs none of it, and it takes long to import.
+    # The import is slow, and a store without an archive doesn't need it.
     from tallymark_store.archive.archiver import Archiver
     from tallymark_store.archive.remote_storage import RemoteStorage
 
@@ -498,7 +498,7 @@ def _make_archiver(base: _Base, remote_threads: DedicatedThreads | None) -> Arch
 def running_work(
     config: StoreConfig, ports: Ports, opened: OpenedData, parts: StoreParts
 ) -> list[Coroutine[Any, Any, None]]:
-    """Return what a store does for as long as it runs, beside requests: one coroutine for each task."""
+    """Return a coroutine for each background task that runs for the store's whole life."""
     store, archiver = parts.store, parts.archiver
 
     def may_change_clocks() -> bool:

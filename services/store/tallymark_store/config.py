@@ -16,14 +16,14 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of a store process. Sizes are bytes."""
 
     node_id: str
-    # Constants of the cluster: its first store sets them. The flags say whether somebody has asked for these
-    # values, and so must hear of it where the cluster has others.
+    # The cluster's first store fixes these values. Each flag says whether the operator has set the value
+    # explicitly, in which case the store warns if the cluster has another value.
     partition_count: int
     is_partition_count_set: bool = True
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS
     is_dedup_window_set: bool = True
     replication_factor: int = 1
-    zone: str = ""  # copies of a partition are spread over zones, as a zone may fail as a whole
+    zone: str = ""  # a partition's replicas are spread over zones, because a whole zone may fail
     listen: str = "127.0.0.1:0"
     advertise: str = ""  # the address by which others reach this store; empty: the address that it listens on
     wal: WalConfig = WalConfig()
@@ -32,24 +32,24 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     archive: str = ""  # "on", or "": no archive
     archive_events: int = 500_000
     archive_interval_s: float = 300.0
-    archive_lag_bytes_max: int = 0  # archiving waits until so much log has gathered while the store is busy
-    archive_url: str = ""  # where final files of the archive go; empty: they stay
-    archive_cache_bytes: int = 8 << 30  # of final files at `archive_url`, so much is kept here as well
+    archive_lag_bytes_max: int = 0  # a busy store postpones archiving until this much log is unarchived
+    archive_url: str = ""  # the remote storage for final archive files; empty: they stay on disk
+    archive_cache_bytes: int = 8 << 30  # the size of the local cache of files at `archive_url`
     memory_bytes: int = memory_budget.UNBOUNDED  # see `memory_budget`
-    ages: Ages = Ages()  # at which ended months leave memory
-    # Names of accounts in the cluster; each partition registers its share.
+    ages: Ages = Ages()  # the ages at which ended months leave memory
+    # The most account names in the cluster. Each partition may register an equal fraction.
     account_names_max: int = 10_000_000
     retention: Retention = Retention()
     lease_ttl_s: float = 2.0
-    replication: ReplicaConfig | None = None  # None: times that follow from the lease
-    # Whether the log below the checkpoints is dropped, as far as the archive has its events, if there is an
-    # archive. Without one, the log is the only place that has raw events.
+    replication: ReplicaConfig | None = None  # None: timeouts that are derived from the lease
+    # Whether the log below the checkpoints is deleted. With an archive, only archived records are deleted.
+    # Without an archive, the raw events are lost with the log.
     recycle: bool = False
     copies_coordinator: bool = False  # whether the store keeps a copy of the coordinator's records (ADR 43)
 
 
 def replica_config(config: StoreConfig) -> ReplicaConfig:
-    """Return the settings of replicas, whose times follow from the lease where they are not set."""
+    """Return the settings of replicas. By default their timeouts are derived from the lease."""
     if config.replication is not None:
         return config.replication
     lease_ns = int(config.lease_ttl_s * 1e9)

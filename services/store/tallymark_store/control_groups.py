@@ -1,4 +1,4 @@
-"""Finds the cgroup files that may limit this process's memory: those of its own control group and of all ancestor groups.
+"""Finds the cgroup files that may limit this process's memory, in its own group and all ancestors.
 
 A service manager or container engine gives each service its own group, somewhere below the root of a
 hierarchy. A limit on any ancestor applies to the process. A machine may use both cgroup versions: version 2
@@ -12,7 +12,7 @@ from pathlib import PurePosixPath
 
 from tallymark_runtime.system.system_calls import process_facts
 
-_V2_FILES = ("memory.max", "memory.high")  # above the second limit the kernel slows a process down to a crawl
+_V2_FILES = ("memory.max", "memory.high")  # above memory.high the kernel throttles the process heavily
 _V1_FILES = ("memory.limit_in_bytes",)
 
 
@@ -23,7 +23,7 @@ def memory_limit_files(groups: str, mountinfo: str) -> list[str]:
         groups: the content of `/proc/self/cgroup`.
         mountinfo: the content of `/proc/self/mountinfo`.
     """
-    paths: dict[str, str] = {}  # of the process's groups, by the kind of their tree
+    paths: dict[str, str] = {}  # the process's group in each cgroup version
     for line in groups.splitlines():
         _, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
@@ -51,17 +51,17 @@ def memory_limit_files(groups: str, mountinfo: str) -> list[str]:
 
 
 def _below(group: PurePosixPath, root: PurePosixPath) -> PurePosixPath:
-    """Return the path from a mount's root to a group; an empty one where the mount doesn't show the group."""
+    """Return a group's path relative to a mount's root; an empty path if the group is outside the mount."""
     if ".." in group.parts or not group.is_relative_to(root):
         return PurePosixPath()
     return group.relative_to(root)
 
 
 def _unescaped(path: str) -> str:
-    """Return a path of mountinfo as it is; mountinfo writes blanks and the like as octal numbers."""
+    """Decode the octal escapes with which mountinfo writes spaces and other special characters."""
     return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), path)
 
 
 def own_memory_limit_files() -> list[str]:
-    """Return the files that may limit this process's memory; none where there are no control groups."""
+    """Return the files that may limit this process's memory; none on a system without cgroups."""
     return memory_limit_files(process_facts("cgroup"), process_facts("mountinfo"))

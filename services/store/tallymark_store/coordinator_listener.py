@@ -21,19 +21,19 @@ _log = logging.getLogger(__name__)
 
 
 class CoordinatorListener:
-    """Tells a store's replicas of their leader keys and members.
+    """Tells a store's replicas about changes of their leader keys and members.
 
     Args:
-        store: whose replicas.
-        requests: for leader keys.
-        node_id: of this store.
+        store: the store that has the replicas.
+        requests: queues the creation and deletion of leader keys.
+        node_id: this store's node id.
     """
 
     def __init__(self, store: Store, requests: KeyRequests, *, node_id: str) -> None:
         self._store = store
         self._requests = requests
         self._node_id = node_id
-        # By partition, the error of one whose leader key had an epoch that its log had seen already.
+        # The errors of the partitions that aren't served because their leader key's epoch was too low.
         self._refused: dict[int, WireError] = {}
 
     def _replica(self, partition: int) -> Replica | None:
@@ -42,7 +42,7 @@ class CoordinatorListener:
     # ------------------------------------------------------------ leader keys
 
     def on_leader(self, partition: int, holder: str, epoch: int) -> None:
-        """Take the node that holds a leader key; "": the key is gone."""
+        """Handle a change of a leader key. `holder` is the leading node, or "" if the key was deleted."""
         replica = self._replica(partition)
         if replica is None:
             if holder == self._node_id:
@@ -51,13 +51,14 @@ class CoordinatorListener:
         call = self._store.replicating.call
         call(partition, replica.key_changed, holder, epoch)
         if holder == self._node_id:
-            call(partition, replica.tick)  # a key of an earlier life is given up at once
+            call(partition, replica.tick)  # a key from before a restart is deleted at once
         if not holder and replica.is_only_and_damaged:
-            # Such a replica serves nothing, and asks for no key. But clients ask the leader what is wrong.
+            # A damaged sole replica doesn't run for leader. It gets the key anyway, because clients send
+            # their requests to the leader, and must receive the error.
             self._requests.create(partition)
 
     def _give_up(self, partition: int, epoch: int) -> None:
-        """Delete a leader key of this node that no replica knows of: nobody else could lead while it is there."""
+        """Delete a leader key of this node that no replica uses. It would keep other nodes from leading."""
         if not self._store.stopped.is_set():
             self._requests.delete(partition, epoch)
 
@@ -66,7 +67,10 @@ class CoordinatorListener:
         return seen_revision(self._store.partitions[partition])
 
     def on_created(self, partition: int, epoch: int, seen: int) -> None:
-        """Take the epoch of a key that was created, when the log had seen `seen`; epoch 0: no key was created."""
+        """Handle the result of creating a leader key. `epoch` is 0 if no key was created.
+
+        `seen` is the result of `seen` when the key was requested.
+        """
         replica = self._replica(partition)
         if replica is None:
             if epoch:
@@ -83,8 +87,8 @@ class CoordinatorListener:
         if epoch:
             self._requests.delete(partition, epoch)
             if epoch >= self._requests.epoch_base:
-                # The replica hears nothing: revisions rise with each attempt, and would pass `seen` in the
-                # end.
+                # The replica isn't told, so it doesn't retry. Each retry would raise the revision, which
+                # would eventually pass `seen` and hide the loss of the coordinator's state.
                 self._refuse(partition, epoch, seen)
                 return
             # The epoch base was raised while the key was created: another attempt gets a higher epoch.
@@ -101,7 +105,7 @@ class CoordinatorListener:
         self._store.partitions[partition].error = self._refused[partition] = error
 
     def on_epoch_base(self, base: int) -> None:
-        """Take another epoch base: partitions that were refused may get an epoch above all that their logs had seen."""
+        """Handle a new epoch base: partitions whose epoch was too low run for leader again."""
         self._requests.epoch_base = base
         refused, self._refused = self._refused, {}
         for partition, error in sorted(refused.items()):
@@ -115,10 +119,11 @@ class CoordinatorListener:
                 continue
             if held.error is error:
                 held.error = None
-            self._store.replicating.call(partition, replica.key_refused)  # so the replica asks again
+            # makes the replica request a new key
+            self._store.replicating.call(partition, replica.key_refused)
 
     def on_lease_lost(self) -> None:
-        """Take notice that this store's leader keys are gone, or may be."""
+        """Tell all replicas that the lease has expired, so their leader keys may be gone."""
         if self._store.stopped.is_set():
             return
         for number, replica in sorted(self._store.replicas.items()):
@@ -127,24 +132,24 @@ class CoordinatorListener:
     # ------------------------------------------------------------ members
 
     def on_assigned(self, partition: int, nodes: tuple[str, ...]) -> None:
-        """Take the nodes that shall hold a partition."""
+        """Tell a replica to which nodes its partition is assigned."""
         replica = self._replica(partition)
         if replica is not None:
             self._store.replicating.call(partition, replica.set_wish, nodes)
 
     def on_founded(self, partition: int, membership: Membership) -> None:
-        """Take the first members of a partition."""
+        """Tell a replica its partition's first members."""
         replica = self._replica(partition)
         if replica is not None:
             self._store.replicating.call(partition, replica.set_founding, membership)
 
     def on_registered(self, partition: int, nodes: frozenset[str]) -> None:
-        """Take the nodes whose copies of a partition are registered."""
+        """Tell a replica which nodes have registered a replica of its partition."""
         replica = self._replica(partition)
         if replica is not None:
             self._store.replicating.call(partition, replica.set_registered, nodes)
 
 
 def seen_revision(partition: Partition) -> int:
-    """Return the highest epoch or metric uid in a partition's log: the coordinator's revision was as high."""
+    """Return the highest epoch or metric uid in a partition's log. Both are coordinator revisions."""
     return max(partition.index.last_epoch(), *(int(uid) for uid in partition.judged.schemas.uids), 0)

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class DedicatedThreads:
-    """Threads for one purpose: up to `count` functions at once start without waiting."""
+    """A thread pool for one purpose, so that up to `count` functions start without queueing."""
 
     def __init__(self, count: int, name: str) -> None:
         self._executor = ThreadPoolExecutor(count, name)
@@ -27,12 +27,12 @@ class DedicatedThreads:
         )
 
     def close(self) -> None:
-        """Let the threads end."""
+        """Shut the pool down without waiting for its threads."""
         self._executor.shutdown(wait=False)
 
 
 async def wait_despite_cancel(running: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
-    """Wait for a thread's work, also after a cancellation: nothing can stop the thread."""
+    """Wait for a thread's work. A cancellation takes effect only afterwards, as a thread can't be stopped."""
     task: asyncio.Future[T] = asyncio.ensure_future(running)
     try:
         return await shield(task)

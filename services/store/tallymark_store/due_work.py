@@ -1,6 +1,6 @@
-"""Does at once the work that time alone makes due in a store.
+"""Runs a store's time-based work immediately, after the test clock has moved (ADR 46).
 
-A test clock asks for that; otherwise timers do the same (ADR 46).
+Without a test clock, timers run the same work.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from tallymark_store.composition import StoreParts
 
 
 async def catch_up(parts: StoreParts) -> int:
-    """Write and fold the reviews, recounts and alerts that are due, and spill old months.
+    """Write and fold the alert checks, recounts and alerts that are due, and spill old months.
 
-    Return when more are due. Raises TallymarkError.
+    Returns the next time at which work is due. Raises TallymarkError.
     """
     store, now_ns = parts.store, parts.store.clock.now_ns()
     while store.ledger_keeper.write_due():

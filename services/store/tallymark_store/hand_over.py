@@ -13,11 +13,11 @@ from tallymark_store.replication.replica import Replica
 
 _log = logging.getLogger(__name__)
 
-WAIT_S: Final = 1.0  # for others to take over
+WAIT_S: Final = 1.0  # the longest wait for other members to take over
 
 
 async def hand_over(store: Store) -> None:
-    """Have other members lead the partitions that this store leads, as far as that takes no longer than a moment."""
+    """Transfer this store's leaderships to other members, waiting for at most WAIT_S."""
     own_node = store.replicating.identity.node_id
     try:
         async with asyncio.timeout(WAIT_S):
@@ -39,10 +39,10 @@ async def hand_over(store: Store) -> None:
 
 
 def _successor(replica: Replica, own_node: str) -> str:
-    """Return the member that can lead best; "" where the leader hears of none.
+    """Return the best member to lead next; "" if no member is available.
 
-    A member whose clock and disk are fit goes first, then the one with most of the log, then the lowest node
-    id.
+    A member whose clock and disk are healthy comes first, then the member with the longest log, then the
+    lowest node id.
     """
     best, best_rank = "", (False, -1)
     for node_id, progress in sorted(replica.followers.items()):

@@ -1,8 +1,8 @@
-"""Derives a store's memory limit from the `memory_bytes` setting, and divides the limit into shares.
+"""Derives a store's memory limit from the `memory_bytes` setting, and divides it into budgets.
 
-All state counts (`capacity.memory_use`). Each share covers one kind of state that can also be kept on disk,
-across all partitions. The shares divide the **room**: what the other state leaves of the limit, and at least
-an eighth of the limit.
+All state counts (`capacity.memory_use`). Each budget covers one kind of spillable state, across all
+partitions. The budgets divide the **spillable memory**: the limit minus the other state, but at least an
+eighth of the limit.
 
     a half       cells and sets, including the memory overhead of their files (`checkpoints.spiller`)
     a quarter    remembered event ids, including the memory overhead of their files (`checkpoints.id_budget`)
@@ -27,10 +27,10 @@ from pathlib import Path
 from tallymark_runtime.system.system_calls import process_facts
 from tallymark_store.control_groups import own_memory_limit_files
 
-UNBOUNDED = -1  # of the setting
+UNBOUNDED = -1  # the value of the setting that means no limit
 SMALL_BYTES = 16 * 1024 * 1024  # with less memory, files are read and written all the time
-UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # state that can't spill may always take so much
-# The shares, as divisors.
+UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # the lowest limit for unspillable state
+# Each budget is the spillable memory divided by its divisor.
 _CELLS_DIVISOR = 2
 _IDS_DIVISOR = 4
 _ALERTS_DIVISOR = 8
@@ -39,7 +39,7 @@ _SPILLABLE_MIN_DIVISOR = 8
 
 
 def memory_of(setting: int) -> int | None:
-    """Return the bytes that a setting allows a store: for 0, half of the memory there is; for `UNBOUNDED`, None."""
+    """Return the limit for a setting: half of the available memory for 0, and None for `UNBOUNDED`."""
     if setting < 0:
         return None
     return setting or available(own_memory_limit_files()) // 2
@@ -52,14 +52,14 @@ def available(limits: Sequence[str]) -> int:
         try:
             text = Path(name).read_text(encoding="ascii").strip()
         except (OSError, ValueError):
-            continue  # the root of a tree has no such file
+            continue  # the root cgroup has no such file
         if text.isdecimal() and int(text) > 0:  # "max" is no limit
             memory = min(memory, int(text))
     return memory
 
 
 def machine_memory() -> tuple[int, int]:
-    """Return the memory in use, without cached files, and the memory that there is.
+    """Return the memory in use, without the page cache, and the total memory.
 
     In a container these are the container's. Otherwise they are the process's use, or 0 if the system doesn't
     tell, and the machine's size.
@@ -68,7 +68,7 @@ def machine_memory() -> tuple[int, int]:
 
 
 def memory_use(limits: Sequence[str], status: str) -> tuple[int, int]:
-    """Do the work of `machine_memory`, given the files that may limit the process and the text of its `status` in proc(5)."""
+    """Compute `machine_memory` from the cgroup's limit files and the text of /proc/self/status."""
     size = available(limits)
     for name in limits:
         if available([name]) == size < available([]):
@@ -81,7 +81,7 @@ def memory_use(limits: Sequence[str], status: str) -> tuple[int, int]:
 
 
 def warning_of(setting: int) -> str:
-    """Return a warning of a setting that is too small to work well; "" for all others."""
+    """Return a warning if a setting is too small to work well, and otherwise ""."""
     memory = memory_of(setting)
     if memory is None or memory >= SMALL_BYTES:
         return ""
@@ -93,42 +93,42 @@ def warning_of(setting: int) -> str:
 
 
 def cells_of(setting: int) -> int | None:
-    """Return the share of cells and sets; None: no bound."""
+    """Return the budget for cells and sets; None if there is no limit."""
     memory = memory_of(setting)
     return None if memory is None else memory // _CELLS_DIVISOR
 
 
 def unspillable_of(setting: int) -> int | None:
-    """Return the limit of the state that can't spill; None: no bound."""
+    """Return the limit for unspillable state; None if there is no limit."""
     memory = memory_of(setting)
     return None if memory is None else max(memory, UNSPILLABLE_LEAST_BYTES)
 
 
 def spillable_bytes(memory_bytes: int, limit_bytes: int | None, other_bytes: int) -> int:
-    """Return the bytes that the shares divide.
+    """Return the spillable memory, which the budgets divide.
 
     Args:
-        memory_bytes: by the setting.
-        limit_bytes: that all state has to fit into; None: no bound.
-        other_bytes: of the state that belongs to no share.
+        memory_bytes: the limit from the setting.
+        limit_bytes: the limit for all state together, or None.
+        other_bytes: the memory of the state that has no budget.
     """
     left = memory_bytes if limit_bytes is None else min(limit_bytes - other_bytes, memory_bytes)
     return max(left, memory_bytes // _SPILLABLE_MIN_DIVISOR, 1)
 
 
 def ids_of(setting: int) -> int | None:
-    """Return the share of remembered event ids; None: no bound."""
+    """Return the budget for remembered event ids; None if there is no limit."""
     memory = memory_of(setting)
     return None if memory is None else memory // _IDS_DIVISOR
 
 
 def alerts_of(setting: int) -> int | None:
-    """Return the share of alert records; None: no bound."""
+    """Return the budget for alert records; None if there is no limit."""
     memory = memory_of(setting)
     return None if memory is None else memory // _ALERTS_DIVISOR
 
 
 def footers_of(setting: int) -> int | None:
-    """Return the share of parsed footers of archive files; None: no bound."""
+    """Return the budget for parsed footers of archive files; None if there is no limit."""
     memory = memory_of(setting)
     return None if memory is None else memory // _FOOTERS_DIVISOR

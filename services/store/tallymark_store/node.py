@@ -29,18 +29,18 @@ from tallymark_store.hand_over import hand_over
 from tallymark_store.replication.background import Background
 from tallymark_store.startup import OpenedData, check_revision, open_data
 
-_START_S: Final = 30.0  # a store that has the only copies leads them by then, or does not start
+_START_S: Final = 30.0  # without replication, startup fails if the store doesn't lead by then
 
 
 class StoreNode:
-    """One store. `start` it; `hand_over`, `take_last_checkpoints` and `close` at the end.
+    """One store. Call `start`; to stop it, call `hand_over`, `take_last_checkpoints` and `close`.
 
     Attributes:
         failed: set when the process must end, because its log or its coordinator cannot be trusted any more.
         catalog: the metrics.
-        sources: their sources.
-        features: what customers may use.
-        parts: of the store; None before its data directory is open.
+        sources: the metrics' sources.
+        features: the features.
+        parts: the store's components; None until its data directory is open.
     """
 
     def __init__(self, config: StoreConfig, ports: Ports) -> None:
@@ -49,7 +49,7 @@ class StoreNode:
         self.sources = SourceCatalog(ports.coordinator, self._on_sources)
         self.features = FeatureCatalog(ports.coordinator, self._on_features)
         self._erasures = Erasures(ErasureCatalog(ports.coordinator, self._on_erasure), {})
-        self._erased: set[int] = set()  # the accounts of `_erasures`
+        self._erased: set[int] = set()  # the accounts in `_erasures`, for lookups
         self._has_erasure = asyncio.Event()
         self._is_watching = False
         self._has_started = False
@@ -62,12 +62,12 @@ class StoreNode:
         self._background = Background()
 
     def _on_metric_change(self, record: MetricRecord) -> None:
-        if self.parts is not None:  # before that nothing depends on metrics
+        if self.parts is not None:  # earlier changes are in the catalog when the store starts
             self.parts.store.on_metric_change(record)
             self._watch_thresholds(self.parts, record)
 
     def _watch_thresholds(self, parts: StoreParts, record: MetricRecord) -> None:
-        """Start the watch with the first metric that needs it: a store without any has no work with it."""
+        """Start the threshold watch when the first metric needs it."""
         if not self._is_watching and is_watched(record.schema):
             self._is_watching = True
             self._background.spawn(parts.threshold_watch.run())
@@ -76,9 +76,7 @@ class StoreNode:
         self._derived_metrics.use(self.sources.of_metrics())
 
     def _on_features(self) -> None:
-        if (
-            self.parts is not None
-        ):  # a leader writes what is known into its partitions when it begins to serve
+        if self.parts is not None:  # a new leader writes the earlier changes to its partitions
             self.parts.store.on_features()
 
     def _on_erasure(self, account: int, _: Erasure) -> None:
@@ -90,7 +88,7 @@ class StoreNode:
             self._has_erasure.set()
 
     async def _erase(self, parts: StoreParts) -> None:
-        """Carry out erasures, from the first one on: a store without any has no work with them."""
+        """Wait for the first erasure, then run the tasks that carry erasures out."""
         await self._has_erasure.wait()
         self._background.spawn(parts.calls.erasures.run())
         await parts.purger.run()
@@ -103,11 +101,11 @@ class StoreNode:
     # ------------------------------------------------------------ start and end
 
     async def start(self, address: str) -> None:
-        """Recover the data, register, take part. `address`: "host:port" by which others reach this store.
+        """Recover the data, register at the coordinator, and join the cluster. `address` is "host:port".
 
         Raises:
             UnavailableError: the data or the coordinator can't be used; the message says what to do.
-            DiskError: the disk refuses.
+            DiskError: a disk operation has failed.
         """
         config, ports = self._config, self._ports
         warning = memory_budget.warning_of(config.memory_bytes)
@@ -142,7 +140,8 @@ class StoreNode:
             await self._copy_keeper.start()
             self._background.spawn(self._copy_keeper.run())
         if parts.archiver is not None:
-            # Before any answer: only the archive may have old raw events, and it goes along with snapshots.
+            # The archives are opened before the first request, because reads of old raw events and snapshots
+            # both need them.
             await parts.archiver.archives.open_all()
         await parts.capacity.start()
         parts.snapshots.start()
@@ -160,7 +159,8 @@ class StoreNode:
         if config.replication_factor == 1:
             await self._wait_leading(parts)
             parts.capacity.check_memory()
-            # A restored server shows no erased account, even for a moment.
+            # Erasures are logged before the first request, so a restored server never shows an erased
+            # account.
             await parts.calls.erasures.log_due()
         self._has_started = True
         if any(partition.judged.rules.restored_ns >= 0 for partition in parts.store.partitions.values()):
@@ -171,7 +171,7 @@ class StoreNode:
             )
 
     async def _wait_leading(self, parts: StoreParts) -> None:
-        """Wait until this store leads each partition that it alone holds, or refuses it."""
+        """Wait until each partition whose only replica is here is led by this store, or has an error."""
         store = parts.store
 
         def waiting() -> list[int]:
@@ -201,7 +201,7 @@ class StoreNode:
         return self._copy_keeper is not None and self._copy_keeper.is_lost
 
     async def hand_over(self) -> None:
-        """Have other members take over what this store leads, then answer calls that wait for alert records."""
+        """Transfer the leaderships to other members, then end the calls that wait for alert records."""
         if self.parts is None:
             return
         if not self.failed.is_set():
@@ -211,7 +211,7 @@ class StoreNode:
     async def take_last_checkpoints(self) -> None:
         """Take the checkpoints that shorten the next start.
 
-        Other stores must still be able to reach this one.
+        Call it while other stores can still reach this store.
         """
         if self.parts is not None and self._has_started and not self.failed.is_set():
             await self.parts.checkpointer.take_at_stop()
@@ -257,22 +257,22 @@ class StoreNode:
         return self.parts
 
     def on_bundle(self, sender: str, data: bytes) -> None:
-        """Take messages of another store; before this store is ready they are dropped, and sent again.
+        """Handle a bundle of replication messages. Until the store is ready, bundles are dropped.
 
         Args:
-            sender: the node that is known to speak; "": the connection doesn't tell.
+            sender: the sending node, or "" if the connection doesn't identify it.
             data: the messages.
 
         Raises:
-            RemoteProtocolError: they make no sense, or are not meant for this store.
+            RemoteProtocolError: the messages are malformed, or addressed to another store.
         """
         if self.parts is not None and not self.failed.is_set():
             self.parts.store.replicating.on_bundle(sender, data)
 
     async def call(self, call: Call, caller: Hashable = None) -> Message | None:
-        """Answer a call; None where it is none to a store.
+        """Answer a call. Return None if stores don't handle this kind of call.
 
         Raises:
-            TallymarkError: why there is no answer; UnavailableError where the store is not ready.
+            TallymarkError: the call has failed. It is an UnavailableError if the store is not ready.
         """
         return await self._ready().calls.call(call, caller)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.effects import Role
 
-_NAMED_MAX = 3  # partitions that a sentence names
+_NAMED_MAX = 3  # the most partitions that the description names
 
 
 def store_problem(store: Store | None) -> str:
-    """Return why some copy of a store neither leads nor has caught up with a leader; "" where there is no such copy.
+    """Describe the replicas that neither lead nor have caught up with a leader; "" if there are none.
 
-    A rolling upgrade stops the next store as soon as this store is ready, and then each commit needs this
-    store's copies.
+    A rolling upgrade stops the next store as soon as this store is ready, and from then on each commit needs
+    this store's replicas.
     """
     if store is None:
         return "is starting"
@@ -22,7 +22,7 @@ def store_problem(store: Store | None) -> str:
         if partition.error is not None:
             problems.append(f"partition {number} is refused ({partition.error.message})")
         elif replica is None:
-            continue  # this store has no copy of it
+            continue  # this store has no replica of the partition
         elif replica.role is Role.DAMAGED:
             problems.append(f"partition {number} is damaged ({replica.why})")
         elif replica.role is not Role.LEADER and not (replica.role is Role.FOLLOWER and replica.leader):

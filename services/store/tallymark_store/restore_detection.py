@@ -35,11 +35,11 @@ async def begin_life(
     histories: Histories,
     report: Callable[[str], None],
 ) -> frozenset[int]:
-    """Raise the number of this store's life; return the partitions whose copies lack what they have acknowledged.
+    """Increment this store's life number. Return the partitions whose replicas lack acknowledged records.
 
     Raises:
         UnavailableError: the coordinator can't be reached.
-        DiskError: the disk refuses.
+        DiskError: a disk operation has failed.
     """
     key = life_key(node_id)
     item = await coordinator.get(key)
@@ -63,7 +63,7 @@ async def begin_life(
             else:
                 outdated.add(number)
     if restored:
-        histories.note_restored(restored)  # before the number is raised: nothing would tell afterwards
+        histories.note_restored(restored)  # first, because the new life number hides the restore
     states = {
         number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
         for number, state in file.states.items()
@@ -76,7 +76,7 @@ async def begin_life(
 def _is_only_replica(
     number: int, own: tuple[Member, ...], found: Recovered, foundings: Mapping[int, Membership]
 ) -> bool:
-    """Return whether a partition never had other members than this copy, as far as the log says."""
+    """Return whether the log shows that this replica has always been the partition's only member."""
     log = WalLog(found.wal, number)
     try:
         history = log.memberships()
@@ -85,7 +85,7 @@ def _is_only_replica(
     if log.log_start:
         before = checkpointed_memberships(found.manifests.get(number))
         if not before or before[0].offset >= 0:
-            return False  # nobody knows the first members any more
+            return False  # the first members are no longer known
         history = before + history
     if number in foundings:
         history.insert(0, foundings[number])

@@ -47,14 +47,14 @@ __all__ = ["StoreConfig", "StoreService", "serve"]
 
 _log = logging.getLogger(__name__)
 
-THREADS_MORE: Final = 4  # that wait for the disk, beside one for each processor
+THREADS_MORE: Final = 4  # threads for blocking disk operations, in addition to one per processor
 RECOVERY_THREADS_MAX: Final = 8  # at most one for each processor; each holds one partition's files in memory
 
 _APPENDS = frozenset({int(FrameType.APPEND), int(FrameType.APPEND_TAKES), int(FrameType.APPEND_LOOK_UPS)})
 
 
 class StoreService(HandlerBase):
-    """A store that serves. Made by `serve`.
+    """A running store with its listening socket. `serve` creates it.
 
     Attributes:
         address: "host:port" by which others reach it.
@@ -83,7 +83,7 @@ class StoreService(HandlerBase):
         self._hosted = hosted
         self._server = FrameServer(self, self._welcome, guard=guard)
         self._nodes = NodeCatalog(coordinator)
-        self._gateways: dict[ServerConnection, None] = {}  # connections on which appends came, in order
+        self._gateways: dict[ServerConnection, None] = {}  # the connections that have sent appends, in order
         self._is_paused = False
         self.peers = Peers(config.node_id, lambda node_id: self._nodes.address("store", node_id), rng)
         self._threads = DedicatedThreads((os.cpu_count() or 1) + THREADS_MORE, "store")
@@ -99,7 +99,8 @@ class StoreService(HandlerBase):
             mark=identity_of(asyncio.get_running_loop()).mark,
             recovery_threads=min(os.cpu_count() or 1, RECOVERY_THREADS_MAX),
             hosts_coordinator=hosted is not None,
-            # No other store waits for this one's heartbeats, so its loop may wait for the disk.
+            # A store that hosts the coordinator has no peers that expect its heartbeats, so its event loop
+            # may block on small syncs.
             threads=functools.partial(WalThreads, syncs_small=hosted is not None),
             offload=self._threads,
             machine_memory=memory_budget.machine_memory,
@@ -114,14 +115,15 @@ class StoreService(HandlerBase):
     async def start(self) -> None:
         """Listen, then start the node."""
         if self._config.archive:
-            importlib.import_module("tallymark_store.archive.archiver")  # takes long, too
+            # the import is slow, so it precedes listening
+            importlib.import_module("tallymark_store.archive.archiver")
         bound = await self._server.start(self._config.listen)
         self.address = self._config.advertise or bound
         await self._nodes.start()
         await self.node.start(self.address)
 
     async def close(self) -> None:
-        """Hand the leaderships over, take checkpoints, answer the requests under way, sync the log, stop.
+        """Hand the leaderships over, take checkpoints, finish the running requests, sync the log, and stop.
 
         Call it once.
         """
@@ -134,9 +136,9 @@ class StoreService(HandlerBase):
         await self._nodes.close()
 
     def _pause_reading(self, paused: bool) -> None:
-        """Pause the gateways, or let them go on.
+        """Pause or resume reading from the gateways.
 
-        Other stores are never paused: the backlog needs their acknowledgements.
+        Other stores are never paused, because the backlog can't shrink without their acknowledgements.
         """
         self._is_paused = paused
         for connection in self._gateways:
@@ -148,16 +150,15 @@ class StoreService(HandlerBase):
     # ------------------------------------------------------------ requests
 
     def on_frames(self, connection: ServerConnection, frames: list[Frame]) -> None:
-        """Take appends."""
+        """Handle a gateway's append frames."""
         if connection not in self._gateways:
             self._gateways[connection] = None
             if self._is_paused:
                 connection.pause()
         parts = None if self.failed.is_set() else self.node.parts
         if parts is not None:
-            connection.take_append = (
-                parts.store.appends.append
-            )  # from now on, if the gateway is in this process
+            # A gateway in this process calls the store directly from now on, without frames.
+            connection.take_append = parts.store.appends.append
         for frame in frames:
             if frame.type not in _APPENDS:
                 connection.respond_error(
@@ -170,7 +171,7 @@ class StoreService(HandlerBase):
                 parts.store.appends.on_append(connection, frame)
 
     def on_replicate(self, connection: ServerConnection, frame: Frame) -> None:
-        """Take messages of another store."""
+        """Handle a bundle of replication messages from another store."""
         try:
             self.node.on_bundle("", frame.body)
         except RemoteProtocolError as error:
@@ -184,7 +185,7 @@ class StoreService(HandlerBase):
         self._gateways.pop(connection, None)
 
     def answer_now(self, call: Call) -> Message | None:
-        """Answer a read that waits for nothing."""
+        """Answer a read of running totals if that needs no waiting; otherwise return None."""
         parts = self.node.parts
         return (
             parts.calls.reads.answer_now(call) if type(call) is StoreRealtime and parts is not None else None
@@ -219,19 +220,19 @@ async def serve(
     moving: Moving = STAYING,
     secrets: Callable[[], Sequence[str]] = tuple,
 ) -> StoreService:
-    """Start a store; close it at the end.
+    """Start a store. The caller closes it.
 
     Args:
         config: settings.
         disk: the store's folder.
-        coordinator: of the cluster.
-        clock: stamps events.
-        rng: for ids.
-        report: takes sentences for the operator: what lasts long, or needs attention.
+        coordinator: the cluster's coordinator.
+        clock: supplies append times and deadlines.
+        rng: generates ids and salts.
+        report: shows the operator a message, such as a warning or progress.
         hosted: answers calls to the coordinator, where this process or its parent hosts it.
-        lease_coordinator: makes a connection for the lease alone, which a thread then renews; None: the event
-            loop does.
-        guard: what the store asks of its callers.
+        lease_coordinator: opens a separate connection on which a thread renews the lease. With None the event
+            loop renews it.
+        guard: authenticates and authorizes callers.
         moving: says when the cluster is closed for a move.
         secrets: returns the cluster secrets, for the store's copy of the coordinator's records.
 

@@ -48,23 +48,23 @@ from tallymark_store.wal import Wal, kept_room
 
 
 class OpenedData(NamedTuple):
-    """An open data directory, and what the coordinator says of it."""
+    """An open data directory, and the coordinator's records about it."""
 
     cluster: Cluster
     identity: Identity
     disk: Disk
-    reserve: Reserve | None  # room for overwrites on a copy-on-write file system; None: none is needed
+    reserve: Reserve | None  # space for overwrites on a copy-on-write file system; else None
     file: ReplicasFile
     recovered: recovery.Recovered
     foundings: dict[int, Membership]  # the first members, by partition
-    outdated: frozenset[int]  # partitions whose copies lack what they have acknowledged (`lives`)
+    outdated: frozenset[int]  # partitions whose replicas lack acknowledged records (`restore_detection`)
     histories: Histories
-    salt: int  # of this process's hash tables
+    salt: int  # the random seed of this process's hash tables
     resources: contextlib.ExitStack  # closes the files, and unlocks the directory
 
     @property
     def token(self) -> int:
-        """A number of this process for names of files. Others see the names, and must not learn the salt."""
+        """A number for this process's file names. It is a hash, because the salt must stay secret."""
         return int.from_bytes(hashlib.blake2b(self.salt.to_bytes(8), digest_size=8).digest())
 
 
@@ -72,9 +72,9 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
     """Open a store's data directory. Close its `resources` at the end.
 
     Raises:
-        UnavailableError: the directory is of another cluster, another store has this node's name, or a file
-            is missing.
-        DiskError: the disk refuses, or another process has the directory.
+        UnavailableError: the directory belongs to another cluster, another store has this node's id, or a
+            file is missing.
+        DiskError: a disk operation has failed, or another process has locked the directory.
     """
     with contextlib.ExitStack() as resources:
         ports.disk.lock("LOCK")  # recovery writes; two processes on one log would destroy it
@@ -96,7 +96,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
         recovered = _recover(config, ports, cluster, disk, file, foundings, salt)
         resources.callback(recovered.wal.close)
         if file.is_new and any(recovered.wal.log_end(number) for number in recovered.wal.partitions):
-            # With a new file in its place, the next start would take these copies for removed ones.
+            # With a new, empty file, the next start would treat these replicas as removed.
             raise UnavailableError(
                 f"the store's data has no file {REPLICAS}, though its log has records: the epochs that its "
                 "replicas promised are "
@@ -148,10 +148,10 @@ async def _due_recovery(config: StoreConfig, ports: Ports, disk: Disk) -> StoreR
     if await recovery.is_due():
         return recovery
     if has_cluster(disk) and await ports.coordinator.get(CLUSTER) is None:
-        # A new cluster in its place would let the other roles start, and require no keys.
+        # Creating a new cluster here would let the other roles start without requiring keys.
         raise UnavailableError(NO_OWN_COPY if recovery.copy is None else LOST, retriable=False)
     if await ports.coordinator.get(OUTDATED) is not None:
-        # The store would copy the old records, and a recovery would take that copy for the newest.
+        # The store would copy etcd's outdated records, and a recovery would treat that copy as the newest.
         raise UnavailableError(
             f"a store has found that etcd has gone back to an earlier state: {HOW_TO_RECOVER}",
             retriable=False,
@@ -177,16 +177,17 @@ async def _read_foundings(coordinator: Coordinator, copy: Copy | None) -> dict[i
 async def check_revision(
     coordinator: Coordinator, partitions: Iterable[Partition], *, flags_outdated: bool
 ) -> None:
-    """Refuse a coordinator that has seen less than the log: its state was lost, or restored from a backup.
+    """Refuse a coordinator whose revision is behind the log: its state was lost, or restored from a backup.
 
-    Revisions only rise. So uids that such a coordinator gives to new metrics stand for other metrics in the
-    log. With `flags_outdated`, the other roles are told: the log is known to be of the coordinator's cluster.
+    Such a coordinator would give new metrics the uids that other metrics have in the log. With
+    `flags_outdated`, the function also flags the coordinator as outdated for the other roles. That is only
+    right if the log is known to belong to the coordinator's cluster.
 
-    Raises:
-        UnavailableError: it has seen less, or can't be reached.
+    Raises UnavailableError if the coordinator is behind, or can't be reached.
     """
     seen = max((seen_revision(partition) for partition in partitions), default=0)
-    # With a read in it: a member that is behind may answer a transaction without one.
+    # The transaction includes a read, because a lagging etcd member may answer an empty transaction by
+    # itself.
     now = await coordinator.txn([], [Get(RECOVERY)])
     revision = now.revision + (await read_base(coordinator)).base
     if revision < seen:
@@ -201,7 +202,7 @@ async def check_revision(
 
 
 async def _reserve_space(config: StoreConfig, ports: Ports) -> tuple[Disk, Reserve | None]:
-    """On a copy-on-write file system, keep room for the files that must be written however full the disk is."""
+    """On a copy-on-write file system, reserve space for the writes that must succeed on a full disk."""
     if ports.disk.overwrite_bytes() is None:
         return ports.disk, None
     reserve = Reserve(ports.disk, kept_room.disk_bytes(config.wal.segment_bytes))
@@ -210,7 +211,7 @@ async def _reserve_space(config: StoreConfig, ports: Ports) -> tuple[Disk, Reser
 
 
 def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> None:
-    """Report settings that the cluster ignores, as it was created with others."""
+    """Warn of the settings that are ignored because the cluster was created with other values."""
     if config.is_partition_count_set and cluster.partition_count != config.partition_count:
         ports.report(
             f"this cluster was created with {cluster.partition_count} partitions, and keeps them: the "
@@ -227,13 +228,13 @@ def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> No
 
 
 async def _wait_for_free_node_id(config: StoreConfig, coordinator: Coordinator, disk: Disk) -> None:
-    """With an empty data directory, wait until no store of this name is registered.
+    """If the data directory is empty, wait until no store with this node id is registered.
 
-    The registration of a process that has died ends with its lease. A process that lives would lose its
-    partitions to this one.
+    A dead process's registration expires with its lease. A live process would lose its partitions to this
+    empty store.
 
     Raises:
-        UnavailableError: another store has the name.
+        UnavailableError: a live store has the same node id.
     """
     if disk.at("wal").list():
         return
@@ -254,8 +255,8 @@ def _open_replicas(disk: Disk) -> ReplicasFile:
     try:
         return ReplicasFile(disk, threading.Lock())
     except ReplicasFileError as error:
-        # Nobody knows what the copies here have promised: all of them must begin anew, or the file be
-        # restored.
+        # Without the file, the epochs that the replicas have promised are unknown. The replicas must restart
+        # empty, or the file must be restored.
         raise UnavailableError(f"{error}; {HOW_TO_REFILL}", retriable=False) from error
 
 

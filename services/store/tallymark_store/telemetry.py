@@ -77,7 +77,7 @@ CHECKPOINT_SECONDS = Family(
 VERIFIED_BYTES = Family(
     "tallymark_store_verified_bytes_total", "counter", "Old files verified in the background."
 )
-# A snapshot goes to a copy that lacks records which the log has dropped.
+# A snapshot is sent to a replica that lacks records which the leader's log has dropped.
 SNAPSHOTS = Family(
     "tallymark_store_snapshots_total",
     "counter",
@@ -94,7 +94,7 @@ ARCHIVED_EVENTS = Family(
     "tallymark_store_archived_events_total", "counter", "Events archived, merges excluded."
 )
 ARCHIVE_MERGES = Family("tallymark_store_archive_merges_total", "counter", "Merged archive files.")
-# By the setting `retain_raw_days` of their metric.
+# Raw events are dropped according to their metric's `retain_raw_days`.
 ARCHIVE_DROPPED = Family(
     "tallymark_store_archive_dropped_total",
     "counter",
@@ -111,7 +111,7 @@ REMOTE_BYTES = Family(
     "Archive bytes copied to and from archive_url.",
     ("change",),
 )
-# Files that are final, and so never merged any more.
+# Only final files count, which are never merged again.
 REMOTE_WAITING = Family(
     "tallymark_store_archive_home_waiting_bytes",
     "gauge",
@@ -127,7 +127,7 @@ REMOTE_FAILURES = Family(
     "counter",
     "Failed passes over remote storage (archive_url).",
 )
-# Merged files, and files that are written again without dropped events, are included.
+# The histogram includes merged files, and files that are rewritten without dropped events.
 ARCHIVE_SECONDS = Family(
     "tallymark_store_archive_seconds",
     "histogram",
@@ -141,7 +141,7 @@ UNSPILLABLE = Family("tallymark_store_unspillable_bytes", "gauge", "Memory of th
 # The store measures its disk once a minute.
 DISK = Family("tallymark_store_disk_bytes", "gauge", "Size of each kind of file.", ("kind",))
 DISK_FREE = Family("tallymark_store_disk_free_bytes", "gauge", "Free space on the store's disk.")
-# Absent while nothing is known to grow.
+# Absent while the store has measured no growth.
 FULL_IN = Family(
     "tallymark_store_full_in_seconds",
     "gauge",
@@ -165,7 +165,7 @@ LINK_BYTES = Family(
     "Bytes waiting for another store.",
     ("peer",),
 )
-# Counted in bundles, which found no connection or no room.
+# The unit is a bundle of messages. A bundle is dropped if there is no connection, or its send buffer is full.
 LINK_DROPS = Family(
     "tallymark_store_link_drops_total",
     "counter",
@@ -181,7 +181,7 @@ CLOCK_DIFFERENCE = Family(
 )
 LOG_END = Family("tallymark_partition_log_end", "gauge", "Next offset to write.", _PARTITION)
 LOG_START = Family("tallymark_partition_log_start", "gauge", "First offset in the log.", _PARTITION)
-# Another copy may know of a higher one.
+# Another replica may know a higher watermark.
 HIGH_WATERMARK = Family(
     "tallymark_partition_high_watermark",
     "gauge",
@@ -208,7 +208,7 @@ LEADERSHIP = Family(
     "Leaderships gained, lost, or failed.",
     ("partition", "change"),
 )
-# Told by the leader, as of the follower's last acknowledgement.
+# Only the leader reports it, as of the follower's last acknowledgement.
 REPLICA_LAG = Family(
     "tallymark_partition_replica_lag",
     "gauge",
@@ -228,7 +228,7 @@ IDS_ON_DISK = Family(
     "Remembered event ids in files.",
     _PARTITION,
 )
-# Producers' sequences included.
+# Includes the producer windows.
 ID_BYTES = Family(
     "tallymark_partition_remembered_bytes",
     "gauge",
@@ -255,14 +255,14 @@ FOLD_BYTES = Family(
     "tallymark_partition_totals_bytes", "gauge", "Memory of cells, sets and alerts.", _PARTITION
 )
 
-# Absent where this copy has no archive.
+# Absent if this replica has no archive.
 ARCHIVED = Family(
     "tallymark_partition_archived",
     "gauge",
     "Archived below this offset.",
     _PARTITION,
 )
-# An unusable archive stays as it is. Absent while archiving is off.
+# The store leaves an unusable archive unchanged. Absent while archiving is off.
 ARCHIVE_REFUSED = Family(
     "tallymark_partition_archive_refused",
     "gauge",
@@ -274,13 +274,13 @@ ARCHIVE_BYTES = Family("tallymark_partition_archive_bytes", "gauge", "Size of ar
 
 
 class StoreTelemetry:
-    """Reads a store. Give it to `Telemetry.add`.
+    """Collects a store's telemetry. Register it with `Telemetry.add`.
 
     Args:
         node: the store.
         peers: its links to other stores.
-        clock: tells ages.
-        memory_bytes: the setting.
+        clock: measures the ages of checkpoints and of the lease.
+        memory_bytes: the `memory_bytes` setting.
     """
 
     def __init__(self, node: StoreNode, peers: Peers, clock: Clock, *, memory_bytes: int) -> None:
@@ -290,7 +290,7 @@ class StoreTelemetry:
         self._memory_bytes = memory_budget.memory_of(memory_bytes)
 
     def __call__(self, scrape: Scrape) -> None:
-        """Add the present figures."""
+        """Add the present values to a scrape."""
         parts, now_ns = self._node.parts, self._clock.monotonic_ns()
         if parts is None:
             return

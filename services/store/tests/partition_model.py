@@ -69,7 +69,9 @@ class PartitionModel:
         return living
 
     def ids(self, now_ns: int) -> dict[Any, tuple[Any, int]]:
-        """Return the ids of the window: (account, uid, id) -> (payload as sent, offset) of the stored event."""
+        """Return the ids of the window: (account, uid, id) -> (payload as sent, offset) of the stored
+        event.
+        """
         found: dict[Any, tuple[Any, int]] = {}
         seen_ns: dict[Any, int] = {}  # start of each id's window, as append time
         renews = False
@@ -152,7 +154,9 @@ class PartitionModel:
         return answers, verdicts.count(0)
 
     def _known(self, now: int) -> dict[int, dict[int, Any]]:
-        """Return the chunks that have not expired: producer -> sequence -> ((checksum, count), first answer)."""
+        """Return the chunks that have not expired: producer -> sequence -> ((checksum, count), first
+        answer).
+        """
         known: dict[int, dict[int, Any]] = {}
         for record in self.records:
             if record.append_ns >= now - limits.PRODUCER_RETENTION_NS:

@@ -84,7 +84,9 @@ class Account:
         self._seen = None
 
     def in_force(self, time_ns, count=None):
-        """Return the grants of an instant, of the first `count` ones, in the order in which they are used up."""
+        """Return the grants of an instant, of the first `count` ones, in the order in which they are used
+        up.
+        """
         found = [
             one for one in list(self.grants.values())[:count] if one.starts_ns <= time_ns < one.expires_ns
         ]

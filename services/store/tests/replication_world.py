@@ -218,7 +218,9 @@ class Node:
         self.sync()
 
     def recycle(self):
-        """Take a checkpoint of the committed and durable records, and drop all or some of the log below it."""
+        """Take a checkpoint of the committed and durable records, and drop all or some of the log below
+        it.
+        """
         replica, log = self.replica, self.log
         end = min(replica.high_watermark, replica.durable_end)
         if replica.role is Role.DAMAGED or end <= log.log_start or log.epoch_before(end) < 0:

@@ -50,7 +50,9 @@ def test_the_shares_leave_a_rest() -> None:
 
 
 def test_the_lowest_limit_of_all_groups_around_a_service_counts(tmp_path: Path) -> None:
-    """A store under systemd's `MemoryMax=` would else use half of the machine's memory, and be killed for it."""
+    """A store under systemd's `MemoryMax=` would else use half of the machine's memory, and be killed for
+    it.
+    """
     service = tmp_path / "system.slice" / "system-tallymark.slice" / "tallymark@store.service"
     service.mkdir(parents=True)
     (service / "memory.max").write_text("3000000\n")

@@ -1,4 +1,6 @@
-"""A store on a disk and a coordinator in memory: the order of commits, answers and metrics, and how it ends."""
+"""A store on a disk and a coordinator in memory: the order of commits, answers and metrics, and how it
+ends.
+"""
 
 from __future__ import annotations
 

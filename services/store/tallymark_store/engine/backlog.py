@@ -43,7 +43,7 @@ class Backlog:
             self._alerting.append(item.base_offset)
 
     def may_alert(self, partition: Partition) -> bool:
-        """Return whether a committed, unfolded record has a metric with thresholds, and so may raise an alert.
+        """Return whether a committed, unfolded record may raise an alert: it has a metric with thresholds.
 
         The metrics of a record that is only in the log aren't known, so any metric with thresholds counts.
         """

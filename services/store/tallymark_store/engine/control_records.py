@@ -300,7 +300,7 @@ class ControlRecords:
         partition.schemas_stale = False
 
     def _refresh_features(self, partition: Partition) -> None:
-        """Write the features that were created, changed or deleted since a partition's last FEATURE record."""
+        """Write the creations, changes and deletions of features that a partition's log lacks."""
         if partition.judged.rules.version < rules.V4_FEATURES:
             return  # another replica's store may run a release that can't read the record
         features, ledger = self._features, partition.judged.ledger

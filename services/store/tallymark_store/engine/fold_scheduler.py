@@ -216,7 +216,7 @@ class Folding:
             self.awaited_soon()
 
     def awaited_soon(self) -> None:
-        """Schedule a slice in the next loop iteration, only for partitions that a read or subscriber awaits."""
+        """Schedule a slice in the next loop iteration, for the awaited partitions only."""
         if not self._awaited_due and not self._closed:
             self._awaited_due = True
             self._loop.call_soon(self._awaited_slice)

@@ -339,7 +339,7 @@ class LedgerKeeper:
         return True
 
     def _code_of(self, partition: Partition, key: int) -> str | None:
-        """Return the code of the metric with a key from `metric_keys`, and write its schema if the log lacks it.
+        """Return the metric code for a key from `metric_keys`, and write the schema if the log lacks it.
 
         Returns "" if the metric is deleted, and None if the catalog doesn't have it yet.
         """

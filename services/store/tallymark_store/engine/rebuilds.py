@@ -93,7 +93,8 @@ class TotalsRebuilds:
             damage = error
         except Exception as error:
             _log.exception("partition %d: its totals could not be recounted", number)
-            message = f"{recounting_error.message}, but the recount failed: {type(error).__name__} {error}; restart the server"
+            failure = f"the recount failed: {type(error).__name__} {error}"
+            message = f"{recounting_error.message}, but {failure}; restart the server"
             partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), False, message)
         finally:
             del self._tasks[number]

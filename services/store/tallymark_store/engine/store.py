@@ -418,7 +418,7 @@ class Store:
         self.folding.soon()
 
     def log_failed(self, error: BaseException) -> None:
-        """Stop responding, and signal the process to end: after a log failure the disk's content is unknown."""
+        """Stop responding, and make the process end: after a log failure the disk's content is unknown."""
         if self._halted:
             return
         _log.critical("the log failed", exc_info=error)

@@ -1,4 +1,4 @@
-"""The judge: decides the verdict of each event in a payload, once, at the leader, when the payload is appended.
+"""The judge: decides the verdict of each event, once, when the leader appends the event's payload.
 
 `prepare_fresh` is the fast path. It handles a **fresh** payload, which is small and has only new chunks and
 events, in one call to the core. `prepare` handles all other payloads; read it from top to bottom. Chunks are

@@ -313,7 +313,7 @@ class JudgedState:
         self.last_append_ns = index.append_ns_before(max(applied, index.log_start))
 
     def digests(self, fold: Fold, index: PartitionIndex) -> dict[str, int]:
-        """Return a named digest of each part of this state at the applied offset, whatever the memory layout."""
+        """Return named digests of this state at the applied offset, whatever its memory layout."""
         applied = fold.applied
         last_ns = index.append_ns_before(applied)
         floor = min(self.times.floor(index, last_ns), applied)

@@ -28,7 +28,7 @@ class RememberedIds:
         self.floor = partition.judged.times.floor(index, partition.judged.last_append_ns)
 
     def offset_of(self, account: int, uid: int, event_id: bytes) -> int:
-        """Return the offset of the event with an encoded id, in the metric `uid`; -1 if it isn't remembered."""
+        """Return the offset of the event with an encoded id in the metric `uid`; -1 if none is known."""
         return int(self.offsets_of(account, [uid], [event_id])[0])
 
     def offsets_of(self, account: int, uids: Sequence[int], event_ids: Sequence[bytes]) -> Ints:

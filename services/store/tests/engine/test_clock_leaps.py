@@ -1,4 +1,6 @@
-"""Leaps of log time: the store counts only time that has surely passed, and stores no chunk twice (DEDUP-1)."""
+"""Leaps of log time: the store counts only time that has surely passed, and stores no chunk twice
+(DEDUP-1).
+"""
 
 from __future__ import annotations
 

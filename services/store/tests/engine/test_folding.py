@@ -86,7 +86,8 @@ async def test_awaited_records_are_folded_first():
     made.soon()
     await asyncio.sleep(0)
     told.append("".join(order))
-    while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110 - turns of the loop are what is tested
+    # Turns of the loop are what is tested.
+    while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110
         await asyncio.sleep(0)
     slice_, others = fold_scheduler.FOLD_SLICE_NS // MS, fold_scheduler.OTHERS_SLICE_NS // MS
     assert told == ["b" * slice_ + "a" * others]
@@ -151,7 +152,8 @@ async def test_a_slice_goes_around(monkeypatch):
     made.soon()
     await asyncio.sleep(0)
     assert "".join(order) == "a" * 10 + "b" * 5
-    while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110 - turns of the loop are what is tested
+    # Turns of the loop are what is tested.
+    while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110
         await asyncio.sleep(0)
     assert sorted(order) == sorted("abc" * 10)
 
@@ -181,7 +183,8 @@ async def test_committed_records_are_folded_in_the_end():
     made.committed(partitions[1], 2)
     made._watched.clear()
     async with asyncio.timeout(30):
-        while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110 - there is nothing else to ask
+        # There is nothing else to ask.
+        while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110
             await asyncio.sleep(fold_scheduler.FOLD_DELAY_S / 10)
     assert "".join(order) == "aabb"
     made._watched.clear()

@@ -1,4 +1,6 @@
-"""Stores whose logs are all full: partitions have leaders, reads go on, and writes go on once there is room."""
+"""Stores whose logs are all full: partitions have leaders, reads go on, and writes go on once there is
+room.
+"""
 
 from __future__ import annotations
 

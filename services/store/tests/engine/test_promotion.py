@@ -31,7 +31,9 @@ def send(driver: Driver, sequence: int, n: int = 10, *, code: str = "sum", first
 
 
 def written() -> Driver:
-    """Write a log of a schema, three batches with some duplicates, another schema, and a batch of its metric."""
+    """Write a log of a schema, three batches with some duplicates, another schema, and a batch of its
+    metric.
+    """
     driver = Driver()
     driver.schema(0, SUM, BASE)
     for sequence in range(2):
@@ -143,7 +145,9 @@ def _payload(sequence: int, *, first: int | None = None) -> bytes:
 
 
 def test_a_deposed_leader_forgets_records_that_are_not_folded() -> None:
-    """Their ids, chunks and metrics are new again, whether this copy judged them or read them from the log."""
+    """Their ids, chunks and metrics are new again, whether this copy judged them or read them from the
+    log.
+    """
     driver = written()
     every = ends(driver)
     for folded in [0, *every]:

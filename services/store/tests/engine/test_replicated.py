@@ -91,7 +91,9 @@ async def test_a_killed_leader_is_followed_by_another(cluster: Cluster) -> None:
 
 
 async def test_a_cut_off_leader_keeps_no_uncommitted_record(cluster: Cluster) -> None:
-    """Its log and its judge's state are cut to the committed records; its clients are sent to other stores."""
+    """Its log and its judge's state are cut to the committed records; its clients are sent to other
+    stores.
+    """
     await cluster.start()
     first = await cluster.wait_leader()
     await cluster.append(first, ids(10), (1, 0))
@@ -477,7 +479,9 @@ async def test_all_copies_remember_ids_as_long_as_the_first_store_was_told(clust
 
 
 async def test_a_copy_without_a_registration_is_registered_again(cluster: Cluster) -> None:
-    """The process ended between the two writes: a partition without the registration would never be founded."""
+    """The process ended between the two writes: a partition without the registration would never be
+    founded.
+    """
     await cluster.start()
     leader = await cluster.wait_leader()
     await cluster.append(leader, ids(10), (1, 0))
@@ -618,7 +622,9 @@ async def test_the_only_copy_may_come_from_a_backup() -> None:
 async def test_the_number_of_a_life_is_noted_once_the_coordinator_is_back(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This happens without any event, too: otherwise an old disk image would be taken for the present disk."""
+    """This happens without any event, too: otherwise an old disk image would be taken for the present
+    disk.
+    """
     monkeypatch.setattr(hosting, "TIDY_S", 0.01)
     monkeypatch.setattr(hosting, "WATERMARKS_EVERY", 1)
     await cluster.start()
@@ -820,7 +826,9 @@ async def test_a_leader_deposed_in_the_turn_of_its_membership_record_goes_by_tha
 
 
 async def test_a_running_total_goes_by_the_logs_time_at_the_end_of_a_period() -> None:
-    """READ-1: a clock that goes back, or another leader's clock, takes no confirmed event out of the total."""
+    """READ-1: a clock that goes back, or another leader's clock, takes no confirmed event out of the
+    total.
+    """
     cluster = Cluster(("a",), replication_factor=1)
     cluster.clock = clock = cluster.clocks["a"]
     period_ns, now = 30 * 86_400 * 10**9, clock.now_ns()

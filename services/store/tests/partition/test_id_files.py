@@ -320,7 +320,9 @@ class Spilling:
 @settings(max_examples=150, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.one_of(step, st.tuples(st.just("spill"), st.just(0), st.just(0))), max_size=60))
 def test_any_history_agrees_with_the_model_wherever_ids_are(steps):
-    """Appends, truncations, sweeps, restarts, with committed ids in files, merged, and in memory (DEDUP-1)."""
+    """Appends, truncations, sweeps, restarts, with committed ids in files, merged, and in memory
+    (DEDUP-1).
+    """
     rng = random.Random(0)
     spilling, model = Spilling(rng), Model()
     twin = DedupIndex(salt=3, slots_max=2**13)

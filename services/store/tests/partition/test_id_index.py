@@ -149,7 +149,9 @@ def test_apply_is_idempotent_and_agrees_with_judge():
 
 
 def test_entries_are_exact_as_of_an_offset_while_ingest_goes_on():
-    """Shards read between appends yield the state as of the checkpoint's offset, and loading gives it back."""
+    """Shards read between appends yield the state as of the checkpoint's offset, and loading gives it
+    back.
+    """
     index = DedupIndex(salt=3)
     lo, hi, fingerprint = random_columns(3, 20_000)
     index.apply(lo[:8_000], hi[:8_000], fingerprint[:8_000], np.arange(8_000))
@@ -244,7 +246,9 @@ def resident_bytes(table):
 
 
 def test_memory_per_id_stays_below_48_bytes_at_every_size():
-    """Memory is counted after each of many appends, from 100,000 ids on, and the kernel's own count agrees."""
+    """Memory is counted after each of many appends, from 100,000 ids on, and the kernel's own count
+    agrees.
+    """
     index = DedupIndex(salt=7)
     step = 7_000
     larger_pages = SHARD_COUNT * (mmap.PAGESIZE - 4_096)  # each shard ends within a page

@@ -26,7 +26,9 @@ Row = tuple[int, int, int]  # key lo, key hi, fingerprint
 
 
 def append(index: DedupIndex, rows: list[Row], base: int, floor: int = 0) -> list[tuple[int, int]]:
-    """Judge rows as a leader does, with repeats that renew; return verdicts and the stored events' offsets."""
+    """Judge rows as a leader does, with repeats that renew; return verdicts and the stored events'
+    offsets.
+    """
     lo, hi, prints = (np.array(column, dtype=np.uint64) for column in zip(*rows, strict=True))
     verdict = np.zeros(len(rows), dtype=np.uint8)
     original = np.full(len(rows), -1, dtype=np.int64)

@@ -1,4 +1,6 @@
-"""Verdicts that are kept beside the log: found again unchanged, bounded, and dropped without a wrong answer."""
+"""Verdicts that are kept beside the log: found again unchanged, bounded, and dropped without a wrong
+answer.
+"""
 
 from __future__ import annotations
 

@@ -128,7 +128,9 @@ def test_the_first_sending_bounds_new_chunks():
 
 
 def test_an_expired_highest_sequence_gives_way_to_the_next():
-    """If the highest sequence was appended first and expires, the window is that of the remaining sequences."""
+    """If the highest sequence was appended first and expires, the window is that of the remaining
+    sequences.
+    """
     windows = ProducerWindows()
     append(windows, [(1, 5_000, 1, 1, START)], START, 0)
     append(windows, [(1, 4_500, 1, 1, START)], START + 10 * MINUTE, 1)

@@ -184,7 +184,7 @@ class ProducerWindows:
         self.insert_slots(chunk_entries(chunks, first_offset, record_base, append_ns))
 
     def insert_slots(self, rows: U64) -> None:
-        """Like `insert`, for the chunks of any number of records, in the form that `chunk_entries` returns."""
+        """Like `insert`, for the chunks of any number of records, as rows from `chunk_entries`."""
         arena = self._arena
         done = 0
         while True:
@@ -286,7 +286,7 @@ class ProducerWindows:
         return count, int(heads[0])
 
     def _rebuild(self, shard: int, *, spare: int = 0, log_end: int = 2**63 - 1) -> None:
-        """Rebuild a shard without its finally dead entries, in a size that fits the others and `spare` more."""
+        """Rebuild a shard without the entries that may be dropped, with space for `spare` more."""
         arena = self._arena
         used = int(arena.used[shard])
         if len(self._scratch) < used:
