@@ -279,7 +279,7 @@ class Cluster:
         return answer.stats.count
 
     async def check_digests(self, partition: int = 0) -> PartitionStatus:
-        """Check that all copies of the partition have the same state, and that it equals a count of their
+        """Check that all replicas of the partition have the same state, and that it equals a count of their
         logs.
         """
         found = await self._digests(partition)

@@ -80,7 +80,7 @@ class FoldReference:
         self._believed_until = self._believed_until or (offset, append_ns)
 
     def order(self, event: Folded) -> tuple[int, ...]:
-        """Return the event's place in the order from the earliest to the latest event."""
+        """Return the event's rank in the order from the earliest to the latest event."""
         if self._believed_until is None or event.offset > self._believed_until[0]:
             return event.happened, 1, event.offset
         # Event times from before the record are believed up to the record's time only. Among each other they
@@ -197,9 +197,15 @@ class FoldReference:
             )
         values = [e.value for e in events]
         return Stats(
-            len(values), int128.to_bytes(sum(values)), min(values), max(values), last.value, last.happened, last.offset,
+            len(values),
+            int128.to_bytes(sum(values)),
+            min(values),
+            max(values),
+            last.value,
+            last.happened,
+            last.offset,
             alert_flags=flags,
-        )  # fmt: skip
+        )
 
     def period_stats(self, account: int, uid: int, time: int) -> tuple[Stats | None, int, int]:
         metric = self._metrics[uid]
@@ -217,9 +223,16 @@ class FoldReference:
         return self.stats(events, schema.agg_type, flags), *bounds
 
     def day_rows(
-        self, account: int, uid: int, first: int, end: int, filters: list[tuple[str, list[str]]], group_by: list[int],
-        *, per_day: bool,
-    ) -> tuple[dict[tuple[Any, ...], Stats], list[int]]:  # fmt: skip
+        self,
+        account: int,
+        uid: int,
+        first: int,
+        end: int,
+        filters: list[tuple[str, list[str]]],
+        group_by: list[int],
+        *,
+        per_day: bool,
+    ) -> tuple[dict[tuple[Any, ...], Stats], list[int]]:
         """Return ({(day or 0, group...): stats}, overflowed days). Overflowed days have no rows."""
         metric = self._metrics[uid]
         keys = [f.key for f in metric.record.schema.filters]

@@ -165,8 +165,13 @@ class PartitionModel:
         return known
 
     def _judge(
-        self, event: dict[str, Any], offset: int, now: int, metrics: dict[str, MetricRecord], ids: dict[Any, Any]
-    ) -> tuple[int, int]:  # fmt: skip
+        self,
+        event: dict[str, Any],
+        offset: int,
+        now: int,
+        metrics: dict[str, MetricRecord],
+        ids: dict[Any, Any],
+    ) -> tuple[int, int]:
         record = metrics.get(event["metric"])
         if record is None:
             return int(Reason.UNKNOWN_METRIC), -1

@@ -125,7 +125,7 @@ def build_payload(
     return header + table + sections
 
 
-def place(data: bytes) -> tuple[Any, Any]:
+def with_columns(data: bytes) -> tuple[Any, Any]:
     """Return (array, columns) of a payload, after a check that the payload is valid."""
     array = np.frombuffer(data, dtype=np.uint8)
     columns = np.zeros(payload.COLUMNS, dtype=np.int64)

@@ -1,8 +1,8 @@
-"""An account under a feature with books, in plain Python: the rules of docs/reference/features.md for
-accounts without a billing day, in UTC.
+"""An account under a feature with usage tracking, in plain Python: the rules of docs/reference/features.md
+for accounts without a billing day, in UTC.
 
-The model keeps every window for ever, and looks at the marks at every instant at which a window or a grant
-begins or ends.
+The model keeps every window for ever, and looks at the thresholds at every instant at which a window or a
+grant begins or ends.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Account:
             found.insert(0, self.default)
         return sorted(found, key=lambda one: (min(one.window(time_ns).end_ns, one.expires_ns), one.starts_ns))
 
-    # ------------------------------------------------------------ marks
+    # ------------------------------------------------------------ thresholds
 
     def pass_time(self, now_ns):
         while self._seen is not None:
@@ -115,15 +115,15 @@ class Account:
         percent = used * 100 // included if 0 < included < ENDLESS else 0
         start = max((start for _, start in recurring), default=0)
         _, percent_before, left_before, start_before = self._seen or (0, 0, 0, -1)
-        marks = [
-            (f"{mark}%", percent >= mark, percent < percent_before)
-            for mark in sorted(self.feature.alert_at_percent)
+        thresholds = [
+            (f"{threshold}%", percent >= threshold, percent < percent_before)
+            for threshold in sorted(self.feature.alert_at_percent)
         ]
-        marks += [
-            (f"below {mark}", left < mark, left > left_before)
-            for mark in sorted(self.feature.alert_below, reverse=True)
+        thresholds += [
+            (f"below {threshold}", left < threshold, left > left_before)
+            for threshold in sorted(self.feature.alert_below, reverse=True)
         ]
-        for code, is_reached, has_more in marks:
+        for code, is_reached, has_more in thresholds:
             if not is_reached and arms and (has_more or start != start_before):
                 self._armed.add(code)
             if is_reached and code in self._armed:
@@ -144,7 +144,7 @@ class Account:
         grant.amounts.append((max(min(now_ns, grant.expires_ns - 1), grant.starts_ns), amount))
         self._review(now_ns)
 
-    def room(self, now_ns, time_ns):
+    def available(self, now_ns, time_ns):
         """Return how much a take may cost."""
         left = over = most = 0
         for one in self.in_force(time_ns):

@@ -38,7 +38,7 @@ from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 from tallymark_store.wal.format import pack_batch_prefix
 
 from .fold_reference import Folded, FoldReference
-from .payload_builder import build_payload, event, place
+from .payload_builder import build_payload, event, with_columns
 
 HOUR = 3_600 * 10**9
 DAY = 24 * HOUR
@@ -138,9 +138,13 @@ class Log:
     def append(self, events: list[dict[str, Any]], append_ns: int, verdicts: list[int] | None = None) -> None:
         base = self.fold.applied
         payload = build_payload(events)
-        marks = None if verdicts is None or not any(verdicts) else np.array(verdicts, np.uint8)
-        originals = None if marks is None else np.zeros(int(np.isin(marks, (1, 2)).sum()), np.int64)
-        body = pack_batch_prefix(google_crc32c.value(payload), len(events), marks, originals) + payload
+        verdict_column = None if verdicts is None or not any(verdicts) else np.array(verdicts, np.uint8)
+        originals = (
+            None if verdict_column is None else np.zeros(int(np.isin(verdict_column, (1, 2)).sum()), np.int64)
+        )
+        body = (
+            pack_batch_prefix(google_crc32c.value(payload), len(events), verdict_column, originals) + payload
+        )
         kept = [e for i, e in enumerate(events) if verdicts is None or not verdicts[i]]
         times = [append_ns if e["time"] is None else e["time"] for e in kept] or [append_ns]
         self.source.append(
@@ -153,8 +157,8 @@ class Log:
         )
         if self.by_reference:
             self.reference.apply(events, verdicts, base, append_ns)
-        data, columns = place(payload)
-        self.fold.apply(data, columns, marks, base, append_ns)
+        data, columns = with_columns(payload)
+        self.fold.apply(data, columns, verdict_column, base, append_ns)
 
     def wanted(
         self, code: str, account: int | None, start: int, end: int, filters: list[Filter]

@@ -40,7 +40,7 @@ from tallymark_store.partition.prepared import FoldItem, LoggedVerdicts, Prepare
 from tallymark_store.wal import RecordKind, RecordMeta, WalConfig
 from tallymark_store.wal.format import parse_batch
 
-from .payload_builder import build_payload, place
+from .payload_builder import build_payload, with_columns
 
 DAY = 24 * 3_600 * 10**9
 BASE = 19_789 * DAY
@@ -164,7 +164,7 @@ class Driver:
 
     def prepare(self, number: int, data: bytes, now_ns: int) -> tuple[Prepared, Any]:
         partition = self.partitions[number]
-        array, columns = place(data)
+        array, columns = with_columns(data)
         assert len(columns) == COLUMNS
         metrics = partition.judged.schemas.metrics_of(array, columns)
         checksum = google_crc32c.value(data)
@@ -194,9 +194,15 @@ class Driver:
         item = prepared.item
         if item is not None:
             meta = RecordMeta(
-                number, RecordKind.EVENTS, 1, partition.log_end, item.end_offset - item.base_offset, item.append_ns,
-                prepared.min_time_ns, prepared.max_time_ns,
-            )  # fmt: skip
+                number,
+                RecordKind.EVENTS,
+                1,
+                partition.log_end,
+                item.end_offset - item.base_offset,
+                item.append_ns,
+                prepared.min_time_ns,
+                prepared.max_time_ns,
+            )
             self.wal.append(meta, prepared.record)
             judge.remember(partition, prepared)
             self.backlogs[number].add(item, may_alert=prepared.may_alert)
@@ -279,14 +285,14 @@ class Driver:
     def merge(self, number: int) -> bool:
         """Merge files of ids, as the store does beside checkpoints; return whether there were any."""
         manifest, disk, partition = self.manifests[number], self.checkpoints(number), self.partitions[number]
-        place = plan_merge(id_counts(disk, manifest.id_files))
-        if place < 0:
+        first = plan_merge(id_counts(disk, manifest.id_files))
+        if first < 0:
             return False
         listed = list(manifest.id_files)
         floor = partition.dedup_floor(manifest.last_append_ns)
-        entries = merged(disk, listed[place : place + 4], floor)
+        entries = merged(disk, listed[first : first + 4], floor)
         disk.sync_dir()
-        listed[place : place + 4] = entries
+        listed[first : first + 4] = entries
         self.publish(number, msgspec.structs.replace(manifest, id_files=listed))
         end = partition.judged.dedup.spilled_end
         if end:

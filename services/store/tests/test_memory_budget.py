@@ -1,4 +1,4 @@
-"""The setting `memory_bytes`: the shares of its value, and the warning at a start."""
+"""The setting `memory_bytes`: the budgets of its value, and the warning at a start."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def test_the_limit_of_a_container_counts(tmp_path: Path) -> None:
     assert 0 < (memory_budget.memory_of(0) or 0) <= machine // 2
 
 
-def test_the_shares_leave_a_rest() -> None:
-    """The rest is for data without a bound of its own. Without a bound for all, no share has one."""
+def test_the_budgets_leave_a_rest() -> None:
+    """The rest is for data without a bound of its own. Without a bound for all, no budget has one."""
     parts = (memory_budget.cells_of, memory_budget.ids_of, memory_budget.alerts_of, memory_budget.footers_of)
     assert [part(1_600) for part in parts] == [800, 400, 200, 100]
     assert {part(memory_budget.UNBOUNDED) for part in parts} == {None}

@@ -16,11 +16,18 @@ async def test_a_hold_up_of_the_loop_costs_no_lease() -> None:
     await cluster.create()
     await cluster.start()
     leader = await cluster.wait_leader()
-    leases = {name: node.parts.lease.lease for name, node in cluster.nodes.items()}  # type: ignore[union-attr]
+
+    def leases() -> dict[str, int]:
+        return {
+            name: node.parts.lease.lease  # type: ignore[union-attr]
+            for name, node in cluster.nodes.items()
+        }
+
+    before = leases()
     began_ns = cluster.clock.monotonic_ns()
     time.sleep(0.6)  # noqa: ASYNC251 - holds up the loop
     assert cluster.clock.monotonic_ns() < began_ns + 200_000_000
     await cluster.until(lambda: cluster.clock.monotonic_ns() > began_ns + 400_000_000)
-    assert {name: node.parts.lease.lease for name, node in cluster.nodes.items()} == leases  # type: ignore[union-attr]
+    assert leases() == before
     assert cluster.leader() == leader
     await cluster.close()

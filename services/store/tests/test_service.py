@@ -342,7 +342,7 @@ async def test_a_refused_batch_can_be_sent_again(
         await life.append([event(2, "sum")], (9, 0))
 
         def refuse(*_: Any) -> None:
-            raise error("no room")
+            raise error("no space")
 
         with monkeypatch.context() as patched:
             patched.setattr(life.store.wal, "append", refuse)
@@ -438,7 +438,7 @@ async def test_metrics_that_changed_while_the_store_was_down_are_in_force(world:
 
 
 @pytest.mark.parametrize("error", [LogFullError, LogBusyError])
-async def test_a_metric_change_that_found_no_room_is_written_before_the_next_event(
+async def test_a_metric_change_that_found_no_space_is_written_before_the_next_event(
     world: World, error: type[TallymarkError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In every partition, no event is stored under a deleted metric."""
@@ -448,7 +448,7 @@ async def test_a_metric_change_that_found_no_room_is_written_before_the_next_eve
             await life.append(ids(1), (partition, 0), partition=partition)
 
         def refuse(*_: Any) -> None:
-            raise error("no room")
+            raise error("no space")
 
         with monkeypatch.context() as patched:
             patched.setattr(life.store.wal, "append", refuse)
@@ -609,7 +609,7 @@ async def test_a_coordinator_of_another_cluster_is_refused(world: World) -> None
 
 
 async def test_a_store_that_has_lost_its_replicas_file_leaves_the_log_alone(world: World) -> None:
-    """Without the file, records look like those of a removed copy; no start may drop them."""
+    """Without the file, records look like those of a removed replica; no start may drop them."""
     await world.create()
     async with world.life() as life:
         await life.append(ids(3), (1, 0))

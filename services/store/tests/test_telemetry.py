@@ -1,4 +1,4 @@
-"""Telemetry of a store: outcomes of events, changes of leadership, and the state of its copies."""
+"""Telemetry of a store: outcomes of events, changes of leadership, and the state of its replicas."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ class _Archives(dict):
 
 
 def test_a_refused_archive_is_1_in_a_series_that_is_always_there():
-    """Each copy has a series with 0 or 1, also before anything is archived.
+    """Each replica has a series with 0 or 1, also before anything is archived.
 
     There is none where archiving is off.
     """
@@ -167,7 +167,7 @@ def test_memory_and_disk_have_a_series_for_each_kind():
     assert warned == [(("cause", "memory_growth"),)]
 
 
-def test_the_home_of_an_archive_has_figures():
+def test_the_remote_storage_of_an_archive_has_figures():
     """The figures are bytes that wait, bytes that are cached, and bytes that were sent and fetched."""
     archiver = SimpleNamespace(
         counters=Counters(),
@@ -333,7 +333,7 @@ def test_a_store_that_does_not_run_yet_has_no_figures():
         ),
     ],
 )
-def test_a_store_is_ready_when_all_its_copies_lead_or_follow(replica, error, words):
+def test_a_store_is_ready_when_all_its_replicas_lead_or_follow(replica, error, words):
     """In all other cases the problem names the partition and the reason."""
     assert store_problem(_store([_partition(0, error=error)], [replica])) == words
 

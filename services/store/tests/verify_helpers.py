@@ -51,8 +51,8 @@ class Directory:
         self.disk: MemoryDisk = self.driver.disk
         self.cluster = Cluster(partitions, cluster_id="ab" * 16, dedup_window_ns=WINDOW)
         self.sequence = 0
-        mark = self.disk.create("CLUSTER")
-        mark.write_sync(0, [self.cluster.cluster_id.encode()])
+        file = self.disk.create("CLUSTER")
+        file.write_sync(0, [self.cluster.cluster_id.encode()])
         replicas = ReplicasFile(self.disk)
         replicas.use_log(self.driver.wal.log_id)
         for number in range(partitions):

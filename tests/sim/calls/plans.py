@@ -182,7 +182,7 @@ async def _replayed(client: AsyncClient, account: int) -> model.Account:
         elif place := voided_place(event.properties):
             known.void(now_ns, min(time_ns, place.stored_ns), cost, notes[place.offset])
         else:
-            if str(event.id).startswith(_TAKE) and cost > known.room(now_ns, time_ns):
+            if str(event.id).startswith(_TAKE) and cost > known.available(now_ns, time_ns):
                 raise SimulationError(
                     f"LIMIT-1: account {account}'s event at {event.offset} has taken more than there was"
                 )

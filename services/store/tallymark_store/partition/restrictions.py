@@ -130,9 +130,17 @@ class Restrictions:
         def new_in(looked_at: Ints) -> Mask:
             is_new = np.zeros(int(columns[C_EVENTS]), np.bool_)
             core.find_new_values(
-                data, columns, looked_at, append_ns, fold.schemas.arrays.native, fold.dimensions.arrays.native,
-                fold.state.arrays.native, Refused.COMBINATIONS in self.refused, Refused.SET_VALUES in self.refused, is_new,
-            )  # fmt: skip
+                data,
+                columns,
+                looked_at,
+                append_ns,
+                fold.schemas.arrays.native,
+                fold.dimensions.arrays.native,
+                fold.state.arrays.native,
+                Refused.COMBINATIONS in self.refused,
+                Refused.SET_VALUES in self.refused,
+                is_new,
+            )
             return is_new
 
         # A load has its own table of values. A value is new only if neither the load nor its metric has it.

@@ -168,12 +168,12 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
         outcome = msgspec.structs.replace(before, exceptions=sorted(exceptions))
     chunks = list(answer.chunks)
     chunks[usage.chunk] = outcome
-    rooms, overs, caps = list(answer.rooms), dict(answer.overs), dict(answer.caps)
-    for at, (row, room) in enumerate(zip(usage.rows, stored.rooms, strict=False)):
-        if row < len(rooms):
-            rooms[row], overs[row] = room, stored.overs.get(at, 0)
+    remaining_after, overs, caps = list(answer.rooms), dict(answer.overs), dict(answer.caps)
+    for at, (row, remaining) in enumerate(zip(usage.rows, stored.rooms, strict=False)):
+        if row < len(remaining_after):
+            remaining_after[row], overs[row] = remaining, stored.overs.get(at, 0)
             caps |= {row: stored.caps[at]} if at in stored.caps else {}
-    return Appended(chunks, answer.base_offset, rooms, overs, caps)
+    return Appended(chunks, answer.base_offset, remaining_after, overs, caps)
 
 
 class _Voided:

@@ -1,4 +1,4 @@
-"""ALERT-1 over leader changes: every copy has the same alert records at the same positions."""
+"""ALERT-1 over leader changes: every replica has the same alert records at the same positions."""
 
 from __future__ import annotations
 
@@ -27,16 +27,22 @@ SCHEMAS = [
         code="sum",
         agg_type=AggType.SUM,
         period_type=PeriodType.LIFETIME,
-        thresholds=[AlertThreshold(code="once", value=9), AlertThreshold(code="again", value=4, recurring=True)],
+        thresholds=[
+            AlertThreshold(code="once", value=9),
+            AlertThreshold(code="again", value=4, recurring=True),
+        ],
     ),
     MetricSchema(
         code="users",
         agg_type=AggType.COUNT_UNIQUE,
         period_type=PeriodType.LIFETIME,
-        thresholds=[AlertThreshold(code="two", value=2), AlertThreshold(code="each", value=1, recurring=True)],
+        thresholds=[
+            AlertThreshold(code="two", value=2),
+            AlertThreshold(code="each", value=1, recurring=True),
+        ],
     ),
     MetricSchema(code="last", agg_type=AggType.LATEST, thresholds=[AlertThreshold(code="l", value=3)]),
-]  # fmt: skip
+]
 
 
 def random_events(rng: random.Random) -> list[dict[str, Any]]:
@@ -51,7 +57,7 @@ def random_events(rng: random.Random) -> list[dict[str, Any]]:
 
 
 def logged(cluster: Cluster, name: str, sent: dict[int, list[dict[str, Any]]]) -> FoldReference:
-    """Count a copy's log, with the events that are known to lie at its offsets."""
+    """Count a replica's log, with the events that are known to lie at its offsets."""
     store = cluster.nodes[name].store
     reference = FoldReference()
     offset = row = 0
@@ -87,7 +93,7 @@ async def disturb(cluster: Cluster, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_every_copy_has_the_records_of_the_log(seed: int) -> None:
+async def test_every_replica_has_the_records_of_the_log(seed: int) -> None:
     """Leaders are killed, cut off and relieved between events and in the middle of them, with checkpoints."""
     rng = random.Random(seed)
     cluster = Cluster(checkpoint_interval_s=0.3, checkpoint_events=20)

@@ -19,7 +19,7 @@ from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.record_source import MemorySource
 
 from ..fold_reference import alerts_of
-from ..payload_builder import build_payload, event, place
+from ..payload_builder import build_payload, event, with_columns
 
 ACCOUNTS = [0, 1, 7, 2**63, 2**64 - 1]
 CODES = ["a", "b"]
@@ -49,7 +49,7 @@ def filled(rng: random.Random) -> tuple[Fold, list[AlertRecord]]:
         if round_number == 15:
             create("a")
         events = [event(rng.choice(ACCOUNTS), rng.choice(CODES)) for _ in range(rng.randrange(1, 5))]
-        data, columns = place(build_payload(events))
+        data, columns = with_columns(build_payload(events))
         append_ns += rng.randrange(3)
         fold.apply(data, columns, None, offset, append_ns)
         fold.advance(offset + len(events))

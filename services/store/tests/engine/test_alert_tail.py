@@ -175,7 +175,7 @@ async def test_a_new_call_has_committed_records_folded() -> None:
 
 
 async def test_records_below_the_position_wake_nobody() -> None:
-    """A caller that is ahead of this copy waits until the copy has reached its position."""
+    """A caller that is ahead of this replica waits until the replica has reached its position."""
     world = World(p0=5)
     call = world.ask(p0=8)
     await turns()
@@ -225,7 +225,7 @@ async def test_many_calls_are_answered_alike() -> None:
 
 
 async def test_the_limit_is_of_all_partitions_and_shared() -> None:
-    """A partition with many records leaves room for the others; the next call gets the rest and begins at
+    """A partition with many records leaves space for the others; the next call gets the rest and begins at
     another partition.
     """
     world = World(p0=100, p1=2, p2=100)
@@ -249,15 +249,15 @@ async def test_a_limit_of_one_starves_no_partition() -> None:
 
 
 @given(st.lists(st.integers(0, 50), max_size=12), st.integers(1, 200))
-def test_shares_are_even_and_waste_nothing(counts: list[int], limit: int) -> None:
-    """The shares sum to the limit or to all records; a partition with a smaller share than another got all of
+def test_quotas_are_even_and_waste_nothing(counts: list[int], limit: int) -> None:
+    """The quotas sum to the limit or to all records; a partition with a smaller quota than another got all of
     its records.
     """
-    shares = divide_limit(counts, limit)
-    assert sum(shares) == min(limit, sum(counts))
-    for share, count in zip(shares, counts, strict=True):
-        assert 0 <= share <= count
-        assert share == count or share >= max(shares) - 1
+    quotas = divide_limit(counts, limit)
+    assert sum(quotas) == min(limit, sum(counts))
+    for quota, count in zip(quotas, counts, strict=True):
+        assert 0 <= quota <= count
+        assert quota == count or quota >= max(quotas) - 1
 
 
 async def test_too_many_calls_are_refused() -> None:

@@ -1,4 +1,4 @@
-"""Events that count for a second metric: both metrics have the same events, on every copy, whatever the
+"""Events that count for a derived metric: both metrics have the same events, on every replica, whatever the
 leader meets.
 """
 
@@ -103,7 +103,7 @@ async def test_both_metrics_have_the_same_events(cluster: Cluster, seed: int) ->
     for account in (1, 2, 3):
         found: dict[str, Counter[Any]] = {schema.code: Counter() for schema in SCHEMAS}
         for one in await stored(cluster, leader, account):
-            # A COUNT ignores values, and its second metric may lack texts.
+            # A COUNT ignores values, and its derived metric may lack texts.
             value = None if one.metric_code in {"clicks", "touches"} else one.value
             found[one.metric_code][(value, one.event_time_ns, tuple(one.properties.items()))] += 1
         for first, second in PAIRS.items():
@@ -112,8 +112,8 @@ async def test_both_metrics_have_the_same_events(cluster: Cluster, seed: int) ->
                 assert code == "calls" or found[code] == found[first]  # "calls" has events of its own
 
 
-async def test_totals_and_dimensions_of_the_second_metric(cluster: Cluster) -> None:
-    """The second metric counts by its own definition."""
+async def test_totals_and_dimensions_of_the_derived_metric(cluster: Cluster) -> None:
+    """The derived metric counts by its own definition."""
     leader = await cluster.wait_leader()
     await cluster.append_anywhere(
         [event(7, "sum", value=5, properties={"k": "x"}), event(7, "alone"), event(7, "sum", value=3)], (1, 1)
@@ -146,10 +146,12 @@ async def test_from_a_known_offset_on_every_event_counts_again(cluster: Cluster)
     following = await cluster.wait_leader(other_than=leader)
     await cluster.append_anywhere([event(7, "alone")], (1, 3))
     found = await stored(cluster, following, 7)
-    places = {code: [one.offset for one in found if one.metric_code == code] for code in ("alone", "touches")}
-    assert len(places["alone"]) == 3
-    assert len(places["touches"]) == 2
-    assert min(places["touches"]) > known.source_offset
+    offsets = {
+        code: [one.offset for one in found if one.metric_code == code] for code in ("alone", "touches")
+    }
+    assert len(offsets["alone"]) == 3
+    assert len(offsets["touches"]) == 2
+    assert min(offsets["touches"]) > known.source_offset
     newer = await cluster.coordinator.put(sources_key("touches"), source)
     for number, is_present in ((newer, True), (revision, False)):
         known = await cluster.nodes[following].call(StoreMetric(0, 0, "touches", number))

@@ -1,4 +1,4 @@
-"""Erasures on replicated stores: copies that are away, that move, and that follow older rules."""
+"""Erasures on replicated stores: replicas that are away, that move, and that follow older rules."""
 
 from __future__ import annotations
 
@@ -82,8 +82,8 @@ async def test_a_store_that_was_away_catches_up(cluster: Cluster) -> None:
 
 
 @pytest.mark.ci
-async def test_a_store_without_a_copy_purges_what_its_former_copy_left(cluster: Cluster) -> None:
-    """The log still has the records of a copy that has moved to another store."""
+async def test_a_store_without_a_replica_purges_what_its_former_replica_left(cluster: Cluster) -> None:
+    """The log still has the records of a replica that has moved to another store."""
     await cluster.start("a", "b", "c")
     leader = await cluster.wait_leader()
     await cluster.append(leader, events(0), (1, 0))
@@ -98,7 +98,7 @@ async def test_a_store_without_a_copy_purges_what_its_former_copy_left(cluster: 
 
 
 @pytest.mark.ci
-async def test_a_copy_that_begins_anew_gets_nothing_back(cluster: Cluster) -> None:
+async def test_a_replica_that_begins_anew_gets_nothing_back(cluster: Cluster) -> None:
     """A store that has lost its disk gets the erasure with a snapshot, and refuses the account's events as
     the others do.
     """

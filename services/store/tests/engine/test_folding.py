@@ -241,7 +241,7 @@ async def test_a_partition_that_is_counted_again_delays_no_other():
     made = folding_of(partitions, clock, pause_reading=paused.append)
     payload = np.empty(
         fold_scheduler.BACKLOG_HIGH_BYTES + 1, np.uint8
-    )  # the memory is never touched, so it takes no room
+    )  # the memory is never touched, so it takes no space
     made.add(partitions[0], FoldItem(1, 0, 0, payload, None, None, None))
     made.soon()
     await asyncio.sleep(0)

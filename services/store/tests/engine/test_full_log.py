@@ -1,5 +1,5 @@
 """Stores whose logs are all full: partitions have leaders, reads go on, and writes go on once there is
-room.
+space.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ FULL = WalConfig(segment_bytes=SEGMENT, log_bytes_max=2 * SEGMENT)
 
 
 async def send(cluster: Cluster, size: int, chunk: tuple[int, int]) -> bool:
-    """Send this number of events to the leader; return whether there was room for them."""
+    """Send this number of events to the leader; return whether there was space for them."""
     while True:
         answer: Any = await cluster.append(
             await cluster.wait_leader(), [event(1, "sum", value=1)] * size, chunk
         )
         if isinstance(answer, Appended):
             return True
-        if answer.code != ErrorCode.NOT_LEADER:  # another store with more room may have become the leader
+        if answer.code != ErrorCode.NOT_LEADER:  # another store with more space may have become the leader
             assert answer.code == ErrorCode.DISK_FULL
             return False
 
@@ -46,7 +46,7 @@ async def fill(cluster: Cluster) -> int:
 @pytest.mark.long
 @pytest.mark.parametrize("names", ["a", "abc"])
 async def test_a_partition_with_full_logs_has_a_leader(names: str) -> None:
-    """Full stores restart; totals can be read before an operator makes room."""
+    """Full stores restart; totals can be read before an operator makes space."""
     cluster = Cluster(tuple(names), replication_factor=len(names), wal=FULL)
     try:
         await cluster.create()

@@ -86,7 +86,9 @@ def raised(fold: Fold) -> list[tuple[str, int]]:
 
 
 def test_a_new_history_survives_checkpoints_and_restarts() -> None:
-    """Alerts keep ids and positions on every copy; a checkpoint without the histories' starts is refused."""
+    """Alerts keep ids and positions on every replica; a checkpoint without the histories' starts is
+    refused.
+    """
     driver = Driver()
     driver.schema(0, EACH, BASE)
     driver.append(0, [event(1, "sum", value=1)], [(1, 1, BASE, 1, 1)], BASE)

@@ -1,4 +1,6 @@
-"""A copy's judge: it works at the fold while the copy follows, and at the log's end while the copy leads."""
+"""A replica's judge: it works at the fold while the replica follows, and at the log's end while the replica
+leads.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def written() -> Driver:
 
 
 class Copy:
-    """A copy that reads a driver's log."""
+    """A replica that reads a driver's log."""
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
@@ -75,7 +77,7 @@ class Copy:
             records -= 1
 
     def lead(self) -> None:
-        """Have the driver append to this copy's log."""
+        """Have the driver append to this replica's log."""
         self.driver.partitions[0], self.driver.backlogs[0] = self.partition, self.backlog
 
     def demote(self) -> None:
@@ -145,7 +147,7 @@ def _payload(sequence: int, *, first: int | None = None) -> bytes:
 
 
 def test_a_deposed_leader_forgets_records_that_are_not_folded() -> None:
-    """Their ids, chunks and metrics are new again, whether this copy judged them or read them from the
+    """Their ids, chunks and metrics are new again, whether this replica judged them or read them from the
     log.
     """
     driver = written()
@@ -167,7 +169,7 @@ def test_a_deposed_leader_forgets_records_that_are_not_folded() -> None:
         copy.check()
 
 
-def test_a_leaders_own_records_are_taken_back_with_the_log() -> None:
+def test_a_leaders_own_records_are_rolled_back_with_the_log() -> None:
     """Records are appended, not committed, and truncated: the new leader's records are judged as if they had
     never been there.
     """
@@ -212,7 +214,7 @@ def test_a_leader_folds_found_and_own_records() -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_any_order_of_leading_and_following(seed: int) -> None:
-    """Two copies of one log take turns; at every stop both have the log's state, and answer alike."""
+    """Two replicas of one log take turns; at every stop both have the log's state, and answer alike."""
     rng = random.Random(seed)
     driver = Driver(seed=seed)
     copies = [Copy(driver), Copy(driver)]

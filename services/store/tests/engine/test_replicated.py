@@ -56,7 +56,7 @@ def ids(n: int, first: int = 0) -> list[dict[str, Any]]:
     return [event(1, "sum", value=i, id=encode_event_id(first + i)) for i in range(n)]
 
 
-async def test_writes_are_on_every_copy(cluster: Cluster) -> None:
+async def test_writes_are_on_every_replica(cluster: Cluster) -> None:
     """Acknowledged events are committed; followers fold them from their own logs to the same state."""
     await cluster.start()
     leader = await cluster.wait_leader()
@@ -130,8 +130,8 @@ async def test_events_survive_a_kill_of_all_stores(cluster: Cluster) -> None:
 
 
 async def test_a_wiped_store_begins_anew(cluster: Cluster) -> None:
-    """Its copy doesn't count until a leader has it begin anew; then it becomes a member under another copy
-    id.
+    """Its replica doesn't count until a leader has it begin anew; then it becomes a member under another
+    replica id.
     """
     await cluster.start()
     leader = await cluster.wait_leader()
@@ -162,8 +162,10 @@ async def test_a_store_that_stops_hands_its_leaderships_over(cluster: Cluster) -
     await cluster.check_digests()
 
 
-async def test_a_copy_that_is_moved_leaves_nothing_behind() -> None:
-    """A new store gets a copy and becomes a member; the old store's copy ends empty, also after a restart."""
+async def test_a_replica_that_is_moved_leaves_nothing_behind() -> None:
+    """A new store gets a replica and becomes a member; the old store's replica ends empty, also after a
+    restart.
+    """
     cluster = Cluster(("a", "b", "c", "d"))
     try:
         await cluster.create()
@@ -195,8 +197,8 @@ async def test_a_copy_that_is_moved_leaves_nothing_behind() -> None:
         await cluster.close()
 
 
-async def test_stale_reads_are_answered_by_every_copy(cluster: Cluster) -> None:
-    """The answer says how far behind the copy is; other reads are answered by the leader only, while its
+async def test_stale_reads_are_answered_by_every_replica(cluster: Cluster) -> None:
+    """The answer says how far behind the replica is; other reads are answered by the leader only, while its
     lease lasts.
     """
     await cluster.start()
@@ -221,7 +223,7 @@ async def test_stale_reads_are_answered_by_every_copy(cluster: Cluster) -> None:
 async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It counts all committed events; a copy that isn't surely the leader says so; other reads are left to
+    """It counts all committed events; a replica that isn't surely the leader says so; other reads are left to
     `call`.
     """
     monkeypatch.setattr(fold_scheduler, "FOLD_DELAY_S", 3_600.0)  # only reads fold records
@@ -287,7 +289,7 @@ async def test_a_running_total_waits_for_held_totals_only_if_its_account_has_new
 
 async def test_a_metric_that_was_created_again_is_known_by_the_log(cluster: Cluster) -> None:
     """A new leader may not have heard of the metric: its acknowledged events are counted all the same, on
-    every copy.
+    every replica.
     """
     await cluster.start()
     first = await cluster.wait_leader()
@@ -365,7 +367,7 @@ async def test_bundles_of_other_clusters_and_nodes_are_refused(cluster: Cluster)
 
 
 async def test_a_lost_log_is_never_taken_for_an_empty_one(cluster: Cluster) -> None:
-    """If REPLICAS is there and the log begins anew, the copy begins anew as well."""
+    """If REPLICAS is there and the log begins anew, the replica begins anew as well."""
     await cluster.start()
     leader = await cluster.wait_leader()
     await cluster.append(leader, ids(10), (1, 0))
@@ -383,7 +385,7 @@ async def test_a_lost_log_is_never_taken_for_an_empty_one(cluster: Cluster) -> N
     await cluster.check_digests()
 
 
-async def test_checkpoints_are_taken_of_every_copy(cluster: Cluster) -> None:
+async def test_checkpoints_are_taken_of_every_replica(cluster: Cluster) -> None:
     """Leaders and followers take them, and folding the records behind them after a restart gives the same
     state.
     """
@@ -423,7 +425,7 @@ async def test_a_key_that_was_overtaken_is_given_up(cluster: Cluster) -> None:
     assert error is not None
     assert not error.retriable
     assert "recover" in error.message
-    # The copy tries for the key again when epochs have a base above the log's.
+    # The replica tries for the key again when epochs have a base above the log's.
     cluster.kill(leader)
     await raise_base(cluster.coordinator, 10**18)
     await cluster.until(lambda: node.store.partitions[0].error is None)
@@ -446,25 +448,25 @@ async def test_a_key_of_the_base_before_is_tried_again(cluster: Cluster) -> None
 
 
 async def test_a_raised_base_hides_no_damage(cluster: Cluster) -> None:
-    """A copy that was found damaged while its epochs were outdated reports the damage afterwards."""
+    """A replica that was found damaged while its epochs were outdated reports the damage afterwards."""
     await cluster.start()
     leader = await cluster.wait_leader()
     node = cluster.nodes[next(name for name in sorted(cluster.nodes) if name != leader)]
     node.news.on_created(0, 1, node.news.seen(0))
     replica = node.store.replicas[0]
-    cluster.isolate(node._config.node_id)  # otherwise the copy would begin anew
+    cluster.isolate(node._config.node_id)  # otherwise the replica would begin anew
     node.store.replicating.call(0, replica.damaged, "a bit has rotted")
     await raise_base(cluster.coordinator, 10**18)
     await cluster.until(
         lambda: (
             (error := node.store.partitions[0].error) is not None
-            and error.code == ErrorCode.NOT_LEADER  # another copy can be asked
+            and error.code == ErrorCode.NOT_LEADER  # another replica can be asked
             and "a bit has rotted" in error.message
         )
     )
 
 
-async def test_all_copies_remember_ids_as_long_as_the_first_store_was_told(cluster: Cluster) -> None:
+async def test_all_replicas_remember_ids_as_long_as_the_first_store_was_told(cluster: Cluster) -> None:
     """The log's meaning depends on the length of the id window: a store with another setting reports it and
     keeps the log's window.
     """
@@ -478,7 +480,7 @@ async def test_all_copies_remember_ids_as_long_as_the_first_store_was_told(clust
     assert [report for report in cluster.reports if "setting of 7 s is ignored" in report]
 
 
-async def test_a_copy_without_a_registration_is_registered_again(cluster: Cluster) -> None:
+async def test_a_replica_without_a_registration_is_registered_again(cluster: Cluster) -> None:
     """The process ended between the two writes: a partition without the registration would never be
     founded.
     """
@@ -495,7 +497,7 @@ async def test_a_copy_without_a_registration_is_registered_again(cluster: Cluste
     await cluster.check_digests()
 
 
-async def test_copies_that_were_rebuilt_are_there_after_every_restart(cluster: Cluster) -> None:
+async def test_replicas_that_were_rebuilt_are_there_after_every_restart(cluster: Cluster) -> None:
     """One store after the other loses its log; records from after the loss lie in the new log, and count."""
     await cluster.start()
     leader = await cluster.wait_leader()
@@ -529,11 +531,12 @@ async def test_copies_that_were_rebuilt_are_there_after_every_restart(cluster: C
 
 
 @pytest.mark.parametrize("is_image", [False, True])
-async def test_a_disk_from_a_backup_is_another_copy(
+async def test_a_disk_from_a_backup_is_another_replica(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_image: bool
 ) -> None:
-    """The disk lacks records that the copy has acknowledged: a majority with it could lose them silently. The
-    same is true of a disk image that was taken while the store ran, and is put back before the store has
+    """The disk lacks records that the replica has acknowledged: a majority with it could lose them silently.
+
+    The same is true of a disk image that was taken while the store ran, and is put back before the store has
     started again.
     """
     monkeypatch.setattr(hosting, "TIDY_S", 0.05)
@@ -557,13 +560,14 @@ async def test_a_disk_from_a_backup_is_another_copy(
     await cluster.until(lambda: replica.durable_end >= end)
     noted = cluster.nodes[name].store.replicating.file
     await cluster.until(lambda: noted.states[0].high_watermark >= end)
-    while decode_value(Life, await cluster.coordinator.get(life_key(name))).number < noted.life:  # noqa: ASYNC110
+    key = life_key(name)
+    while decode_value(Life, await cluster.coordinator.get(key)).number < noted.life:  # noqa: ASYNC110
         await asyncio.sleep(0.005)
     cluster.kill(name)
     cluster.kill(leader)
     cluster.disks[name] = backup
     await cluster.start(name)
-    for _ in range(2):  # the copy doesn't count after another start either
+    for _ in range(2):  # the replica doesn't count after another start either
         restored = cluster.nodes[name].store.replicas[0]
         assert restored.role is Role.DAMAGED
         assert restored.copy_id == copy_id
@@ -582,7 +586,7 @@ async def test_a_disk_from_a_backup_is_another_copy(
     assert cluster.nodes[name].store.replicas[0].role is not Role.DAMAGED
 
 
-async def test_the_only_copy_may_come_from_a_backup() -> None:
+async def test_the_only_replica_may_come_from_a_backup() -> None:
     """No other store has the missing records, and the store reports that. Its alerts get new names, and no
     period is sealed until the restore is ended.
     """
@@ -651,7 +655,7 @@ async def test_the_number_of_a_life_is_noted_once_the_coordinator_is_back(
     await cluster.until(lambda: noted() == file.life)
 
 
-async def test_a_damaged_only_copy_reports_it_though_others_are_wanted() -> None:
+async def test_a_damaged_only_replica_reports_it_though_others_are_wanted() -> None:
     """Other stores can't join without a leader; callers learn of the damage, also after a restart."""
     cluster = Cluster(replication_factor=1)
     await cluster.create()
@@ -678,8 +682,8 @@ async def test_a_damaged_only_copy_reports_it_though_others_are_wanted() -> None
         await cluster.close()
 
 
-async def test_a_damaged_only_copy_has_a_leader_key_again_after_a_lost_lease() -> None:
-    """Gateways find the copy by the key and report the damage.
+async def test_a_damaged_only_replica_has_a_leader_key_again_after_a_lost_lease() -> None:
+    """Gateways find the replica by the key and report the damage.
 
     The first try for the key still uses the lost lease.
     """
@@ -704,8 +708,8 @@ async def test_a_damaged_only_copy_has_a_leader_key_again_after_a_lost_lease() -
         await cluster.close()
 
 
-async def test_a_replaced_disk_leaves_the_lead_to_copies_that_joined_later() -> None:
-    """The first of three copies has only the founding membership left, which names itself alone."""
+async def test_a_replaced_disk_leaves_the_lead_to_replicas_that_joined_later() -> None:
+    """The first of three replicas has only the founding membership left, which names itself alone."""
     cluster = Cluster(replication_factor=1)
     await cluster.create()
     try:
@@ -734,8 +738,8 @@ async def test_a_replaced_disk_leaves_the_lead_to_copies_that_joined_later() -> 
         await cluster.close()
 
 
-async def test_damage_found_by_a_repeat_sends_its_caller_to_another_copy(cluster: Cluster) -> None:
-    """The damaged copy gives the lead up, so that the caller only has to ask again."""
+async def test_damage_found_by_a_repeat_sends_its_caller_to_another_replica(cluster: Cluster) -> None:
+    """The damaged replica gives the lead up, so that the caller only has to ask again."""
     await cluster.start()
     first = await cluster.append_anywhere(ids(10), (1, 0))
     leader = await cluster.wait_leader()
@@ -752,7 +756,7 @@ async def test_damage_found_by_a_repeat_sends_its_caller_to_another_copy(cluster
     assert (again.base_offset, again.error) == (first.base_offset, None)
 
 
-async def test_events_of_a_metric_that_was_created_again_while_its_end_found_no_room(
+async def test_events_of_a_metric_that_was_created_again_while_its_end_found_no_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The events are judged by the present metric."""
@@ -845,9 +849,9 @@ async def test_a_running_total_goes_by_the_logs_time_at_the_end_of_a_period() ->
         await cluster.close()
 
 
-async def test_an_only_copy_whose_files_are_gone_is_known_from_the_next_start_on() -> None:
+async def test_an_only_replica_whose_files_are_gone_is_known_from_the_next_start_on() -> None:
     """The store knows it before it asks the coordinator, and so doesn't take the rest, perhaps an archive,
-    for a removed copy's.
+    for a removed replica's.
     """
     cluster = Cluster(("a",), replication_factor=1)
     await cluster.create()
@@ -868,7 +872,7 @@ async def test_an_only_copy_whose_files_are_gone_is_known_from_the_next_start_on
         await cluster.close()
 
 
-async def test_a_full_log_drops_records_that_followers_have_no_room_for(
+async def test_a_full_log_drops_records_that_followers_have_no_space_for(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The followers' logs are full, too: the leader cuts off its uncommitted records, and can then drop old
@@ -883,7 +887,7 @@ async def test_a_full_log_drops_records_that_followers_have_no_room_for(
     end = partition.log_end
 
     def refuse(*_: object) -> None:
-        raise LogFullError("the log has no room")
+        raise LogFullError("the log has no space")
 
     for name in sorted(cluster.nodes):
         if name != leader:

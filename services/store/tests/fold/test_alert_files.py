@@ -24,7 +24,7 @@ from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.wal import DamagedError
 
 from ..fold_reference import alerts_of
-from ..payload_builder import build_payload, event, place
+from ..payload_builder import build_payload, event, with_columns
 from ..store_driver import BASE, metric
 
 SECOND = 10**9
@@ -50,7 +50,7 @@ def made(batches: int, *, seed: int = 1) -> Fold:
         fold.put_schema(record, fold.applied)
     for number in range(batches):
         events = [event(rng.randrange(5), f"m{rng.randrange(2)}", value=1, time=BASE) for _ in range(40)]
-        data, columns = place(build_payload(events, [(7, number, BASE, len(events))]))
+        data, columns = with_columns(build_payload(events, [(7, number, BASE, len(events))]))
         fold.apply(data, columns, None, fold.applied, BASE + number // 2 * SECOND)
     return fold
 
@@ -111,7 +111,7 @@ def test_new_alert_records_follow_those_in_files() -> None:
     for number in range(12, 16):
         for one in (twin, fold):
             events = [event(k % 5, "m0", value=1, time=BASE) for k in range(60)]
-            data, columns = place(build_payload(events, [(7, number, BASE, len(events))]))
+            data, columns = with_columns(build_payload(events, [(7, number, BASE, len(events))]))
             one.apply(data, columns, None, one.applied, BASE + number * SECOND)
         if number % 2:
             spill(fold, disk, 50, f"alerts-{number}")

@@ -27,7 +27,7 @@ from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.wal.errors import DamagedError
 
 from ..fold_reference import alerts_of, check_alerts
-from ..payload_builder import build_payload, event, place
+from ..payload_builder import build_payload, event, with_columns
 from .test_fold import ACCOUNTS, BASE, DAY, SCHEMAS, random_log, recount, rows_of, run
 
 
@@ -179,7 +179,7 @@ def many_combinations(fold: Fold, count: int, offset: int, first: int = 0) -> in
             event(1, "wide", value=i, time=BASE, properties={"k": f"v{i}"})
             for i in range(first + at, first + min(at + 500, count))
         ]
-        data, columns = place(build_payload(events))
+        data, columns = with_columns(build_payload(events))
         fold.apply(data, columns, None, offset, BASE)
         offset += len(events)
     return offset
@@ -239,7 +239,7 @@ def test_ended_periods_leave_memory_first() -> None:
     fold.put_schema(make_record(1, schema), 0)
     for day in range(4):
         events = [event(account, "m", time=BASE + day * DAY) for account in range(100)]
-        data, columns = place(build_payload(events))
+        data, columns = with_columns(build_payload(events))
         fold.apply(data, columns, None, 1 + 100 * day, BASE + day * DAY)
     now = BASE + 3 * DAY
     assert spill(fold, 0.25, now) == 200  # the first day: a period cell and a day cell for each account
@@ -251,7 +251,7 @@ def test_ended_periods_leave_memory_first() -> None:
     assert fold.state.cell_count == 800
     freed = fold.state.cell_rows
     events = [event(account, "m", time=BASE + 9 * DAY) for account in range(100)]
-    data, columns = place(build_payload(events))
+    data, columns = with_columns(build_payload(events))
     fold.apply(data, columns, None, 500, BASE + 9 * DAY)
     assert fold.state.cell_rows == freed  # the new cells use the freed rows
     assert fold.state.cell_count == 1_000
@@ -304,7 +304,7 @@ def test_a_damaged_index_of_a_cold_file_hides_no_unit() -> None:
     """A cold file's index was never verified. A look-up that it misleads fails, and never misses the unit."""
     fold = Fold(0)
     fold.put_schema(make_record(1, MetricSchema(code="m")), 0)
-    data, columns = place(build_payload([event(account, "m", time=BASE) for account in range(200)]))
+    data, columns = with_columns(build_payload([event(account, "m", time=BASE) for account in range(200)]))
     fold.apply(data, columns, None, 1, BASE)
     spill(fold)
     (file,) = fold.state.spilled.files

@@ -28,7 +28,7 @@ from tallymark_store.fold.rules import RaiseVersion
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 
 from ..fold_reference import FoldReference, alerts_of, check_alerts
-from ..payload_builder import Event, build_payload, event, place
+from ..payload_builder import Event, build_payload, event, with_columns
 
 DAY = 86_400 * 10**9
 BASE = 19_800 * DAY  # 2024-03-18, near a clock change in New York and London
@@ -195,7 +195,7 @@ def run(fold: Fold, log: list[tuple[Any, ...]], *, plain: bool = False) -> Fold:
             fold.put_rules(entry[2], entry[1], entry[3])
             continue
         _, offset, events, verdicts, append_ns = entry
-        data, columns = place(build_payload(events, plain=plain))
+        data, columns = with_columns(build_payload(events, plain=plain))
         marks = None if verdicts is None else np.array(verdicts, dtype=np.uint8)
         fold.apply(data, columns, marks, offset, append_ns)
     return fold

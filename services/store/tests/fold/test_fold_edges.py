@@ -34,7 +34,7 @@ from tallymark_store.fold.tables.hash_index import CAPACITY, COUNT, FULL, SHARDS
 from tallymark_store.wal import DamagedError
 
 from ..fold_reference import alerts_of
-from ..payload_builder import build_payload, event, place
+from ..payload_builder import build_payload, event, with_columns
 from ..store_driver import Driver, metric
 from .test_fold import BASE, DAY, random_log, run
 
@@ -301,7 +301,7 @@ def test_sums_are_exact_beyond_64_bits() -> None:
     fold.put_schema(make_record(1, schema), 0)
     for i, value in enumerate(values):
         total += value
-        data, columns = place(build_payload([event(1, value=value)]))
+        data, columns = with_columns(build_payload([event(1, value=value)]))
         fold.apply(data, columns, None, 1 + i, BASE)
         assert period_stats(fold, 1, 0, BASE)[0].sum == int128.to_bytes(total)  # type: ignore[union-attr]
 

@@ -25,11 +25,11 @@ from tallymark_store.wal import RecordKind
 from ..store_driver import BASE, Driver
 
 COUNT = 4  # partitions
-HOME = 2
+PARTITION = 2
 NUMBERS = [
     number
     for number in range(rules.NAMED_MIN, rules.NAMED_MIN + 100)
-    if rules.partition_of(number, COUNT) == HOME
+    if rules.partition_of(number, COUNT) == PARTITION
 ]
 # Few names and fewer hashes: names compete for numbers all the time.
 NAMES = [f"n{i}".encode() for i in range(8)]
@@ -158,7 +158,8 @@ def test_checkpoints_with_unsound_names_are_refused() -> None:
     names.apply(NamesChange([(NUMBERS[0], b"acme"), (NUMBERS[1], b"zed")]), 0)
     names.advance(1)
     parts = names.parts()
-    for changed in ({"names.texts": b"acmeze"}, {"names.numbers": parts["names.numbers"][::-1]}):  # type: ignore[call-overload]
+    unsorted = parts["names.numbers"][::-1]  # type: ignore[call-overload]
+    for changed in ({"names.texts": b"acmeze"}, {"names.numbers": unsorted}):
         with pytest.raises(ValueError, match="inconsistent"):
             AccountNames.of_parts(parts | changed)
 

@@ -19,7 +19,7 @@ def test_an_account_has_a_plan_until_its_last_group_ends_and_again_when_it_retur
     assert with_plan(subscriptions) == [10, 20, 30, 50]
 
 
-def test_a_cancellation_that_is_taken_back_ends_nothing():
+def test_a_cancellation_that_is_rolled_back_ends_nothing():
     subscriptions = Subscriptions()
     subscriptions.change(TimelineChange(7, "base", 30, [Phase(0, 30, "pro")]), 1)
     subscriptions.change(TimelineChange(7, "base", 40, [Phase(1, 40)]), 2)

@@ -1,4 +1,4 @@
-"""A payload without the content of late events equals one whose late events never had any."""
+"""A redacted payload equals a payload whose events of erased accounts never had any content."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def placed(events):
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_only_late_events_lose_their_content(seed: int) -> None:
-    """Whichever columns the payload has, and also where a late event shares its properties with another
+def test_only_events_of_erased_accounts_lose_their_content(seed: int) -> None:
+    """Whichever columns the payload has, and also where such an event shares its properties with another
     one.
     """
     rng = random.Random(seed)
@@ -38,21 +38,21 @@ def test_only_late_events_lose_their_content(seed: int) -> None:
     sent, wanted = [], []
     for number in range(rng.choice((1, 2, 20))):
         account = rng.choice((1, 3, 2**63 + 5, 2**64 - 1))
-        is_late = account in {3, 2**63 + 5}
-        word = "private" if is_late else "public"
+        is_erased = account in {3, 2**63 + 5}
+        word = "private" if is_erased else "public"
         fields = {
             "id": encode_event_id(f"{word}{number}") if has_ids and rng.random() < 0.8 else None,
             "text": encode_text(word) if has_texts and rng.random() < 0.5 else None,
             "properties": rng.choice(({}, {"shared": "1"}, {word: word})) if has_sets else {},
         }
         sent.append(event(account, value=0, **fields))
-        wanted.append(event(account, value=0) if is_late else sent[-1])
+        wanted.append(event(account, value=0) if is_erased else sent[-1])
     found = redacted(ERASED, *placed(sent))
-    is_late = [one["account"] in {3, 2**63 + 5} for one in sent]
-    if not any(is_late):
+    is_erased = [one["account"] in {3, 2**63 + 5} for one in sent]
+    if not any(is_erased):
         assert found is None
         return
-    assert found.is_erased.tolist() == is_late
+    assert found.is_erased.tolist() == is_erased
     assert b"private" not in found.built.payload.tobytes()
     for number in range(len(sent)):
         assert read_event(found.built.payload, found.built.columns, number) == read_event(
@@ -60,7 +60,7 @@ def test_only_late_events_lose_their_content(seed: int) -> None:
         )
 
 
-def test_a_ledger_takes_entries_that_name_no_customer() -> None:
+def test_a_report_log_accepts_entries_that_name_no_customer() -> None:
     """A sender has to write down what it reports, or it would stop for all accounts."""
     entries = [
         event(3, "tallymark.sent.x", properties={"step": "planned", "end": "1"}),

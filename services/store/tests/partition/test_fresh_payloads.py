@@ -112,7 +112,7 @@ def _event(rng: random.Random, now: int, *, some_ids: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize(("most", "are_chunks"), [(FRESH_EVENTS_MAX, False), (FRESH_CHUNKS_MAX, True)])
 def test_more_events_or_chunks_take_the_long_way(most: int, are_chunks: bool) -> None:
-    """One call of the core has bounded room; nothing has changed after it refuses more."""
+    """One call of the core has bounded space; nothing has changed after it refuses more."""
     driver = Driver()
     for record in METRICS:
         driver.schema(0, record, BASE)

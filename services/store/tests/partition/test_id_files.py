@@ -71,9 +71,15 @@ def ask(index, entries, *, base, floor=0):
     verdict = np.zeros(n, dtype=np.uint8)
     original = np.full(n, -1, dtype=np.int64)
     index.judge(
-        entries["lo"].copy(), entries["hi"].copy(), entries["fingerprint"].copy(), np.full(n, LOOK_UP_ONLY, np.uint8),
-        base, floor, verdict, original,
-    )  # fmt: skip
+        entries["lo"].copy(),
+        entries["hi"].copy(),
+        entries["fingerprint"].copy(),
+        np.full(n, LOOK_UP_ONLY, np.uint8),
+        base,
+        floor,
+        verdict,
+        original,
+    )
     return verdict, original
 
 
@@ -203,16 +209,16 @@ def test_damage_anywhere_is_found_and_makes_no_id_new():
     write_id_file(disk, "f", entries, 0, n)
     size = disk.open("f").size()
     rng = random.Random(1)
-    places = [*range(80), PAGE_BYTES - 1, *rng.sample(range(size), 300), size - 1]
-    for place in places:
-        disk.flip_bit("f", place, rng.randrange(8))
+    positions = [*range(80), PAGE_BYTES - 1, *rng.sample(range(size), 300), size - 1]
+    for position in positions:
+        disk.flip_bit("f", position, rng.randrange(8))
         try:
             index = DedupIndex()
             index.spill(n, [open_id_file(disk, "f", 0, n)])
         except IdFileError:
             pass
         else:
-            assert place >= PAGE_BYTES
+            assert position >= PAGE_BYTES
             with pytest.raises(IdFileError, match=r"f: block \d of its event ids is damaged"):
                 ask(index, entries, base=n)
             with pytest.raises(IdFileError):

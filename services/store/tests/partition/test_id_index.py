@@ -379,7 +379,7 @@ def test_any_history_agrees_with_the_model(steps):
 
 
 @pytest.mark.ci
-def test_discarded_indexes_that_wait_for_the_collector_leave_room_for_new_ones():
+def test_discarded_indexes_that_wait_for_the_collector_leave_space_for_new_ones():
     """Indexes in reference cycles may fill the address space; a new index has them collected first."""
     gc.collect()
     gc.disable()

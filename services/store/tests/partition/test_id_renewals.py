@@ -84,7 +84,7 @@ def test_truncation_takes_a_renewal_back() -> None:
 
 
 @pytest.mark.ci
-def test_an_id_that_is_sent_every_day_takes_no_more_room_every_day() -> None:
+def test_an_id_that_is_sent_every_day_takes_no_more_space_every_day() -> None:
     """Neither the table nor merged files grow, and the verdicts stay the same."""
     rng = np.random.default_rng(1)
     n = 2_000
@@ -244,8 +244,8 @@ def test_any_history_with_repeats_agrees_with_the_model(seed: int) -> None:
 def test_entries_of_a_file_are_the_newest_of_their_keys() -> None:
     """The order in which entries are written doesn't matter."""
     entries = np.zeros(6, dtype=ENTRY_DTYPE)
-    for place, offset in enumerate([3, 5, 4, 9, 8, 7]):
-        entries[place] = (1, place // 3, offset, offset)
+    for row, offset in enumerate([3, 5, 4, 9, 8, 7]):
+        entries[row] = (1, row // 3, offset, offset)
     disk = MemoryDisk()
     write_id_file(disk, "f", entries, 0, 10)
     assert open_id_file(disk, "f", 0, 10).entries().tolist() == [(1, 0, 5, 5), (1, 1, 9, 9)]

@@ -19,7 +19,7 @@ from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.partition.dedup import LOOK_UP_AND_REMEMBER
 from tallymark_store.partition.event_ids import ids_of
 
-from ..payload_builder import build_payload, event, place
+from ..payload_builder import build_payload, event, with_columns
 
 NOW = 1_700_000_000 * 10**9
 SECOND = 10**9
@@ -49,7 +49,7 @@ def schemas() -> SchemaTable:
 def judged(
     schemas: SchemaTable, events: list[dict[str, Any]], *, plain: bool = False, now: int = NOW
 ) -> list[int]:
-    data, columns = place(build_payload(events, plain=plain))
+    data, columns = with_columns(build_payload(events, plain=plain))
     verdicts = np.zeros(len(events), dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
     left = core.judge_events(data, columns, slots, schemas.arrays.native, now, verdicts)
@@ -105,7 +105,7 @@ def test_each_fault_has_its_reason(schemas: SchemaTable, plain: bool) -> None:
 
 def test_an_earlier_verdict_stays(schemas: SchemaTable) -> None:
     """An event of a repeated chunk is not looked at."""
-    data, columns = place(build_payload([event(1, "sum"), event(1, "nothing"), event(1, "sum")]))
+    data, columns = with_columns(build_payload([event(1, "sum"), event(1, "nothing"), event(1, "sum")]))
     verdicts = np.array([3, 3, 0], dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
     left = core.judge_events(data, columns, slots, schemas.arrays.native, NOW, verdicts)
@@ -117,10 +117,10 @@ def test_an_earlier_verdict_stays(schemas: SchemaTable) -> None:
 
 
 def keys(schemas: SchemaTable, events: list[dict[str, Any]], verdicts: list[int] | None = None) -> Any:
-    data, columns = place(build_payload(events))
+    data, columns = with_columns(build_payload(events))
     n = len(events)
-    marks = np.array(verdicts or [0] * n, dtype=np.uint8)
-    ids = ids_of(data, columns, schemas.metrics_of(data, columns).slots, schemas.arrays, marks)
+    found_verdicts = np.array(verdicts or [0] * n, dtype=np.uint8)
+    ids = ids_of(data, columns, schemas.metrics_of(data, columns).slots, schemas.arrays, found_verdicts)
     assert ids.known == np.count_nonzero(ids.wants)
     return tuple(column.tolist() for column in ids[1:])
 
@@ -197,13 +197,15 @@ def test_a_fingerprint_covers_the_events_own_fields_only(schemas: SchemaTable) -
 
 
 def sealed(schemas: SchemaTable, events: list[dict[str, Any]], now: int) -> list[int]:
-    data, columns = place(build_payload(events))
-    marks = np.full(len(events), 7, dtype=np.uint8)
+    data, columns = with_columns(build_payload(events))
+    found_verdicts = np.full(len(events), 7, dtype=np.uint8)
     verdicts = np.zeros(len(events), dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
-    count = core.sealed_events(data, columns, slots, schemas.arrays.native, None, now, verdicts, marks)
-    assert count == np.count_nonzero(marks)
-    return marks.tolist()
+    count = core.sealed_events(
+        data, columns, slots, schemas.arrays.native, None, now, verdicts, found_verdicts
+    )
+    assert count == np.count_nonzero(found_verdicts)
+    return found_verdicts.tolist()
 
 
 def test_a_period_is_sealed_once_append_time_has_passed_end_and_grace(schemas: SchemaTable) -> None:
@@ -229,12 +231,15 @@ def test_the_end_of_time_does_not_overflow(schemas: SchemaTable) -> None:
 
 def test_a_rejected_event_is_not_marked_as_sealed(schemas: SchemaTable) -> None:
     """It keeps its own reason."""
-    data, columns = place(build_payload([event(1, "now", time=0), event(1, "nothing", time=0)]))
-    marks = np.zeros(2, dtype=np.uint8)
+    data, columns = with_columns(build_payload([event(1, "now", time=0), event(1, "nothing", time=0)]))
+    found_verdicts = np.zeros(2, dtype=np.uint8)
     verdicts = np.array([3, 16], dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
-    assert core.sealed_events(data, columns, slots, schemas.arrays.native, None, NOW, verdicts, marks) == 0
-    assert marks.tolist() == [0, 0]
+    assert (
+        core.sealed_events(data, columns, slots, schemas.arrays.native, None, NOW, verdicts, found_verdicts)
+        == 0
+    )
+    assert found_verdicts.tolist() == [0, 0]
 
 
 @pytest.mark.parametrize(
@@ -253,7 +258,7 @@ def test_the_range_of_times_is_that_of_stored_events(
     times: list[int | None], verdicts: list[int], expected: tuple[int, int]
 ) -> None:
     """A read leaves out records whose range it doesn't touch: the range must cover every stored event."""
-    data, columns = place(build_payload([event(1, "sum", time=time) for time in times]))
+    data, columns = with_columns(build_payload([event(1, "sum", time=time) for time in times]))
     found = np.zeros(2, dtype=np.int64)
     core.time_range(data, columns, NOW, np.array(verdicts, dtype=np.uint8), found)
     assert tuple(found.tolist()) == expected

@@ -166,7 +166,8 @@ class Model:
         chosen = [
             grant
             for grant in with_default(granted, grants)
-            if grant.window[0] <= time and stored < min(grant.window[1], grant.expires)  # type: ignore[operator]
+            if grant.window[0] <= time  # type: ignore[operator]
+            and stored < min(grant.window[1], grant.expires)  # type: ignore[operator]
         ]
         chosen.sort(key=lambda grant: (min(grant.window[1], grant.expires), grant.starts, grant.number))
         for grant in chosen:
@@ -212,18 +213,23 @@ class Run:
         for record in (CALLS, TOKENS):
             voids = Part(VOIDS[record.schema.code].uid, "", subtracts=True, spans=[0, TIME_END_NS])
             self.driver.schema(0, msgspec.structs.replace(record, version=2, parts=[voids]), BASE)
-        self.driver.control(0, RecordKind.FEATURE, encode_feature(RECORD), RECORD, BASE)  # type: ignore[arg-type]
+        encoded = encode_feature(RECORD)
+        self.driver.control(0, RecordKind.FEATURE, encoded, RECORD, BASE)  # type: ignore[arg-type]
         self.driver.sync()
 
     def store(self, events: list[Event]) -> list[int]:
         """Append events, and return their verdicts."""
         rows = [
             event(
-                one.account_id, one.metric_code, value=one.value, time=one.timestamp, properties=one.properties,
+                one.account_id,
+                one.metric_code,
+                value=one.value,
+                time=one.timestamp,
+                properties=one.properties,
                 id=None if one.id is None else encode_event_id(one.id),
             )
             for one in events
-        ]  # fmt: skip
+        ]
         self.sequence += 1
         base = self.driver.partitions[0].log_end
         prepared = self.driver.append(
@@ -232,10 +238,10 @@ class Run:
         item = prepared.item
         assert item is not None
         verdicts = [0] * len(events) if item.verdicts is None else item.verdicts.tolist()
-        for place, (one, verdict) in enumerate(zip(events, verdicts, strict=True)):
+        for row, (one, verdict) in enumerate(zip(events, verdicts, strict=True)):
             if verdict == 0:
-                self.sent.append((base + place, item.append_ns, one))
-                self.bases[base + place] = base
+                self.sent.append((base + row, item.append_ns, one))
+                self.bases[base + row] = base
         return verdicts
 
     def random_event(self) -> Event:
@@ -266,12 +272,14 @@ class Run:
         if kind < 0.08:
             every = rng.choice([None, "day", "month", "year"])
             amount = rng.choice([None, 0, 5, 30, 300])
-            return grant_event(account, "api", amount, every=every, id=rng.getrandbits(40))  # type: ignore[arg-type]
+            event_id = rng.getrandbits(40)
+            return grant_event(account, "api", amount, every=every, id=event_id)  # type: ignore[arg-type]
         if kind < 0.12 and granted:
             terms: dict[str, Any] = {"amount": rng.choice([None, 0, 10, 100])}
             if rng.random() < 0.3:
                 terms = {"expires_at": self.now}
-            return change_event(account, "api", rng.choice(granted), **terms, id=rng.getrandbits(40))  # type: ignore[arg-type]
+            changed, event_id = rng.choice(granted), rng.getrandbits(40)
+            return change_event(account, "api", changed, **terms, id=event_id)  # type: ignore[arg-type]
         time = None if rng.random() < 0.7 else self.now - rng.choice([0, HOUR, 3 * DAY, 40 * DAY])
         code, value = rng.choice([("calls", 7), ("tokens", rng.choice([-4, 0, 1, 9])), ("other", 2)])
         models = [*RATES, "larger", "smalL", "larg"]
@@ -344,7 +352,7 @@ def test_any_history_agrees_with_the_model(seed: int) -> None:
 
 @pytest.mark.ci
 def test_grants_are_found_after_their_index_has_moved() -> None:
-    """The index moves in the middle of a record, which is taken back and counted again."""
+    """The index moves in the middle of a record, which is rolled back and counted again."""
     run, accounts = Run(1), 5_000
     ledger = run.driver.partitions[0].judged.ledger
     small = ledger.tables._index.table

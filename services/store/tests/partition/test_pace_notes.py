@@ -20,7 +20,7 @@ def test_a_later_alert_replaces_the_note():
     assert len(notes) == 1
 
 
-def test_an_uncommitted_alert_is_taken_back():
+def test_an_uncommitted_alert_is_rolled_back():
     notes = with_both()
     notes.roll_back(9)
     assert notes.of(1, 0, PaceAlerted) == notes.all == [FIRST]

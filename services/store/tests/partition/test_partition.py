@@ -191,7 +191,7 @@ def test_a_mixed_payload_stores_only_new_chunks() -> None:
 
 
 def test_a_repeat_of_a_chunk_from_a_mixed_record_keeps_its_exceptions() -> None:
-    """Its events' place in the record's verdict column is not that of the first chunk."""
+    """Its events' position in the record's verdict column is not that of the first chunk."""
     driver = started()
     kept = encode_event_id(1)
     driver.append(0, [event(1, "sum", id=kept)], [(9, 0, BASE, 1, 1)], BASE)
@@ -657,7 +657,7 @@ def test_every_answer_is_the_models_by_newer_rules(seed: int) -> None:
     "seed", [10, 11, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 18))]
 )
 def test_every_answer_is_the_models_with_ids_on_disk(seed: int) -> None:
-    """Memory has room for no ids, or for the newer ones: the others are in files, which are merged."""
+    """Memory has space for no ids, or for the newer ones: the others are in files, which are merged."""
     model = Model(seed, id_bytes=0 if seed % 2 else 2_500)
     model.driver.spills_all = bool(seed % 2)
     model.run(250)

@@ -53,7 +53,7 @@ def clean(windows):
 
 
 def test_new_repeat_and_reused():
-    """A repeat gets the place of the first outcome; other content under the same sequence is an error."""
+    """A repeat gets the offset of the first outcome; other content under the same sequence is an error."""
     windows = ProducerWindows()
     chunks = [(7, 1, 0xAA, 10, START), (7, 2, 0xBB, 5, START), (8, 1, 0xCC, 1, START)]
     assert append(windows, chunks, START, 100) == [(NEW, 100, 100), (NEW, 110, 100), (NEW, 115, 100)]

@@ -26,7 +26,7 @@ from tallymark_store.ledger.storage.usage_rows import UsageRow, usage_rows
 
 from .. import plans_model as model
 from ..store_driver import BASE, DAY
-from .test_books import ACCOUNTS, AUCKLAND, DEFAULTS, HOUR, RATE, VOIDS, Run
+from .test_usage_tracking import ACCOUNTS, AUCKLAND, DEFAULTS, HOUR, RATE, VOIDS, Run
 
 
 class RecountedRun(Run):
@@ -49,12 +49,12 @@ class RecountedRun(Run):
             self.recount()
 
     def recount(self):
-        for account, place in self.ledger.stale() if self.recounts else ():
-            found = recount_account(self.ledger, account, place, self.now, self.sealed_ns)
+        for account, feature_index in self.ledger.stale() if self.recounts else ():
+            found = recount_account(self.ledger, account, feature_index, self.now, self.sealed_ns)
             self.write(Recount(3, [found.recount]))
             if found.unmeasured is not None:
                 found = recount_account(
-                    self.ledger, account, place, self.now, self.sealed_ns, self.measured(account)
+                    self.ledger, account, feature_index, self.now, self.sealed_ns, self.measured(account)
                 )
                 assert found.unmeasured is None
                 self.write(Recount(3, [found.recount]))
@@ -98,7 +98,7 @@ class RecountedRun(Run):
         assert max(self.left(account), 0) == (left if left < model.ENDLESS // 2 else 0)
 
     def check(self):
-        self.post()
+        self.write_pending()
         self.driver.sync()
         fold = self.partition.fold
         alerts = list(map(alert_of, fold.alerts.at(range(fold.alerts.count))))
@@ -122,7 +122,7 @@ def test_months_balances_and_alerts_follow_from_the_facts(seed):
     run.check()
 
 
-def test_a_late_event_draws_provisionally_and_posts_nothing_until_its_recount():
+def test_a_late_event_draws_provisionally_and_writes_nothing_until_its_recount():
     run = RecountedRun(1, None)
     run.store(grant_event(1, "api", 100, id="paid"))
     early_ns = run.now
@@ -209,7 +209,7 @@ def test_a_recount_keeps_what_a_closed_month_had():
     assert run.months(1) == {start_ns: (2, 0, 0)}
 
 
-def test_overage_beyond_the_largest_value_is_posted_in_pieces():
+def test_overage_beyond_the_largest_value_is_written_in_pieces():
     run = RecountedRun(1, None)
     run.wait(HOUR)
     run.store(grant_event(1, "api", 0, id="nothing"))
@@ -260,7 +260,7 @@ def test_a_billing_that_is_dated_back_takes_the_usage_of_its_months(days, is_res
     )
     expected = {first: (10, 0, 0), last: (12, 0, 0)} if days > 31 else {first: (22, 0, 0)}
     assert (first, run.months(1)) == (start_ns, {before: (10, 0, 0), **expected})
-    run.post()
+    run.write_pending()
     run.driver.sync()
     run.driver.check_digests()
 

@@ -20,7 +20,7 @@ from tallymark_store.wal import RecordKind
 
 from .. import store_driver
 from ..store_driver import BASE, DAY
-from .test_books import ACCOUNTS, HOUR, Run
+from .test_usage_tracking import ACCOUNTS, HOUR, Run
 
 CAPS = [
     Cap("hourly", 30, "hour"),

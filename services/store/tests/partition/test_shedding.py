@@ -44,8 +44,8 @@ from tallymark_store.ledger.recount.replay import interval_usages_of
 from tallymark_store.ledger.recount.shedding import NO_MONTH, chains_to_shed
 
 from ..store_driver import BASE, DAY
-from .test_books import AUCKLAND, DEFAULTS, HOUR, Run
 from .test_recounts import RecountedRun, day_of_month
+from .test_usage_tracking import AUCKLAND, DEFAULTS, HOUR, Run
 
 PLANS = {
     plan.code: PlanRecord(plan, {"api": 3})
@@ -68,7 +68,7 @@ class History(RecountedRun):
     """
 
     def __init__(self, seed, default=None, *, sheds, version=VERSION):
-        self.sheds, self.posted, self.written, self.reads_records = sheds, Counter(), [], 0
+        self.sheds, self.logged_overage, self.written, self.reads_records = sheds, Counter(), [], 0
         super().__init__(seed, default, version=version)
         self.copies, self.grants, self.count = [], [], 0
 
@@ -115,12 +115,12 @@ class History(RecountedRun):
             self.replayed(account, last_month=last_month)
         self.recount()
 
-    def post(self, most=1_000):
+    def write_pending(self, most=1_000):
         for row in self.ledger.pending_events.waiting:
             if row["kind"] == 0:
                 month = self.ledger.month_of(int(row["account"]), 0, int(row["time"]))
-                self.posted[int(row["account"]), month.start_ns] += int(row["value"])
-        super().post(most)
+                self.logged_overage[int(row["account"]), month.start_ns] += int(row["value"])
+        super().write_pending(most)
 
     def call(self, call):
         record = PLANS.get(call.plan)
@@ -245,7 +245,7 @@ class History(RecountedRun):
             self.restart()
         else:
             self.lose_leadership()
-        self.post()
+        self.write_pending()
 
     def lose_leadership(self):
         """Shed, and change shed months, in records that never get committed."""
@@ -276,7 +276,7 @@ class History(RecountedRun):
             for account in range(2)
         ]
         months = [row for row in rows if any(row.included + row.over)]
-        return months, balances, {key: amount for key, amount in self.posted.items() if amount}
+        return months, balances, {key: amount for key, amount in self.logged_overage.items() if amount}
 
     def draws(self):
         """Return for each month what has covered its usage."""
@@ -291,7 +291,7 @@ class History(RecountedRun):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(1, 100))
-def test_shedding_changes_no_month_balance_or_posting(seed):
+def test_shedding_changes_no_month_balance_or_overage(seed):
     compare(seed, 70)
 
 
@@ -333,7 +333,7 @@ def subscriber(months, plan="rolling"):
         run.send(0, 10 if month == run.first_month else 90)
         run.now = month_bounds(month).end_ns + HOUR
         run.shed()
-        run.post()
+        run.write_pending()
     run.first_ns = month_bounds(run.first_month).start_ns + DAY
     return run
 

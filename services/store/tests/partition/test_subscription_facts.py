@@ -180,7 +180,7 @@ def test_scheduled_changes_are_bounded(monkeypatch):
     assert account.call("03-02", SubscriptionCancel(1, when="now"))
 
 
-def test_facts_are_taken_back_and_checkpointed_with_their_timeline():
+def test_facts_are_rolled_back_and_checkpointed_with_their_timeline():
     account = Account()
     account.call("03-01", Subscribe(1, "small", trial_days=7, after_trial="continue"))
     subscriptions = account.ledger.subscriptions

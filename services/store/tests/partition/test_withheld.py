@@ -10,13 +10,13 @@ from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.rules import V13_TERMS
 
 from ..store_driver import BASE
-from .test_books import ACCOUNTS, DEFAULTS, HOUR, RATE
 from .test_recounts import RecountedRun
+from .test_usage_tracking import ACCOUNTS, DEFAULTS, HOUR, RATE
 
 
-def posted(run, account, start_ns):
+def logged_overage(run, account, start_ns):
     """Return a month's sums of the overage metric and of the alerts metric."""
-    run.post()
+    run.write_pending()
     run.driver.sync()
     fold = run.partition.fold
     stats = [period_stats(fold, account, fold.schemas.slot_of(run.codes[key]), start_ns)[0] for key in (0, 1)]
@@ -33,15 +33,15 @@ def test_excess_from_before_the_upgrade_is_never_withheld():
     run.wait(HOUR)
     later = run.send(1, 4)
     (start_ns,) = run.months(1)
-    assert posted(run, 1, start_ns) == (34 * RATE, 4 * RATE)
+    assert logged_overage(run, 1, start_ns) == (34 * RATE, 4 * RATE)
     run.restart()
     run.send(1, 100, BASE + HOUR + 1)
     run.send(1, 1, run.now - 1)
     run.send(1, 2)
-    assert posted(run, 1, start_ns) == (137 * RATE, 7 * RATE)
+    assert logged_overage(run, 1, start_ns) == (137 * RATE, 7 * RATE)
     run.store(early)
     run.store(later)
-    assert posted(run, 1, start_ns) == (103 * RATE, 3 * RATE)
+    assert logged_overage(run, 1, start_ns) == (103 * RATE, 3 * RATE)
     run.driver.check_digests()
 
 
@@ -56,5 +56,5 @@ def test_the_withheld_overage_of_each_month_is_its_overage_under_a_hard_limit(se
     months = [(one, *month) for one in ACCOUNTS for month in run.months(one).items() if month[0] >= terms_ns]
     assert months
     for account, start_ns, (_, over, hard) in months:
-        assert posted(run, account, start_ns) == (over, hard)
+        assert logged_overage(run, account, start_ns) == (over, hard)
     run.driver.check_digests()

@@ -1,5 +1,5 @@
-"""Features with books beside a plain model: months, overage and alerts, through checkpoints, crashes and lost
-leaderships.
+"""Features with usage tracking beside a plain model: months, overage and alerts, through checkpoints, crashes
+and lost leaderships.
 
 The log follows the rules before 12, as those of released stores do. `test_recounts.py` has the rules from 12
 on.
@@ -53,7 +53,7 @@ from tallymark_store.partition.pending_event_records import pending_event_record
 from tallymark_store.wal import RecordKind
 
 from .. import plans_model as model
-from ..payload_builder import event, place
+from ..payload_builder import event, with_columns
 from ..store_driver import BASE, DAY, Driver, metric, payload_of
 
 HOUR = DAY // 24
@@ -85,18 +85,18 @@ class Run:
         # events that can be voided, each with its offset, its append time and the model's note
         self.used = []
         self.sequence = 0
-        books = [
+        tracking_metrics = [
             make_record(uid, schema)
             for uid, schema in enumerate(overage_and_alert_schemas(self.feature, None), 4)
         ]
-        self.codes = {key: record.schema.code for key, record in enumerate(books)}
+        self.codes = {key: record.schema.code for key, record in enumerate(tracking_metrics)}
         voids = Part(VOIDS.uid, "", subtracts=True, spans=[0, TIME_END_NS])
         self.driver.raise_rules(0, BASE, version)
         for record in (
             VOIDS,
             msgspec.structs.replace(TOKENS, parts=[voids]),
             make_record(3, grants_schema(self.feature, None)),
-            *books,
+            *tracking_metrics,
         ):
             self.driver.schema(0, record, BASE)
         self.put_feature(1, (4, 5) if tracks_usage else None)
@@ -114,20 +114,26 @@ class Run:
     def ended(self):
         return EndedMonths(self.ledger, self.partition.fold.month_records)
 
-    def put_feature(self, version, books):
-        record = FeatureRecord(3, version, self.feature, [TOKENS.uid], UTC, tracking_uids=books)
+    def put_feature(self, version, uids):
+        record = FeatureRecord(3, version, self.feature, [TOKENS.uid], UTC, tracking_uids=uids)
         self.driver.control(0, RecordKind.FEATURE, encode_feature(record), record, self.now)
 
     def store(self, *events, takes=False):
         """Append events; return the verdict of the first one."""
         rows = [
-            event(one.account_id, one.metric_code, value=one.value, time=one.timestamp, properties=one.properties,
-                  id=None if one.id is None else encode_event_id(one.id))
+            event(
+                one.account_id,
+                one.metric_code,
+                value=one.value,
+                time=one.timestamp,
+                properties=one.properties,
+                id=None if one.id is None else encode_event_id(one.id),
+            )
             for one in events
-        ]  # fmt: skip
+        ]
         self.sequence += 1
         payload = payload_of(rows, [(5, self.sequence, self.now, len(rows), self.sequence)])
-        data, columns = place(payload)
+        data, columns = with_columns(payload)
         partition, metrics = self.partition, self.partition.judged.schemas.metrics_of(data, columns)
         checksum, read = google_crc32c.value(payload), partial(self.driver.read, 0)
         prepared = judge.prepare(
@@ -140,7 +146,7 @@ class Run:
     def write(self, change):
         self.driver.control(0, RecordKind.LEDGER, encode_ledger_change(change), change, self.now)
 
-    def post(self, most=1_000):
+    def write_pending(self, most=1_000):
         pending_events = self.ledger.pending_events
         if pending_events:
             waiting = pending_events.waiting[:most]
@@ -178,9 +184,9 @@ class Run:
         rng, known = self.rng, self.accounts[account]
         time_ns = self.now - rng.choice((0, 0, 0, 1, HOUR, DAY, 3 * DAY, 40 * DAY, 70 * DAY))
         sent = Event(account, "tokens", rng.choice((1, 3, 10, 30)), time_ns if time_ns < self.now else None)
-        offset, has_room = self.partition.log_end, RATE * sent.value <= known.room(self.now, time_ns)
+        offset, fits = self.partition.log_end, RATE * sent.value <= known.available(self.now, time_ns)
         verdict = self.store(sent, takes=takes)
-        assert verdict == (Reason.LIMIT_REACHED if takes and not has_room else 0)
+        assert verdict == (Reason.LIMIT_REACHED if takes and not fits else 0)
         if not verdict:
             known.use(self.now, time_ns, RATE * sent.value)
             self.used.append((account, sent.value, time_ns, offset, self.now, known.note()))
@@ -233,7 +239,7 @@ class Run:
             *(Event(account, "tokens", 500, self.now - late) for account in (0, 7) for late in (0, 100 * DAY))
         )
         self.set_billing(self.rng.choice(ACCOUNTS), 17, AUCKLAND)
-        self.post(2)
+        self.write_pending(2)
         assert partition.digest() == before
         partition.demote()
         assert ledger_digest(partition.judged.ledger, partition.log_end, self.now) == ledger_digest(
@@ -269,10 +275,10 @@ class Run:
         else:
             self.restart()
         if rng.random() < 0.6:
-            self.post(rng.choice((1, 1_000)))
+            self.write_pending(rng.choice((1, 1_000)))
 
     def check(self):
-        self.post()
+        self.write_pending()
         self.driver.sync()
         assert not len(self.ledger.tables.pending_events)
         fold = self.partition.fold
@@ -309,12 +315,12 @@ def test_months_overage_and_alerts_are_those_of_the_model(seed):
     assert any(account.alerts for account in run.accounts)
 
 
-def test_a_large_record_has_room_for_every_month_and_posting():
+def test_a_large_record_has_space_for_every_month_and_pending_event():
     run = Run(1, Allowance(4))
     run.store(
         *(Event(account, "tokens", 3, run.now - late) for late in (0, 80 * DAY) for account in range(1_500))
     )
-    assert len(run.ledger.pending_events.waiting) == 1_500 * 5  # overage in two months, and three marks
+    assert len(run.ledger.pending_events.waiting) == 1_500 * 5  # overage in two months, and three thresholds
     assert run.month(1_499, "current") == (4, 2)
 
 
@@ -357,7 +363,7 @@ def test_only_the_leader_stores_overage_and_alerts():
     assert [run.store(Event(1, code)) for code in run.codes.values()] == [Reason.LEDGER_METRIC] * 2
 
 
-def test_a_feature_gets_books_with_its_grants_as_they_are():
+def test_a_feature_gets_usage_tracking_with_its_grants_as_they_are():
     """Until then checkpoints have only parts that older releases read, and soft grants are refused."""
     run = Run(1, Allowance(100), tracks_usage=False)
     run.store(Event(1, "tokens", 30))
@@ -374,7 +380,7 @@ def test_a_feature_gets_books_with_its_grants_as_they_are():
         10,
         100,
         10,
-    ]  # 50 % and 45 were passed before they were marks
+    ]  # 50 % and 45 were passed before they were thresholds
 
 
 # ---------------------------------------------------------------- billing days
