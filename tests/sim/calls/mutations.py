@@ -21,11 +21,10 @@ from tallymark_ingest.ingestion import gateway
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
 from tallymark_store.engine import ledger_keeper
-from tallymark_store.ledger import Ledger, state
-from tallymark_store.ledger.storage import usage_rows
+from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.tables import Tables
-from tallymark_store.ledger.updates import draws
+from tallymark_store.ledger.updates import draws, recount_records
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.partition import Partition
 
@@ -144,11 +143,13 @@ def _wait_for_an_event() -> list[Patch]:
 
 
 def _bill_voided_overage() -> list[Patch]:
+    original = recount_records.apply_recount
+
     def apply_recount(ledger: Ledger, place: int, recount: Any, offset: int, append_ns: int) -> None:
         pending_events = [(time_ns, value) for time_ns, value in recount.overage if value > 0]
-        usage_rows.apply_recount(ledger, place, replace(recount, overage=pending_events), offset, append_ns)
+        original(ledger, place, replace(recount, overage=pending_events), offset, append_ns)
 
-    return [(state, "apply_recount", apply_recount)]
+    return [(recount_records, "apply_recount", apply_recount)]
 
 
 _PLANS = Options(scripts=("events",), count=1, plans=True, backup=False, copies=False)

@@ -35,9 +35,9 @@ from tallymark_store.fold.rules import LogRules
 from tallymark_store.fold.tables.cells import signed
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX
+from tallymark_store.ledger.features.legacy_costs import cost_at
 from tallymark_store.ledger.features.versions import Charge
 from tallymark_store.ledger.updates.cap_corrections import capped_properties
-from tallymark_store.ledger.updates.legacy_refunds import cost_at
 
 
 class Change(msgspec.Struct):

@@ -17,8 +17,8 @@ from tallymark_protocol.definitions.features import decode_feature, encode_featu
 from tallymark_store.ledger.caps.counts import from_checkpoint, to_checkpoint
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.features.versions import RecountStart
+from tallymark_store.ledger.ledger import Ledger
 from tallymark_store.ledger.notes import Notes
-from tallymark_store.ledger.state import Ledger
 from tallymark_store.ledger.storage.legacy_opening_balances import OpeningBalances
 from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
@@ -72,10 +72,8 @@ def _tracking_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | byte
     if not any(record.tracking_uids for offset, record in ledger.feature_log if offset < folded_offset):
         return {}
     written, waiting = ledger.pending_events.folded(folded_offset)
-    recounted, side_rows = (
-        _recount_parts(ledger, folded_offset),
-        ledger.tables.folded_side_rows(folded_offset),
-    )
+    recounted = _recount_parts(ledger, folded_offset)
+    side_rows = ledger.tables.folded_side_rows(folded_offset)
     return {
         "ledger.annexes": side_rows if recounted else with_fields(side_rows, LEGACY_SIDE_ROW),
         "ledger.months": ledger.tables.folded_months(folded_offset),

@@ -1,4 +1,4 @@
-"""The ledger of one replica of a partition: what it holds, and which module applies each kind of log record."""
+"""The data of a ledger, and the lookups in it that need no replay."""
 
 from __future__ import annotations
 
@@ -14,83 +14,59 @@ from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.billing.correction_steps import Charges, Step
 from tallymark_store.fold.metrics.billing_days import BillingDays
 from tallymark_store.fold.reads.cell_stats import aggregation
-from tallymark_store.fold.rules import NEVER, V12_PLANS_AND_BILLS, V13_EXACT_CAPS, VERSION, LogRules
+from tallymark_store.fold.rules import NEVER
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.caps.sources import AccountCaps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, draw_tables
 from tallymark_store.ledger.features.feature_rows import FeatureRows
 from tallymark_store.ledger.features.metric_uses import FeatureMetrics, Loads, PayloadEffects, loads_of
 from tallymark_store.ledger.features.versions import OWN_EVENTS, RecountStart, UsageSlot, Versions
-from tallymark_store.ledger.grants.balances import (
-    PRESENT,
-    Balance,
-    FeatureBalance,
-    feature_balance_of,
-    grant_balances_of,
-    renewal_of,
-)
 from tallymark_store.ledger.grants.grant_events import GrantEvents, read_grants
 from tallymark_store.ledger.grants.windows import AccountPlans, GrantWindows, Inherited
 from tallymark_store.ledger.notes import Notes, Settled
-from tallymark_store.ledger.records import (
-    AlertCheck,
-    LedgerChange,
-    PaceAlerts,
-    Recount,
-    SetBilling,
-    SetCaps,
-    SubscriptionChanges,
-)
-from tallymark_store.ledger.recount.boundary_rules import Outlines
-from tallymark_store.ledger.recount.replay import inherited_by
-from tallymark_store.ledger.recount.spanning_reservations import SpanningReservations
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, grants_of
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
+from tallymark_store.ledger.storage.boundary_tables import BoundaryTables
 from tallymark_store.ledger.storage.legacy_opening_balances import OpeningBalances
 from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.reservations import Reservations
 from tallymark_store.ledger.storage.starting_points import ShedSummaries
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
-from tallymark_store.ledger.storage.tables import HARD_OVERAGE, Rows, Tables, read_int128
-from tallymark_store.ledger.storage.usage_rows import apply_recount, usage_rows
-from tallymark_store.ledger.updates import batches, billing_records, draws, subscription_records, voids
-from tallymark_store.ledger.updates.cap_corrections import subtract_reverted_loads
-from tallymark_store.ledger.updates.pace_alerts import apply_alerts
+from tallymark_store.ledger.storage.tables import Rows, Tables, read_int128
+from tallymark_store.ledger.storage.usage_rows import usage_rows
 
 
-class Ledger:
-    """The features of one replica of a partition, and its accounts' grants.
+class LedgerState:
+    """The data of one replica's ledger. The modules in `updates` change it, and those in `recount` read it.
 
     Args:
-        salt: of the process's tables.
+        salt: the process's seed for hash tables.
 
     Attributes:
-        features: by their places. A deleted feature keeps its place.
+        features: the latest record of each feature, by feature index. A deleted feature keeps its index.
         feature_log: each FEATURE record, with its offset.
-        feature_times: by the offset of each of these records under rules 12, its append time.
-        recount_starts: by the uid of each feature that is recounted.
-        versions: of the features, by event time.
-        opening_balances: the balances behind which no recount goes.
-        notes: what else a recount needs.
-        shed: the starting points of the chains whose ended months lie in month records.
-        urgent_recounts: the accounts and features whose recounts the leader writes right behind the last
-            record.
-        reservations: of the accounts.
-        spanning_reservations: what ended amounts cover of the reservations.
-        billings: of the accounts.
-        subscriptions: of the accounts.
-        account_caps: the caps of single accounts.
-        caps: counts usage; None while no feature has had a cap.
-        tables: grants, months and postings; from the first feature on, as `pending_events`.
-        pending_events: says which postings the leader has yet to store.
-        needs_alert_check: whether some account may lack a review by the present marks; the leader clears it.
-        terms_ns: as in `LogRules`.
+        feature_times: by offset, the append time of each FEATURE record from rules version 12 on.
+        recount_starts: by the uid of each recounted feature, the record from which on it is recounted.
+        versions: the rates and default allowances of the features, by event time.
+        opening_balances: the balances from which recounts start, for features that are older than recounts.
+        notes: the history that recounts need besides the rows.
+        shed: the starting points of the chains whose ended months were shed to month records.
+        urgent_recounts: an ordered set of the chains that the leader recounts right after the last record.
+        reservations: the accounts' reservations.
+        billings: the accounts' billing days.
+        subscriptions: the accounts' subscriptions, and the plans that they refer to.
+        account_caps: the caps that were set for single accounts.
+        caps: judges and counts usage by caps; None until a feature has had a cap.
+        tables: the rows of grants, months, usage and pending events. Unset until there is a feature.
+        pending_events: tracks which pending events the leader has written. Unset until there is a feature.
+        needs_alert_check: whether accounts may have been checked only against thresholds that have since
+            changed. The leader clears it.
+        terms_ns: when rules version 13 began, as in `LogRules`; NEVER before that version.
         feature_rows: the features as the core reads them.
-        metrics: which metrics draw on features, as of the last call of `sync_metrics`.
-        outlines: what the core needs for late events.
+        metrics: which metrics draw on features, as of the last `sync_metrics`.
+        boundary_tables: the boundary rules by which the core finds the usage rows of late events.
     """
 
     def __init__(self, salt: int = 0) -> None:
@@ -104,7 +80,6 @@ class Ledger:
         self.shed = ShedSummaries()
         self.urgent_recounts: dict[tuple[int, int], None] = {}
         self.reservations = Reservations()
-        self.spanning_reservations = SpanningReservations(self)
         self.billings = BillingDays(salt)
         self.subscriptions = Subscriptions()
         self.account_caps = AccountCaps()
@@ -114,12 +89,11 @@ class Ledger:
         self.needs_alert_check = False
         self.terms_ns = NEVER
         self._salt = salt
-        self._has_v13_rules = False  # by the log's rules
-        self._feature_indexes: dict[int, int] = {}  # of the features, by uid
+        self._has_v13_rules = False  # whether the log has reached rules version 13
+        self._feature_indexes: dict[int, int] = {}  # by uid
         self.feature_rows = FeatureRows([], self.versions, NEVER)
         self.metrics = FeatureMetrics()
-        self.outlines = Outlines(self)
-        self._balance_buffer: Ints = np.zeros(4, np.int64)  # what the core writes about one account
+        self.boundary_tables = BoundaryTables()
 
     @property
     def begins_at(self) -> int:
@@ -132,77 +106,9 @@ class Ledger:
         """Return the index of the feature with a uid; -1 if the partition has no such feature."""
         return self._feature_indexes.get(uid, -1)
 
-    def put_feature(self, record: FeatureRecord, offset: int, append_ns: int, version: int) -> None:
-        """Apply the FEATURE record at `offset`, where the log has the rules `version`."""
-        is_new = self.feature_index_of(record.uid) < 0
-        if version >= V12_PLANS_AND_BILLS:
-            self.feature_times[offset] = append_ns
-            if is_new and record.tracking_uids is not None:
-                self.recount_starts[record.uid] = RecountStart(offset, append_ns, has_opening_balance=False)
-        self.restore_features([(offset, record)])
-        self.apply_rules(offset, append_ns, version)
-
-    def restore_features(self, records: list[tuple[int, FeatureRecord]]) -> None:
-        """Add FEATURE records with their offsets to `feature_log`, and rebuild what is derived from them."""
-        if not self.feature_log:
-            self.tables, self.caps = Tables(self._salt), None
-            self.pending_events = PendingEvents(self.tables)
-        self.feature_log += records
-        self._refresh_features()
-
-    def use_rules(self, rules: LogRules) -> None:
-        """Adopt the rules that apply at the end of the log."""
-        self.billings.use_rules(rules)
-        if self.terms_ns != rules.terms_ns:
-            self.terms_ns = rules.terms_ns
-            if self.features:
-                self._refresh_features()
-        if self._has_v13_rules != (rules.version >= V13_EXACT_CAPS):
-            self._has_v13_rules = rules.version >= V13_EXACT_CAPS
-            self._refresh_caps()
-
-    def apply_rules(self, offset: int, append_ns: int, version: int) -> None:
-        """From rules version 12 on, start to recount each feature with usage tracking that isn't recounted.
-
-        The current rows of such a feature become its opening balance.
-        """
-        if self.features:
-            self.tables.set_fields(billings=self.billings.native)
-        feature_indexes = [
-            feature_index
-            for feature_index, record in enumerate(self.features)
-            if record.tracking_uids is not None
-            and not record.deleted
-            and record.uid not in self.recount_starts
-        ]
-        if version < V12_PLANS_AND_BILLS or not feature_indexes:
-            return
-        self.opening_balances = self.opening_balances.plus(self.tables, feature_indexes)
-        months = self.tables.months
-        for row in np.flatnonzero(
-            np.isin(months["feature"], feature_indexes) & (months["prepaid"] != 0)
-        ).tolist():
-            self.tables.save_month(offset, row)[HARD_OVERAGE] = 0
-        self.recount_starts |= {
-            self.features[feature_index].uid: RecountStart(offset, append_ns, has_opening_balance=True)
-            for feature_index in feature_indexes
-        }
-        self._refresh_features()
-
-    def _refresh_features(self) -> None:
-        self.features = list({record.uid: record for _, record in self.feature_log}.values())
-        self._feature_indexes = {
-            record.uid: feature_index for feature_index, record in enumerate(self.features)
-        }
-        self.versions = Versions(self.feature_log, self.feature_times, self.recount_starts)
-        self.feature_rows = FeatureRows(self.features, self.versions, self.terms_ns)
-        self.tables.set_fields(
-            features=self.feature_rows.array, billings=self.billings.native, tranches_ns=self.terms_ns
-        )
-        self.metrics.schema_changes = -1
-        self.spanning_reservations.forget_all()
-        self.needs_alert_check = True
-        self._refresh_caps()
+    def is_recounted(self, feature_index: int) -> bool:
+        """Return whether the ledger keeps usage rows for a feature, and recounts it. False for index -1."""
+        return feature_index in self.versions.recount_starts
 
     def _refresh_caps(self) -> None:
         """Find the features for which any account may have a cap, and invalidate all accounts' rules."""
@@ -266,28 +172,6 @@ class Ledger:
             )
         return bool(running)
 
-    def apply_schema(self, schemas: SchemaTable, before: Loads, offset: int, last_ns: int) -> None:
-        """Make recounts due for the loads that the SCHEMA record at `offset` has applied or reverted.
-
-        `before` is the value of `loads` before that record, and `last_ns` is the previous record's append
-        time.
-        """
-        self.sync_metrics(schemas)
-        self.urgent_recounts = {}
-        if switched := before.applied ^ self.loads.applied:
-            usages = self.tables.usages
-            usages = usages[np.isin(usages["source"], list(switched))]
-            subtract_reverted_loads(
-                self, usages[np.isin(usages["source"], list(before.applied))], offset, last_ns
-            )
-            chains = zip(usages["account"].tolist(), usages["feature"].tolist(), strict=True)
-            self.urgent_recounts = dict.fromkeys([*chains, *self.shed.with_loads(switched)])
-            firsts = [
-                core.first_grant(self.tables.native, account, feature_index)
-                for account, feature_index in self.urgent_recounts
-            ]
-            self.tables.make_stale(offset, np.array(firsts, np.int64))
-
     @property
     def loads(self) -> Loads:
         """The state of the loads, as of the last `sync_metrics`."""
@@ -309,7 +193,7 @@ class Ledger:
         """Return whether any of a payload's metrics holds the grants of a feature."""
         return bool(self.features) and self.payload_effects(schemas, slots).has_grants
 
-    # ------------------------------------------------------------ for the judge
+    # ------------------------------------------------------------ metrics
 
     def sync_metrics(self, schemas: SchemaTable) -> bool:
         """Bring `metrics` and the core's rates up to date with `schemas`.
@@ -371,111 +255,25 @@ class Ledger:
         """Return the index of the feature whose grants a metric holds; -1 for any other metric."""
         return self.metrics.grant_metrics.get(slot, -1)
 
-    def balance(self, account: int, feature_index: int, append_ns: int, time_ns: int) -> FeatureBalance:
-        """Return what an account has left of a feature for an event at `time_ns` that is stored at `append_ns`."""
-        self.feature_rows.move_to(append_ns)
-        core.read_balance(self.tables.native, account, feature_index, append_ns, self._balance_buffer)
-        left, resets_ns, over, overage_max = self._balance_buffer.tolist()
-        # the event is late, or a window has ended and no event has renewed its row
-        if append_ns < resets_ns and append_ns <= time_ns:
-            found = FeatureBalance(left, resets_ns, over, overage_max)
-        else:
-            tracks_usage = self.features[feature_index].tracking_uids is not None
-            found = feature_balance_of(
-                self.grant_balances(account, feature_index, append_ns),
-                append_ns,
-                time_ns,
-                tracks_usage=tracks_usage,
-            )
-        return (
-            self._with_reservations(found, account, feature_index, append_ns, time_ns)
-            if self.reservations
-            else found
-        )
-
-    def _with_reservations(
-        self, found: FeatureBalance, account: int, feature_index: int, append_ns: int, time_ns: int
-    ) -> FeatureBalance:
-        """Add an account's reservations to its balance.
-
-        A late event competes with the reservations that were made from the same ended windows.
-        """
-        held = reserved = self.reservations.total(account, feature_index, append_ns)
-        if not reserved:
-            return found
-        ended = self.spanning_reservations.of(account, feature_index, append_ns)
-        if not found.draws_on & PRESENT:
-            held = reserved = ended.reserved_at(time_ns)
-        elif ended.covered and not ended.reserved_at(time_ns):
-            held -= ended.covered
-        return FeatureBalance(*found[:4], held, found.draws_on, reserved)
-
-    def current_balances(
-        self, accounts: npt.NDArray[np.uint64], feature_indexes: Ints, append_ns: int
-    ) -> list[FeatureBalance | None]:
-        """Return `balance` for many events that aren't late, with one call of the core.
-
-        An entry is None if the account's window has ended. The caller must then call `balance`.
-        """
-        self.feature_rows.move_to(append_ns)
-        buffers = np.zeros((len(feature_indexes), 4), np.int64)
-        core.read_balances(
-            self.tables.native, accounts, feature_indexes, len(feature_indexes), append_ns, buffers
-        )
-        found = [
-            FeatureBalance(left, resets_ns, over, most) if append_ns < resets_ns else None
-            for left, resets_ns, over, most in buffers.tolist()
-        ]
-        if self.reservations:
-            for at, (account, feature_index, one) in enumerate(
-                zip(accounts.tolist(), feature_indexes.tolist(), found, strict=True)
-            ):
-                if one is not None:
-                    found[at] = self._with_reservations(one, account, feature_index, append_ns, append_ns)
-        return found
-
-    def grant_balances(self, account: int, feature_index: int, now_ns: int) -> list[Balance]:
-        """Return the balance of each of an account's grants at `now_ns`, which is not before the last record."""
-        return grant_balances_of(
-            map(self.tables.grant, self.tables.chain(account, feature_index)),
-            self.windows(account, feature_index),
-            now_ns,
-        )
-
-    def renewal(self, account: int, feature_index: int, now_ns: int) -> int:
-        """Return when an account next gets another usable grant, as when a trial ends or a plan starts."""
-        grants = map(self.tables.grant, self.tables.chain(account, feature_index))
-        if any(
-            now_ns < int(grant[edge]) < TIME_END_NS
-            for grant in grants
-            for edge in ("starts_ns", "expires_ns")
-        ):
-            return renewal_of(self.grant_balances(account, feature_index, now_ns), now_ns)
-        return TIME_END_NS
+    # ------------------------------------------------------------ the chain of one account and feature
 
     def windows(
         self, account: int, feature_index: int, inherited: Callable[[PlanGrant], Inherited] | None = None
     ) -> GrantWindows:
-        """Return the windows of an account's grants of a feature.
+        """Return the calculator for the windows of an account's grants of a feature.
 
-        `inherited` replaces that of `AccountPlans`.
+        It can renew the row of a plan grant only if it has `inherited`, which returns what the grant's first
+        window takes over from earlier grants. `replay.renewable_windows` supplies that by a replay.
         """
         plans = None
-        if self.subscriptions.of(account):
+        if inherited is not None and self.subscriptions.of(account):
             plans = AccountPlans(
                 lambda key: self.plan_grants(account, feature_index)[key],
                 partial(self.notes.carried, account, feature_index),
-                inherited or partial(self._inherited_by, account, feature_index),
+                inherited,
             )
         return GrantWindows(
             self.features[feature_index], self.billings.months_of(account), plans, terms_ns=self.terms_ns
-        )
-
-    def _inherited_by(self, account: int, feature_index: int, plan: PlanGrant) -> Inherited:
-        return (
-            inherited_by(self, account, feature_index, plan.key)
-            if self.may_inherit(account, feature_index, plan)
-            else Inherited()
         )
 
     def may_inherit(self, account: int, feature_index: int, plan: PlanGrant) -> bool:
@@ -486,10 +284,8 @@ class Ledger:
 
     def has_usage(self, account: int, feature_index: int) -> bool:
         """Return whether a recount of an account may find usage. The account must have a chain."""
-        recount_start, first = (
-            self.versions.recount_starts.get(feature_index),
-            core.first_grant(self.tables.native, account, feature_index),
-        )
+        recount_start = self.versions.recount_starts.get(feature_index)
+        first = core.first_grant(self.tables.native, account, feature_index)
         return recount_start is not None and (
             recount_start.has_opening_balance
             or bool(self.tables.side_row(first)["usage"])
@@ -528,12 +324,10 @@ class Ledger:
 
         `first` is the row of its first grant.
         """
-        row = int(self.tables.side_row(first)["month"]) - 1
-        while row >= 0:
-            _, start_ns, end_ns, included, over, hard, _, _, _, following = self.tables.months[row].item()
-            if start_ns < end_ns:  # an empty range: a new billing day has replaced the month
+        for row in self.tables.month_chain(first):
+            _, start_ns, end_ns, included, over, hard, *_ = self.tables.months[row].item()
+            if start_ns < end_ns:  # a month that a new billing day has replaced has an empty range
                 yield start_ns, end_ns, read_int128(included), read_int128(over), hard
-            row = following - 1
 
     @property
     def has_work(self) -> bool:
@@ -557,6 +351,22 @@ class Ledger:
         grants = grants[np.isin(grants["feature"], list(self.versions.recount_starts))]
         self.tables.counters[LedgerCounters.HAS_STALE] = len(grants) > 0
         return list(zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True))
+
+    def measured_ns(self, account: int, feature_index: int) -> int:
+        """Return from which event time on a chain's usage rows include events older than the feature.
+
+        Such events are added when a recount measures them. The result is 0 if the rows include none.
+        """
+        first = core.first_grant(self.tables.native, account, feature_index)
+        return 0 if first < 0 else int(self.tables.side_row(first)["measured_ns"])
+
+    def make_stale(self, first: int, offset: int) -> None:
+        """Flag a chain for an urgent recount. `first` is the row of the chain's first grant."""
+        self.tables.make_stale(offset, np.array([first], np.int64))
+        grant = self.tables.grants[first]
+        self.urgent_recounts[int(grant["account"]), int(grant["feature"])] = None
+
+    # ------------------------------------------------------------ for the judge
 
     def grant_events(
         self,
@@ -617,166 +427,3 @@ class Ledger:
         # negative.
         offsets = grants["offset"][grants["id"].any(axis=1) & (grants["offset"] >= 0)]
         return int(offsets.min()) if len(offsets) else None
-
-    # ------------------------------------------------------------ applying records
-
-    def apply(
-        self,
-        data: Bytes,
-        columns: Ints,
-        schemas: SchemaTable,
-        verdicts: Bytes | None,
-        base_offset: int,
-        append_ns: int,
-        *,
-        version: int = VERSION,
-    ) -> None:
-        """Apply an event batch: its accepted events create grants, draw on them, or void earlier events.
-
-        `version` is the version of the log's rules at the batch's offset (`fold.rules`).
-        """
-        batches.apply_batch(self, data, columns, schemas, verdicts, base_offset, append_ns, version=version)
-
-    def apply_change(self, change: LedgerChange, offset: int, append_ns: int) -> None:
-        """Apply the LEDGER record at `offset`."""
-        self.feature_rows.move_to(append_ns)
-        if isinstance(change, SetBilling):
-            billing_records.set_billing(self, change, offset, append_ns)
-        elif isinstance(change, SubscriptionChanges):
-            subscription_records.apply_subscriptions(self, change, offset, append_ns)
-        elif isinstance(change, SetCaps):
-            former = self.account_caps.of(change.account, change.feature)
-            if self._has_v13_rules:
-                self.account_caps.note_change(change, offset, append_ns)
-            self.account_caps.put(change.account, change.feature, change.caps, offset)
-            self.follow_caps(change.account, {change.feature})
-            if self.caps is not None and (feature_index := self.feature_index_of(change.feature)) >= 0:
-                self.caps.release(change, former, feature_index, offset, append_ns)
-        elif isinstance(change, Recount):
-            if (feature_index := self.feature_index_of(change.feature)) in self.versions.recount_starts:
-                self._apply_recounts(change, feature_index, offset, append_ns)
-        elif isinstance(change, PaceAlerts):
-            if (feature_index := self.feature_index_of(change.feature)) in self.versions.recount_starts:
-                apply_alerts(self.tables, self.notes, feature_index, change.alerts, offset, append_ns)
-        elif not isinstance(change, AlertCheck):
-            if self.features:
-                self.pending_events.note_written(offset, change.end)
-        elif (feature_index := self.feature_index_of(change.feature)) >= 0:
-            draws.check_alerts(self, change.accounts, feature_index, offset, append_ns)
-
-    def _apply_recounts(self, change: Recount, feature_index: int, offset: int, append_ns: int) -> None:
-        # A recount of a chain that isn't stale was made to shed months. It changes grants only if it found a
-        # difference, and the alerts are then checked before the change too.
-        not_stale = {
-            one.account
-            for one in change.accounts
-            if one.shedding and not self.is_stale(one.account, feature_index)
-        }
-        changed = [one for one in change.accounts if one.grants or one.account not in not_stale]
-        if not_stale:
-            draws.check_alerts(
-                self,
-                [one.account for one in changed if one.account in not_stale],
-                feature_index,
-                offset,
-                append_ns,
-            )
-        for recount in change.accounts:
-            apply_recount(self, feature_index, recount, offset, append_ns)
-            self.spanning_reservations.forget(recount.account, feature_index)
-        draws.check_alerts(
-            self,
-            [one.account for one in changed if one.is_final],
-            feature_index,
-            offset,
-            append_ns,
-            rearms=False,
-        )
-
-    def apply_correction(self, step: Step, offset: int, append_ns: int) -> Charges:
-        """Apply the correction step at `offset`. Return the changes to `Step.refunded`."""
-        return voids.apply_correction(self, step, offset, append_ns)
-
-    def measured_ns(self, account: int, feature_index: int) -> int:
-        """Return from which event time on a chain's usage rows include events older than the feature.
-
-        Such events are added when a recount measures them. The result is 0 if the rows include none.
-        """
-        first = core.first_grant(self.tables.native, account, feature_index)
-        return 0 if first < 0 else int(self.tables.side_row(first)["measured_ns"])
-
-    def erase(self, accounts: list[int], offset: int, append_ns: int) -> None:
-        """End the subscriptions of erased accounts, and remove their own caps and dimension values."""
-        for account in accounts:
-            self.account_caps.erase(account, offset)
-            for feature_index in range(len(self.features)) if self.reservations else ():
-                for key, held in list(self.reservations.of(account, feature_index).items()):
-                    if held.properties:
-                        self.reservations.put(
-                            offset, account, feature_index, key, held._replace(properties=b"")
-                        )
-        if self.caps is not None:
-            self.caps.erase(accounts, offset)
-        changes = [
-            change
-            for account in accounts
-            for change in self.subscriptions.endings(account, append_ns + 1, has_facts=self.terms_ns != NEVER)
-        ]
-        if changes:
-            self.apply_change(SubscriptionChanges(changes), offset, append_ns)
-
-    def make_stale(self, first: int, offset: int) -> None:
-        """Flag a chain for an urgent recount. `first` is the row of the chain's first grant."""
-        self.tables.make_stale(offset, np.array([first], np.int64))
-        self.urgent_recounts[
-            int(self.tables.grants[first]["account"]), int(self.tables.grants[first]["feature"])
-        ] = None
-
-    # ------------------------------------------------------------ commit and rollback
-
-    @property
-    def change_bytes(self) -> int:
-        """The memory use of the undo logs, which are kept until their records are folded."""
-        if not self.feature_log:
-            return 0
-        return self.tables.change_bytes + (0 if self.caps is None else self.caps.counts.change_bytes)
-
-    def commit(self, end_offset: int, append_ns: int) -> None:
-        """Trim the undo logs below `end_offset`. The last committed record was appended at `append_ns`."""
-        self.subscriptions.commit(end_offset)
-        self.shed.commit(end_offset)
-        self.notes.commit(end_offset)
-        if self.caps is not None:
-            self.account_caps.commit(end_offset)
-            self.caps.counts.commit(end_offset, append_ns)
-        if self.feature_log:
-            self.reservations.commit(end_offset, append_ns)
-            self.tables.commit(end_offset)
-            self.pending_events.commit(end_offset)
-
-    def roll_back(self, folded_offset: int) -> None:
-        """Undo the changes of the records from an offset on, as after a lost leadership."""
-        self.billings.roll_back(folded_offset)
-        self.subscriptions.roll_back(folded_offset)
-        self.account_caps.roll_back(folded_offset)
-        if self.caps is not None:
-            self.caps.counts.roll_back(folded_offset)
-        if not self.feature_log:
-            return
-        self.reservations.roll_back(folded_offset)
-        self.pending_events.roll_back(folded_offset)
-        self.tables.roll_back(folded_offset)
-        self.feature_log = [(offset, record) for offset, record in self.feature_log if offset < folded_offset]
-        self.feature_times = {
-            offset: time_ns for offset, time_ns in self.feature_times.items() if offset < folded_offset
-        }
-        self.recount_starts = {
-            uid: one for uid, one in self.recount_starts.items() if one.offset < folded_offset
-        }
-        self.notes.roll_back(folded_offset)
-        self.shed.roll_back(folded_offset)
-        self.urgent_recounts = {}
-        self._refresh_features()
-        self.opening_balances = self.opening_balances.only(
-            [self.feature_index_of(uid) for uid in self.recount_starts]
-        )

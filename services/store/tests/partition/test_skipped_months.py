@@ -13,7 +13,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, transitions
 from tallymark_store.ledger.grants.windows import GrantWindows
 from tallymark_store.ledger.rules.phases import Phase
-from tallymark_store.ledger.rules.plan_grants import Included, PlanGrant
+from tallymark_store.ledger.rules.plan_grants import Included, PlanGrant, PlanStep
 
 RECORD = FeatureRecord(3, 1, Feature("api", [Draw("calls")]), [1], UTC, tracking_uids=(4, 5))
 ZONES = (UTC, transitions("Pacific/Apia"), transitions("America/New_York"))
@@ -21,7 +21,7 @@ YEAR_NS = 365 * DAY_NS
 
 
 def plan_of(steps):
-    steps = [(start_ns, Phase(0, start_ns), included) for start_ns, included in steps]
+    steps = [PlanStep(start_ns, Phase(0, start_ns), included) for start_ns, included in steps]
     return PlanGrant(-2, "", EVERY_PLAN + 1 + EVERY.index("month"), steps[0][0], TIME_END_NS, [], steps)
 
 

@@ -24,7 +24,8 @@ from tallymark_protocol.periods.instants import from_ns, to_ns
 from tallymark_protocol.periods.zones import UTC, transitions
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.decisions.subscription_changes import Schedule
-from tallymark_store.ledger.rules.phases import LEGACY_FIELDS, phase_at
+from tallymark_store.ledger.rules.legacy_timelines import LEGACY_FIELDS
+from tallymark_store.ledger.rules.phases import phase_at
 from tallymark_store.ledger.rules.plan_grants import grants_of_group
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 

@@ -9,13 +9,14 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED, replaces_default
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.features.versions import UNMEASURED
-from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET, ReplayGrant
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.ledger.recount.replay import MonthSums, Replayer
+from tallymark_store.ledger.recount.replay import Replayer
+from tallymark_store.ledger.recount.replay_state import MonthSums, ReplayGrant
 from tallymark_store.ledger.recount.shedding import replay_ranges
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import ORIGIN
+from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
 
@@ -67,7 +68,7 @@ def outcome_of(
 
 
 class _OutcomeReplayer(Replayer):
-    def __init__(self, ledger: Ledger, account: int, place: int, times: Period) -> None:
+    def __init__(self, ledger: LedgerState, account: int, place: int, times: Period) -> None:
         super().__init__(ledger, account, place, skips_measuring=True)
         self._times = times
         self._intervals: list[Drawn] = []
@@ -119,19 +120,19 @@ class _OutcomeReplayer(Replayer):
 
     def _draw_cost(
         self,
-        sources: list[ReplayGrant],
+        in_force: list[ReplayGrant],
         time_ns: int,
         cost: int,
         month: MonthSums,
         reserved: Sequence[tuple[ReplayGrant, int]] = (),
     ) -> int:
-        over = super()._draw_cost(sources, time_ns, cost, month, reserved)
+        over = super()._draw_cost(in_force, time_ns, cost, month, reserved)
         if time_ns >= self._times.start_ns and cost > 0:
-            beyond_limit = self._beyond_limit(sources, time_ns, over) if over else 0
+            beyond_limit = self._beyond_limit(in_force, time_ns, over) if over else 0
             self._drawn = cost, over, beyond_limit
             for source, share in self._uses[-1].covered:
                 self._from_grants += share if source.plan is None and source.offset != DEFAULT_OFFSET else 0
-            self._has_default |= _leaves_default(sources)
+            self._has_default |= _leaves_default(in_force)
         return over
 
     def _beyond_limit(self, sources: list[ReplayGrant], time_ns: int, over: int) -> int:

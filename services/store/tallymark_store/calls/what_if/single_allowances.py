@@ -10,23 +10,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED, FeatureRecord
-from tallymark_protocol.periods.anchors import Anchor
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_protocol.periods.zones import UTC
 from tallymark_store.calls.what_if.drafts import Draft
 from tallymark_store.calls.what_if.outcomes import Drawn, Outcome
-from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.grants.windows import DefaultAllowance
 from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX, EndedMonths, record_month
 from tallymark_store.ledger.rules.phases import Timeline
 from tallymark_store.ledger.rules.plan_grants import Included, included_by
 from tallymark_store.ledger.rules.rollover import Carried, after_month, total
+from tallymark_store.ledger.rules.terms import matches_billing
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import ShedSummary
 
 
-def has_grants(ledger: Ledger, account: int, place: int) -> bool:
+def has_grants(ledger: LedgerState, account: int, place: int) -> bool:
     """Return whether an account has ever had a grant that no plan gives."""
     grants = ledger.tables.grants
     return any(
@@ -56,7 +55,11 @@ def outcomes_of_single_allowance(
             return None
         start_ns, wanted = phase.start_ns, draft.included_by(phase, record.uid)
     else:
-        start_ns, had, wanted = 0, _default_of(record), _default_of(draft.defaults.get(place, record))
+        start_ns, had, wanted = (
+            0,
+            DefaultAllowance.of(record).included,
+            DefaultAllowance.of(draft.defaults.get(place, record)).included,
+        )
         if ledger.billings.months_of(account).billings or ledger.versions.allowances(place)[-1][0] > from_ns:
             return None
     if had is None or wanted is None or not had.every == wanted.every == "month":
@@ -75,7 +78,7 @@ def outcomes_of_single_allowance(
     return actual, what_if
 
 
-def _follows_months(ledger: Ledger, account: int, timeline: Timeline, months: Sequence[Period]) -> bool:
+def _follows_months(ledger: LedgerState, account: int, timeline: Timeline, months: Sequence[Period]) -> bool:
     """Return whether a subscription's last phase has had some months as its windows, from its start or from theirs."""
     phase, billings = timeline[-1], ledger.billings.months_of(account).billings
     if phase.paid is not phase or phase.trial_ends_ns or not billings:
@@ -87,15 +90,7 @@ def _follows_months(ledger: Ledger, account: int, timeline: Timeline, months: Se
     # An earlier anchor, or a proration, may reach into the windows after a phase's start.
     if not is_first and max(phase.start_ns + 2 * MONTH_NS_MAX, billing.from_ns) > months[0].start_ns:
         return False
-    if not phase.anchor_ns:
-        return True
-    _, day, clock_ns, zone = Anchor.at(phase.anchor_ns, UTC if phase.is_utc else billing.zone)
-    return (day, clock_ns, zone.name) == (billing.day, billing.clock_ns, billing.zone.name)
-
-
-def _default_of(record: FeatureRecord) -> Included:
-    amount, every, overage_max = DefaultAllowance.of(record)
-    return Included(every, amount, overage_max, None, None)
+    return not phase.anchor_ns or matches_billing(phase.anchor_ns, billing, is_utc=phase.is_utc)
 
 
 def _costs_of(

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import msgspec
 import numpy as np
 
-from tallymark_core.layouts import CapState, LedgerCounters
+from tallymark_core.layouts import CapState
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.payload import C_EVENTS
@@ -323,34 +323,17 @@ class Caps:
     def _queue_alerts(self, offset: int, append_ns: int) -> None:
         """Queue an alert for each threshold that a count has reached."""
         counts, tables = self.counts, self._tables
-        crossings, counts.state[CapState.CROSSINGS] = (
-            counts.crossings[: counts.state[CapState.CROSSINGS]].tolist(),
-            0,
-        )
+        crossings = counts.crossings[: counts.state[CapState.CROSSINGS]].tolist()
+        counts.state[CapState.CROSSINGS] = 0
         for rule, row, feature_index, percent, used, amount, start_ns, end_ns in crossings:
-            held, account, value = (
-                self._rules.held[rule],
-                int(counts.rows["account"][row]),
-                counts.value_of(row),
-            )
+            held = self._rules.held[rule]
+            account = int(counts.rows["account"][row])
+            value = counts.value_of(row)
             assert held is not None, "a rule has the threshold"
             label = self._own.add_label(
                 AlertLabel(offset, account, held.cap.code, value),
                 is_customers=held.source == "customer",
                 has_v13_rules=self.has_v13_rules,
             )
-            tables.with_capacity()
-            tables.counters[LedgerCounters.PENDING_EVENTS] += 1
-            tables.pending_events[-1] = (
-                offset,
-                account,
-                append_ns,
-                percent,
-                feature_index,
-                CAP,
-                used,
-                amount,
-                label,
-                start_ns,
-                end_ns,
-            )
+            amounts = used, amount, label, start_ns, end_ns
+            tables.add_pending_event((offset, account, append_ns, percent, feature_index, CAP, *amounts))

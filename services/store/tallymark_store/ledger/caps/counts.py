@@ -177,16 +177,14 @@ class Counts:
         """End the windows of some counts, by the record at an offset."""
         first = self.state[CapState.CHANGES]
         if first + len(rows) > len(self._undo_log):
-            self._undo_log, self._native = (
-                np.concatenate([self._undo_log, np.zeros(len(rows) + _EVENT_COUNTS_MAX, _UNDO_ENTRY)]),
-                None,
+            self._undo_log = np.concatenate(
+                [self._undo_log, np.zeros(len(rows) + _EVENT_COUNTS_MAX, _UNDO_ENTRY)]
             )
+            self._native = None
         changes = self._undo_log[first : first + len(rows)]
-        changes["offset"], changes["row"], changes[_TALLY_FIELDS] = (
-            offset,
-            rows,
-            self.rows[_TALLY_FIELDS][rows],
-        )
+        changes["offset"] = offset
+        changes["row"] = rows
+        changes[_TALLY_FIELDS] = self.rows[_TALLY_FIELDS][rows]
         self.state[CapState.CHANGES] += len(rows)
         self.rows["end_ns"][rows] = 0
 
@@ -209,10 +207,8 @@ class Counts:
         if (count := state[CapState.CHANGES]) > _EVENT_COUNTS_MAX:
             done = bisect_left(self._undo_log["offset"], end_offset, hi=count)
             if 4 * done >= 3 * count:
-                self._undo_log[: count - done], state[CapState.CHANGES] = (
-                    self._undo_log[done:count],
-                    count - done,
-                )
+                self._undo_log[: count - done] = self._undo_log[done:count]
+                state[CapState.CHANGES] = count - done
         if (
             append_ns >= self._sweep_ns
             or state[CapState.COUNTS] > 2 * self._count_at_sweep + _SWEEP_GROWTH_MIN

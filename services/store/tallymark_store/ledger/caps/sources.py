@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import CapSource
 from tallymark_protocol.model import Allowance, Cap
@@ -207,10 +208,8 @@ class AccountCaps:
     def _save_for_undo(self, account: int, offset: int, labels: dict[int, AlertLabel] | None = None) -> None:
         """Save an account's state in the undo log, before the record at `offset` changes it."""
         if labels or not self._undo_log or self._undo_log[-1][:2] != (offset, account):
-            own, customer = (
-                self.by_account.get(account, _NONE),
-                self._customer_labels.get(account, _NO_LABELS),
-            )
+            own = self.by_account.get(account, _NONE)
+            customer = self._customer_labels.get(account, _NO_LABELS)
             self._undo_log.append(
                 _UndoEntry(offset, account, own, customer, labels or {}, self._histories.get(account, ()))
             )
@@ -335,18 +334,23 @@ def caps_of(
     """
     timelines = subscriptions.of(account) if timelines is None else timelines
     found = {(False, cap.code): EffectiveCap(cap, "feature") for cap in record.feature.caps}
+
+    def put(key: tuple[bool, str], new: EffectiveCap) -> None:
+        if key in found:
+            new = new._replace(cap=with_inherited_name(new.cap, [found[key].cap]))
+        found[key] = new
+
     for cap, timeline in _plan_caps(record, subscriptions.plans, timelines, now_ns):
         month = None
         if timeline and _follows_plan(cap):
             month = plan_month(timeline, Calendar(billings.months_of(account), record.zone), now_ns)
-        found[False, cap.code] = EffectiveCap(_named(cap, found.get((False, cap.code))), "plan", month=month)
+        put((False, cap.code), EffectiveCap(cap, "plan", month=month))
     months = {key: one.month for key, one in found.items() if one.month}
     running = [one for one in own if not 0 < one.expires_ns <= now_ns]
     for one in sorted(running, key=lambda one: one.expires_ns > 0):
         key = one.by_customer, one.cap.code
         month = months.get(key) if _follows_plan(one.cap) else None
-        cap = _named(one.cap, found.get(key))
-        found[key] = EffectiveCap(cap, "customer" if one.by_customer else "account", one.expires_ns, month)
+        put(key, EffectiveCap(one.cap, "customer" if one.by_customer else "account", one.expires_ns, month))
     coming = [phases_from(one, now_ns) for one in timelines.values()]
     changes = [
         *(phase.start_ns for phases in coming for phase in phases[:2]),
@@ -361,11 +365,9 @@ def caps_of(
     )
 
 
-def _named(cap: Cap, replaced: EffectiveCap | None) -> Cap:
-    """Return a cap with the name of the cap that it replaces, unless it has a name of its own."""
-    if cap.name or replaced is None or not replaced.cap.name:
-        return cap
-    return msgspec.structs.replace(cap, name=replaced.cap.name)
+def with_inherited_name(cap: Cap, replaced: Sequence[Cap]) -> Cap:
+    """Return a cap with its own name, or else with that of the last cap in `replaced` that has its code."""
+    return cap if cap.name or not replaced else caps_named_as([cap], replaced)[0]
 
 
 def _follows_plan(cap: Cap) -> bool:

@@ -8,14 +8,14 @@ import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.features.feature_rows import thresholds_hash
 from tallymark_store.ledger.records import AlertCheck
+from tallymark_store.ledger.state import LedgerState
 
 CHECKED_ACCOUNTS_MAX: Final = 4_096  # accounts in one record
 
 
-def due_alert_check(ledger: Ledger, now_ns: int) -> AlertCheck | None:
+def due_alert_check(ledger: LedgerState, now_ns: int) -> AlertCheck | None:
     """Return the next alert check for the leader to write; None if no account needs one.
 
     An account needs a check when its "due_ns" has come, or when its feature's thresholds have changed.

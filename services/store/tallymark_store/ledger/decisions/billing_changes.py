@@ -8,8 +8,8 @@ from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.periods.account_months import AccountMonths
 from tallymark_protocol.periods.boundaries import ALL_TIME, Period, day_of
 from tallymark_protocol.periods.zones import ZoneTable
-from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.records import SetBilling
+from tallymark_store.ledger.state import LedgerState
 
 _MICROSECOND: Final = 1_000
 
@@ -27,7 +27,7 @@ def running_month(months: AccountMonths, now_ns: int) -> Period:
     return months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME)
 
 
-def check_features(ledger: Ledger) -> None:
+def check_features(ledger: LedgerState) -> None:
     """Raise InvalidRequestError if a feature lacks usage tracking, and would ignore a billing day."""
     for record in ledger.features:
         if record.tracking_uids is None and record.feature.draws and not record.deleted:
@@ -41,7 +41,7 @@ def check_features(ledger: Ledger) -> None:
 
 
 def billing_change(
-    ledger: Ledger,
+    ledger: LedgerState,
     account: int,
     day: int,
     zone: ZoneTable,
@@ -60,10 +60,8 @@ def billing_change(
     """
     check_features(ledger)
     months = ledger.billings.months_of(account)
-    last, at_once_ns = (
-        months.billings[-1] if months.billings else None,
-        next_microsecond(now_ns),
-    )
+    last = months.billings[-1] if months.billings else None
+    at_once_ns = next_microsecond(now_ns)
     is_same = last is not None and (last.day, last.zone) == (day, zone)
     is_today = since_ns is not None and day_of(now_ns, zone).start_ns <= since_ns <= now_ns
     if last is None:
@@ -97,7 +95,7 @@ def billing_change(
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns, clock_ns)
 
 
-def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
+def _used_feature(ledger: LedgerState, account: int, since_ns: int) -> str:
     """Return the code of a feature that an account used in a month that ends after `since_ns`, or ""."""
     for feature_index, record in enumerate(ledger.features):
         first = -1 if record.deleted else next(ledger.tables.chain(account, feature_index), -1)
@@ -109,7 +107,7 @@ def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
     return ""
 
 
-def _check_since(ledger: Ledger, account: int, since_ns: int, now_ns: int) -> None:
+def _check_since(ledger: LedgerState, account: int, since_ns: int, now_ns: int) -> None:
     if since_ns > now_ns:
         raise InvalidRequestError(
             "`since` is in the future: a first billing day takes effect in the past or immediately"

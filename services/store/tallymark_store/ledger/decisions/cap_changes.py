@@ -6,16 +6,15 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.caps import shape_of
-from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import CapSet
 from tallymark_protocol.model import Cap
-from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.caps.sources import EffectiveCap, caps_of
+from tallymark_store.ledger.caps.sources import EffectiveCap, caps_of, with_inherited_name
 from tallymark_store.ledger.records import OwnCap, SetCaps
+from tallymark_store.ledger.state import LedgerState
 
 
-def cap_change(ledger: Ledger, call: CapSet, feature_index: int, now_ns: int) -> SetCaps | None:
+def cap_change(ledger: LedgerState, call: CapSet, feature_index: int, now_ns: int) -> SetCaps | None:
     """Return the record for a call that sets or removes a cap; None if the call changes nothing.
 
     A temporary cap hides the permanent cap with the same code until it expires. A permanent cap replaces
@@ -43,7 +42,7 @@ def cap_change(ledger: Ledger, call: CapSet, feature_index: int, now_ns: int) ->
     others = [one for one in held if one.source != "customer"]
     if call.cap is not None:
         replaced = [one.cap for one in old if one not in new]
-        cap = call.cap if call.cap.name else caps_named_as([call.cap], replaced[::-1])[0]
+        cap = with_inherited_name(call.cap, replaced[::-1])
         new.append(OwnCap(cap, call.expires_ns, call.by_customer))
         for other in others if call.by_customer else ():
             if shape_of(other.cap, 0) == shape_of(call.cap, 0) and _is_higher(call.cap, other.cap):
@@ -75,7 +74,9 @@ def _check_removal(call: CapSet, others: list[EffectiveCap]) -> None:
     raise InvalidRequestError(f"the cap {call.code!r} is the {named.source}'s{why}")
 
 
-def _check_customer(ledger: Ledger, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]) -> None:
+def _check_customer(
+    ledger: LedgerState, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]
+) -> None:
     """Refuse a change that leaves a customer's caps, over all features, above a limit and larger than before."""
     by_feature = ledger.account_caps.by_account.get(account, {})
     others = [one for feature, caps in by_feature.items() if feature != uid for one in caps]
@@ -87,9 +88,8 @@ def _check_customer(ledger: Ledger, account: int, uid: int, old: list[OwnCap], n
             f"a customer's caps have at most {limits.CUSTOMER_CAPS_BYTES_MAX:,} bytes in all: "
             "remove a cap, or name fewer values"
         )
-    if sum(bool(cap.per) for cap in after) > max(
-        limits.CUSTOMER_CAPS_PER_MAX, sum(bool(cap.per) for cap in before)
-    ):
+    per_before, per_after = ([cap for cap in caps if cap.per] for caps in (before, after))
+    if len(per_after) > max(limits.CUSTOMER_CAPS_PER_MAX, len(per_before)):
         raise InvalidRequestError(f"a customer has at most {limits.CUSTOMER_CAPS_PER_MAX} caps with per")
 
 

@@ -10,10 +10,10 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.fold import Fold
 from tallymark_store.ledger.reads.plan_lines import plan_lines
 from tallymark_store.ledger.records import FrozenPlans, SubscriptionChanges
-from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.state import LedgerState
 
 
-def plans_to_freeze(fold: Fold, ledger: Ledger, record: SubscriptionChanges) -> list[FrozenPlans]:
+def plans_to_freeze(fold: Fold, ledger: LedgerState, record: SubscriptionChanges) -> list[FrozenPlans]:
     """Return the current plan lines of the closed bills whose periods a record changes.
 
     Finding out whether a bill already has its lines would mean reading a file. All affected bills are

@@ -22,12 +22,12 @@ from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
-from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.decisions.billing_changes import next_microsecond
 from tallymark_store.ledger.decisions.subscription_changes import Schedule
 from tallymark_store.ledger.records import LedgerChange, SetBilling, SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.facts import Start
 from tallymark_store.ledger.rules.phases import phases_before
+from tallymark_store.ledger.state import LedgerState
 
 
 class NewBilling(Protocol):
@@ -134,7 +134,9 @@ def _is_first_payment(schedule: Schedule, group: str, start: Start, start_ns: in
     return is_set_by_trial and is_trial_start_day and moves and not any(one.paid for one in earlier)
 
 
-def with_waiting_changes(ledger: Ledger, billing: SetBilling, zone: ZoneTable, now_ns: int) -> LedgerChange:
+def with_waiting_changes(
+    ledger: LedgerState, billing: SetBilling, zone: ZoneTable, now_ns: int
+) -> LedgerChange:
     """Return the record for a new billing day, and reschedule the changes that wait for a term's end."""
     schedule = Schedule(ledger, billing.account, ledger.subscriptions.plans, next_microsecond(now_ns))
     changes = schedule.moved_by(_months_with(schedule.calendar.months, billing, zone))

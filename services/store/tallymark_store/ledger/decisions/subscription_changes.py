@@ -29,8 +29,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_store.fold.rules import NEVER
-from tallymark_store.ledger import Ledger
-from tallymark_store.ledger.grants.windows import NOTHING, DefaultAllowance
+from tallymark_store.ledger.grants.windows import DefaultAllowance
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.downgrades import is_downgrade
 from tallymark_store.ledger.rules.facts import (
@@ -48,7 +47,7 @@ from tallymark_store.ledger.rules.facts import (
     Start,
     Withdrawal,
 )
-from tallymark_store.ledger.rules.legacy_timelines import as_legacy, facts_of
+from tallymark_store.ledger.rules.legacy_timelines import as_legacy, facts_of, suspended_by
 from tallymark_store.ledger.rules.phases import (
     NO_PLAN,
     Phase,
@@ -63,6 +62,7 @@ from tallymark_store.ledger.rules.plan_grants import Included, Plans
 from tallymark_store.ledger.rules.proration import prorated_after, replaces_default
 from tallymark_store.ledger.rules.terms import Calendar, term_end
 from tallymark_store.ledger.rules.timelines import Context, Derivation
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.subscriptions import version_of
 
 # A pseudo-group with the dated facts about all plans. A group that the account joins later starts with them.
@@ -75,7 +75,7 @@ NewFacts = dict[str, list[Fact]]  # by group
 _CommonFields = tuple[int, int, Due, str]  # the fields that all facts have
 
 
-def plans_with(ledger: Ledger, record: PlanRecord | None) -> Plans:
+def plans_with(ledger: LedgerState, record: PlanRecord | None) -> Plans:
     """Return the plan versions of a ledger, plus `record` if the ledger lacks it."""
     known = ledger.subscriptions.plans
     if record is None or (key := (record.plan.code, record.plan.version)) in known:
@@ -99,7 +99,7 @@ class Schedule:
     """
 
     def __init__(
-        self, ledger: Ledger, account: int, plans: Plans, now_ns: int, zone: ZoneTable = UTC
+        self, ledger: LedgerState, account: int, plans: Plans, now_ns: int, zone: ZoneTable = UTC
     ) -> None:
         self.has_terms = ledger.terms_ns != NEVER
         self._ledger, self._account, self._plans, self.now_ns = ledger, account, plans, now_ns
@@ -121,7 +121,7 @@ class Schedule:
             quantity=call.quantity or (same if same.start_ns else current).quantity,
             overrides=same.overrides if overrides is None else overrides,
         )
-        wanted = replace(wanted, years_ns=current.years_ns * self._keeps_years(call, current, wanted))
+        wanted = replace(wanted, years_ns=current.years_ns if self._keeps_years(call, current, wanted) else 0)
         has_trial = call.trial_days is not None or call.trial_ends_ns is not None
         may_wait = call.first_month == "whole" and not has_trial and not current.trial_ends_ns
         due = self._due(call.when, waits=may_wait and self._is_downgrade(current, wanted))
@@ -227,10 +227,8 @@ class Schedule:
     def pause(self, call: SubscriptionPause | SubscriptionResume, record: PlanRecord | None) -> NewFacts:
         """Return the facts that pause or resume the subscription to a plan, or all subscriptions."""
         self.check_has_terms()
-        kind, due = (
-            Pause if isinstance(call, SubscriptionPause) else Resumption,
-            self._due(call.when, waits=False),
-        )
+        kind = Pause if isinstance(call, SubscriptionPause) else Resumption
+        due = self._due(call.when, waits=False)
         groups = self._groups(call.plan, record, is_dated=isinstance(call.when, int))
         if not groups:
             raise InvalidRequestError(
@@ -325,14 +323,8 @@ class Schedule:
         """Return the active subscription in a group, followed by the suspended subscriptions."""
         timeline = self.timeline(group)
         current = phase_at(timeline, self.now_ns) or NO_PLAN
-        if (
-            current.trial_ends_ns and not current.trial_starts_ns
-        ):  # of rules 12, which don't note what it suspends
-            following = phase_at(timeline, current.trial_ends_ns) or NO_PLAN
-            return [
-                current,
-                *(following.subscriptions() if following.start_ns == current.trial_ends_ns else ()),
-            ]
+        if current.trial_ends_ns and not current.trial_starts_ns:  # a trial of rules version 12
+            return [current, *suspended_by(current, timeline)]
         return current.subscriptions()
 
     def _current(self, group: str) -> Phase:
@@ -461,12 +453,9 @@ class Schedule:
         is_replaced = any(
             replaces_default(phase_at(one, time_ns - 1) or NO_PLAN, self._plans, uid) for one in others
         )
-        if is_replaced or feature_index not in self._ledger.versions.recount_starts:
+        if is_replaced or not self._ledger.is_recounted(feature_index):
             return None
-        amount, every, overage_max = DefaultAllowance.of(
-            self._ledger.versions.allowance_at(feature_index, time_ns)
-        )
-        return None if amount == NOTHING else Included(every, amount, overage_max, None, None)
+        return DefaultAllowance.of(self._ledger.versions.allowance_at(feature_index, time_ns)).included
 
 
 def _option_facts(

@@ -48,10 +48,8 @@ class FeatureRows:
                 continue
             fields = [Feature.TRACKS_USAGE, Feature.RULE, Feature.OVERAGE_MAX, Feature.THRESHOLDS_HASH]
             row[fields] = 1, default.rule, default.overage_max, thresholds_hash(record)
-            percents, belows = (
-                sorted(record.feature.alert_at_percent),
-                sorted(record.feature.alert_below, reverse=True),
-            )
+            percents = sorted(record.feature.alert_at_percent)
+            belows = sorted(record.feature.alert_below, reverse=True)
             row[Feature.PERCENTS : Feature.PERCENTS + len(percents)] = percents
             row[Feature.BELOWS : Feature.BELOWS + len(belows)] = belows
         for feature_index, recount_start in versions.recount_starts.items():

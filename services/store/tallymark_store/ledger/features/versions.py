@@ -17,7 +17,7 @@ from tallymark_protocol.definitions.features import DefaultPlan, FeatureRecord
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.model import Draw
 from tallymark_store.ledger.features.draw_tables import event_cost
-from tallymark_store.ledger.updates.legacy_refunds import cost_at
+from tallymark_store.ledger.features.legacy_costs import cost_at
 
 ALWAYS_NS: Final = -1  # the `since_ns` of a first version, which applies to all earlier events too
 # The **source** of a usage row says where its events come from. This value stands for a metric's own events.

@@ -12,7 +12,7 @@ from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED, re
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Window
-from tallymark_store.ledger.storage.tables import UNUSED_OFFSET, WHOLE_GRANT, Row
+from tallymark_store.ledger.storage.tables import UNUSED_OFFSET, WHOLE_GRANT, Row, grant_offset
 
 
 class Balance(NamedTuple):
@@ -75,7 +75,7 @@ def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int)
                 int(grant["expires_ns"]),
                 period,
                 int(grant["every"]),
-                -1 if is_default else int(grant["offset"]),
+                grant_offset(grant),
                 windows.default.overage_max if is_default else overage_max,
                 past,
                 0 if plan is None else sum(one for _, one in plan.carried),

@@ -15,9 +15,10 @@ import numpy.typing as npt
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, property_numbers, property_set_at
-from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
+from tallymark_protocol.definitions.features import EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
 from tallymark_protocol.periods.boundaries import Period, window_of
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.rules.plan_grants import EVERY_CODES
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import WHOLE_GRANT, Rows
 
@@ -62,7 +63,7 @@ def read_grants(
     events = chosen.nonzero()[0]
     feature_indexes = feature_indexes[events]
     sets = property_numbers(data, columns)[events]
-    keys = feature_indexes << 32 | sets
+    keys = feature_indexes << 32 | sets  # one number for each pair of feature and property set
     # Most payloads have one grant, and sorting it takes longer than all the rest.
     kinds, kind_of = np.unique(keys, return_inverse=True) if len(keys) > 1 else (keys, np.zeros_like(keys))
     patterns = np.zeros(len(kinds), WHOLE_GRANT)
@@ -91,7 +92,7 @@ def _fill_pattern(pattern: Any, record: FeatureRecord, properties: bytes, append
         if tracks_usage and window.start_ns > starts_ns:
             past = window_of(starts_ns, terms.every, window.start_ns - 1, record.zone)
             pattern["past_ns"] = window.start_ns - past.start_ns
-        pattern["every"] = EVERY.index(terms.every) + 1
+        pattern["every"] = EVERY_CODES[terms.every]
     pattern["amount"] = UNLIMITED if terms.amount == UNLIMITED else 0
     pattern["overage_max"] = terms.overage_max or 0
     pattern["starts_ns"] = starts_ns

@@ -47,11 +47,9 @@ class PlanRows:
         if state is None:
             return
         key = int(grant["offset"])
-        grant["amount"], grant["overage_max"], grant["turns_ns"] = (
-            found.present.amount,
-            state.overage_max,
-            state.turns_ns,
-        )
+        grant["amount"] = found.present.amount
+        grant["overage_max"] = state.overage_max
+        grant["turns_ns"] = state.turns_ns
         if state.carried != self._notes.carried(self._account, self._feature_index, key):
             self._notes.add(Rollover(self._offset, self._account, self._feature_index, key, state.carried))
         first = core.first_grant(self._tables.native, self._account, self._feature_index)
@@ -75,10 +73,8 @@ class PlanRows:
                 self._add(grant, windows)
             elif grant.expires_ns >= from_ns:
                 row = tables.save_grant(self._offset, rows[grant.key])
-                row["expires_ns"], row["turns_ns"] = (
-                    grant.expires_ns,
-                    min(row["turns_ns"] or from_ns, from_ns),
-                )
+                row["expires_ns"] = grant.expires_ns
+                row["turns_ns"] = min(row["turns_ns"] or from_ns, from_ns)
 
     def _add(self, grant: PlanGrant, windows: GrantWindows) -> None:
         tables = self._tables

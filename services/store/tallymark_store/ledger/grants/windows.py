@@ -22,12 +22,11 @@ from tallymark_protocol.definitions.features import (
 )
 from tallymark_protocol.model import Every, PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Base
-from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, Period, day_of, period_of, window_of
-from tallymark_protocol.periods.zones import TIME_END_NS, UTC
-from tallymark_store.ledger.rules.plan_grants import LENGTHS, PlanGrant
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.ledger.rules.plan_grants import LENGTHS, Included, PlanGrant
 from tallymark_store.ledger.rules.rollover import Carried
-from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, with_remainder
+from tallymark_store.ledger.rules.terms import YEAR, Calendar, Periods, matches_billing, with_remainder
 from tallymark_store.ledger.storage.tables import Row, read_int128
 
 NOTHING: Final = -2  # stands for the amount of a default allowance that doesn't exist
@@ -100,6 +99,15 @@ class DefaultAllowance(NamedTuple):
             return cls()
         amount = UNLIMITED if default.amount is None else default.amount
         return cls(amount, default.every, overage_max_of(default.limit, default.max_overage))
+
+    @property
+    def included(self) -> Included | None:
+        """The allowance in the form of a plan's allowance; None if there is no default allowance."""
+        return (
+            None
+            if self.amount == NOTHING
+            else Included(self.every, self.amount, self.overage_max, None, None)
+        )
 
     @property
     def rule(self) -> int:
@@ -210,12 +218,7 @@ class GrantWindows:
         if len(billings) != 1 or len(plan.cycles) > 1 or self.every_of({"every": plan.every}) != "month":
             return False
         (billing,) = billings
-        anchor = Anchor.at(cycle.anchor_ns, UTC if cycle.is_utc else billing.zone)
-        is_same = (anchor.day, anchor.clock_ns, anchor.zone.name) == (
-            billing.day,
-            billing.clock_ns,
-            billing.zone.name,
-        )
+        is_same = matches_billing(cycle.anchor_ns, billing, is_utc=cycle.is_utc)
         return is_same and billing.from_ns <= plan.starts_ns
 
     def years_from(self, plan: PlanGrant) -> int:
@@ -345,7 +348,7 @@ class GrantWindows:
         All months under one step and one billing day are alike, so the work doesn't grow with their number.
         """
         start_ns = window.start_ns
-        if time_ns - start_ns < 2 * _SKIP_MARGIN_NS or plan.step_at(start_ns)[0] >= start_ns:
+        if time_ns - start_ns < 2 * _SKIP_MARGIN_NS or plan.step_at(start_ns).start_ns >= start_ns:
             return window, carried
         changes = [one.from_ns for one in self._own_months.billings] + [one.from_ns for one in plan.cycles]
         billings = iter(sorted(one for one in changes if one >= start_ns))
@@ -366,7 +369,8 @@ class GrantWindows:
         """
         start_ns, _, included = plan.step_at(time_ns)
         has_changed = start_ns > plan.starts_ns or not self._follows_calendar(plan)
-        return PlanState(carried, included.overage_max, start_ns * has_changed, plan.next_step_ns(time_ns))
+        changed_ns = start_ns if has_changed else 0
+        return PlanState(carried, included.overage_max, changed_ns, plan.next_step_ns(time_ns))
 
     def latest(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows at any instant.

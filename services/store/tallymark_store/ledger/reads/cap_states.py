@@ -10,11 +10,11 @@ from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.caps.counts import TEXT_SHARED, Counts, Rows, has_shape
 from tallymark_store.ledger.caps.sources import EffectiveCap
 from tallymark_store.ledger.caps.tables import Shape, digest_shape
-from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Ints
 
 
-def cap_states(ledger: Ledger, call: CapList, feature_index: int, now_ns: int) -> list[CapInfo]:
+def cap_states(ledger: LedgerState, call: CapList, feature_index: int, now_ns: int) -> list[CapInfo]:
     """Return the caps of a feature that apply to an account, with their counts.
 
     The ledger is left unchanged.
@@ -36,7 +36,7 @@ def cap_states(ledger: Ledger, call: CapList, feature_index: int, now_ns: int) -
     ]
 
 
-def full_caps(ledger: Ledger, account: int, feature_index: int, now_ns: int) -> list[str]:
+def full_caps(ledger: LedgerState, account: int, feature_index: int, now_ns: int) -> list[str]:
     """Return what the account's exhausted caps count: "usage", "overage" or both.
 
     Caps with `per` or `where` are ignored, because they apply to only some of the account's events.
@@ -65,7 +65,13 @@ class _CapSnapshot:
     """A snapshot of one cap: the account's overall count, and the running count of each dimension value."""
 
     def __init__(
-        self, ledger: Ledger, caps: Caps, account: int, feature_index: int, held: EffectiveCap, now_ns: int
+        self,
+        ledger: LedgerState,
+        caps: Caps,
+        account: int,
+        feature_index: int,
+        held: EffectiveCap,
+        now_ns: int,
     ) -> None:
         self.used, self.end_ns, since_ns = caps.read(account, feature_index, held, now_ns)
         counts = caps.counts.rows if held.cap.per else caps.counts.rows[:0]

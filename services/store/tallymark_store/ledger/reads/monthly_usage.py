@@ -14,7 +14,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, Period, PeriodSpec
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
-from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.state import LedgerState
 
 # Picks the billing months of an account that a query asks for.
 MonthSelector = Callable[[AccountMonths], list[Period]]
@@ -25,7 +25,7 @@ _PAGE_ACCOUNTS_MIN: Final = 4
 _MONTH_SHIFT_NS_MAX: Final = 35 * DAY_NS + MARGIN_NS
 
 
-def starts_of(ledger: Ledger, feature_index: int, spec: PeriodSpec, now_ns: int) -> Period:
+def starts_of(ledger: LedgerState, feature_index: int, spec: PeriodSpec, now_ns: int) -> Period:
     """Return a range that contains the start of every account's billing months that `spec` selects."""
     common = NO_BILLINGS.named(spec, now_ns, ledger.features[feature_index].zone)
     if not common:
@@ -93,7 +93,9 @@ def months_with_usage(
     return MonthsPage(rows, accounts[count] if len(accounts) > count else -1)
 
 
-def billed_months(ledger: Ledger, select: MonthSelector, cursor: int, only: int | None = None) -> MonthsPage:
+def billed_months(
+    ledger: LedgerState, select: MonthSelector, cursor: int, only: int | None = None
+) -> MonthsPage:
     """Return a page of the accounts that have a billing day, each with the months that `select` picks.
 
     The cursor is a row number in the table of billing days.

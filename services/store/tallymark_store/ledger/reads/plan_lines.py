@@ -18,15 +18,13 @@ from tallymark_store.ledger.rules.phases import (
     phases_before,
     phases_from,
 )
-from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.state import LedgerState
 
 
-def plan_lines(ledger: Ledger, account: int, bill: Period) -> list[PlanLine]:
+def plan_lines(ledger: LedgerState, account: int, bill: Period) -> list[PlanLine]:
     """Return the plan lines of a bill, sorted by start."""
-    timelines, defaults = (
-        ledger.subscriptions.of(account),
-        ledger.versions.default_plans,
-    )
+    timelines = ledger.subscriptions.of(account)
+    defaults = ledger.versions.default_plans
     if len(timelines) == 1:  # A fast path: most bills have one phase, in the group of the default plan.
         ((group, timeline),) = timelines.items()
         phase = phase_at(timeline, bill.end_ns - 1)

@@ -21,10 +21,11 @@ from tallymark_protocol.messages import FeatureLine, PlanLine
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.features.versions import OWN_EVENTS
-from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET, ReplayGrant, is_payable
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.replay import IntervalUsage, interval_usages_of
+from tallymark_store.ledger.recount.replay_state import ReplayGrant, is_payable
 from tallymark_store.ledger.rules.phases import NO_PLAN, phase_at
+from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
 
 _Figures = list[int]  # included, over, and the overage under a hard limit
 
@@ -47,7 +48,7 @@ class PlanUsage:
         """
         found = [replace(line, features=[]) for line in plans]
         for feature_index, month in months:
-            if feature_index in self._ledger.versions.recount_starts:
+            if self._ledger.is_recounted(feature_index):
                 for line, part in self._parts(found, feature_index, month):
                     assert line.features is not None, "each line has got a list"
                     line.features.append(part)
@@ -104,7 +105,7 @@ class PlanUsage:
                 ):
                     return False
             row = following.item(row) - 1
-        settled = ledger.settled_instants(self._account, feature_index)[::2]
+        settled = ledger.settled_instants(self._account, feature_index)[::2]  # the starts of the intervals
         return not settled or not any(month.start_ns <= one < month.end_ns for one in settled)
 
     def _is_in_opening_balance(self, feature_index: int, month: FeatureLine) -> bool:

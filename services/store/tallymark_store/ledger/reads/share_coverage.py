@@ -13,7 +13,7 @@ from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import SharesInUse
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.shares import allows_shares, highest_rate
-from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.ledger import Ledger
 
 
 def uncovered_shares(ledger: Ledger, shares: Sequence[SharesInUse], now_ns: int) -> Iterator[int]:

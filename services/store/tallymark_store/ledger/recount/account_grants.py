@@ -7,93 +7,36 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from operator import attrgetter, itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-import msgspec
+from typing import Final
 
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, PlanState
 from tallymark_store.ledger.notes import KeptWindow
+from tallymark_store.ledger.recount.legacy_opening_balances import forgotten_usage, opening_counters
+from tallymark_store.ledger.recount.replay_state import ReplayGrant, Terms, WindowCounter
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
-from tallymark_store.ledger.rules.rollover import Carried
 from tallymark_store.ledger.rules.terms import REMAINDER_NS, Calendar
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import (
     SavedCounter,
     StartingPoint,
     pack_int128,
     unpack_int128,
 )
-from tallymark_store.ledger.storage.tables import Row, Rows, read_int128
+from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET, Row, Rows, grant_offset
 
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
-
-DEFAULT_OFFSET: Final = -1  # identifies the default allowance where a grant has its event's offset
-_KEPT_MONTHS: Final = 5  # that `month_at` remembers: a recount of the open months needs no more
-_until_of: Final = itemgetter(0)
 _start_of: Final = attrgetter("start_ns")
 
 
-class Terms(NamedTuple):
-    """The amount, overage limit and expiry that a grant has at some time."""
-
-    amount: int  # may be UNLIMITED; NOTHING if there is no default allowance
-    overage_max: int
-    expires_ns: int
-
-
-class WindowCounter(msgspec.Struct):
-    """The usage of one window of a grant, as a replay counts it."""
-
-    start_ns: int
-    end_ns: int
-    used: int = 0
-    beyond: int = 0  # the overage
-    amount: int | None = None  # fixed for a window that ended before the opening balance; else None
-    # False if the window is older than those in the opening balance. `used` is then an upper bound.
-    is_remembered: bool = True
-    carried: Carried = ()  # the rollover into a plan grant's window
-    inherited: int = 0  # the part of `used` that a plan grant took over from the grants that it replaces
-
-
-class ReplayGrant(msgspec.Struct):
-    """A grant, or the default allowance, with its history and the windows that a replay has opened so far."""
-
-    offset: int  # of the event that created the grant; or a plan grant's key; or DEFAULT_OFFSET
-    every: int  # the code of how often the grant resets, as in the core's `tm_grant`
-    starts_ns: int
-    terms: list[tuple[int, Terms]]  # in time order, each with the instant until which it applied
-    counters: list[WindowCounter] = []
-    rule: int = 0  # for the default allowance, the `DefaultAllowance.rule` that its counters follow
-    plan: PlanGrant | None = None
-    latest_end_ns: int = 0  # the latest end among `counters`
-
-    def at(self, time_ns: int) -> Terms:
-        """Return the terms at an instant."""
-        return self.terms[bisect_right(self.terms, time_ns, key=_until_of)][1]
-
-    def add(self, counter: WindowCounter) -> None:
-        """Add the counter of a new window."""
-        self.counters.append(counter)
-        self.latest_end_ns = max(self.latest_end_ns, counter.end_ns)
-
-    def amount_in(self, counter: WindowCounter, time_ns: int) -> int:
-        """Return the amount of a window at `time_ns`, which lies in the window."""
-        if self.plan is not None:
-            return self.plan.amount_at(time_ns, counter.start_ns, counter.carried)
-        return self.at(time_ns).amount if counter.amount is None else counter.amount
-
-
 def _saved(counter: WindowCounter) -> SavedCounter:
-    used, beyond, inherited = (
-        pack_int128(counter.used),
-        pack_int128(counter.beyond),
-        pack_int128(counter.inherited),
-    )
+    used = pack_int128(counter.used)
+    beyond = pack_int128(counter.beyond)
+    inherited = pack_int128(counter.inherited)
     return (
         counter.start_ns,
         counter.end_ns,
@@ -120,11 +63,6 @@ def _restored(saved: SavedCounter) -> WindowCounter:
     )
 
 
-def is_payable(grants: Iterable[ReplayGrant], time_ns: int) -> bool:
-    """Return whether overage at `time_ns` is payable: a grant in force has a soft limit, and is no trial."""
-    return any(one.at(time_ns).overage_max and not (one.plan and one.plan.is_trial) for one in grants)
-
-
 class AccountGrants:
     """The grants of one account and feature, for a replay.
 
@@ -138,11 +76,11 @@ class AccountGrants:
         shed: the summary of the chain's shed months. The counters lack the shed usage until `restore`.
     """
 
-    def __init__(self, ledger: Ledger, account: int, feature_index: int) -> None:
+    def __init__(self, ledger: LedgerState, account: int, feature_index: int) -> None:
         self._ledger, self.account, self.feature_index = ledger, account, feature_index
         self.shed = ledger.shed.of(account, feature_index)
         self._months = ledger.billings.months_of(account)
-        self._found_months: list[Period] = []  # by `month_at`
+        self._calendar = Calendar(self._months, ledger.features[feature_index].zone)
         self._windows = GrantWindows(ledger.features[feature_index], self._months, terms_ns=ledger.terms_ns)
         self._recount_start = ledger.versions.recount_starts[feature_index]
         self.all = [*self._created_grants(), *self._plan_grants(), self._default_allowance()]
@@ -177,10 +115,8 @@ class AccountGrants:
         self._first_rule = self.all[-1].rule
 
     def _created_grants(self) -> Iterator[ReplayGrant]:
-        tables, former = (
-            self._ledger.tables,
-            self._ledger.notes.former_terms(self.account, self.feature_index),
-        )
+        tables = self._ledger.tables
+        former = self._ledger.notes.former_terms(self.account, self.feature_index)
         for row in tables.chain(self.account, self.feature_index):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
             if every != EVERY_DEFAULT and not every & EVERY_PLAN:
@@ -209,30 +145,18 @@ class AccountGrants:
             DEFAULT_OFFSET, EVERY_DEFAULT, 0, list(zip(ends, terms, strict=True)), rule=defaults[0].rule
         )
 
-    def _open(self, grants: Rows) -> set[int]:
-        """Give the grants the windows that the opening balance has, and those that have kept their ends.
+    def _open(self, opening_grants: Rows) -> set[int]:
+        """Create the counters that exist before any replay: those of the opening balance, and kept windows.
 
-        Return the opened grants.
+        Return the offsets of the grants that are in the opening balance.
         """
         by_offset, opened = self._by_offset, set()
         first = GrantWindows(self._ledger.versions.allowance_at(self.feature_index, 0), self._months)
-        for row in grants[
-            grants["every"] & EVERY_PLAN == 0
-        ]:  # a plan's feature had no usage before its books
-            grant = by_offset[DEFAULT_OFFSET if row["every"] == EVERY_DEFAULT else int(row["offset"])]
+        # Plan grants are skipped, because a feature had no usage under a plan before it was recounted.
+        for row in opening_grants[opening_grants["every"] & EVERY_PLAN == 0]:
+            grant = by_offset[grant_offset(row)]
             opened.add(grant.offset)
-            present, past = first.stored(row)
-            for window in (past, present) if first.has_same_rule(row) else ():
-                if window is not None and window.period.start_ns < window.period.end_ns:
-                    end_ns = (
-                        self._cut(grant, window.period)
-                        if not window.used + window.beyond
-                        else window.period.end_ns
-                    )
-                    amount = window.amount if window is past else None
-                    grant.counters.append(
-                        WindowCounter(window.period.start_ns, end_ns, window.used, window.beyond, amount)
-                    )
+            grant.counters += opening_counters(row, grant.starts_ns, first, partial(self._period_at, grant))
         for note in self._ledger.notes.of(self.account, self.feature_index, KeptWindow):
             # The ledger of a what-if query may lack a plan grant.
             counters = by_offset[note.grant].counters if note.grant in by_offset else []
@@ -252,10 +176,6 @@ class AccountGrants:
                         counter.end_ns = min(counter.end_ns, restarts[0])
             grant.latest_end_ns = max(counter.end_ns for counter in grant.counters)
         return opened
-
-    def _cut(self, grant: ReplayGrant, period: Period) -> int:
-        """Return the end of a window that was unused at the opening balance: a later billing day may have cut it."""
-        return min(period.end_ns, self._period_at(grant, max(period.start_ns, grant.starts_ns)).end_ns)
 
     def _windows_at(self, grant: ReplayGrant, time_ns: int) -> GrantWindows:
         if grant.offset != DEFAULT_OFFSET or len(grant.terms) == 1:
@@ -308,7 +228,7 @@ class AccountGrants:
             )
         made = WindowCounter(max([period.start_ns, grant.starts_ns, *floors]), period.end_ns)
         if grant.offset in self._opened and made.end_ns <= self._recount_start.append_ns:
-            made.used, made.is_remembered = self._forgotten_use(made), False
+            made.used, made.is_remembered = forgotten_usage(self.opening_months, made), False
         grant.add(made)
         return made
 
@@ -379,7 +299,7 @@ class AccountGrants:
         ]
         if self._windows.every_of({"every": plan.every}) not in {"day", "month"}:
             replaced = [one for one in replaced if one.every == plan.every]
-        elif replaces_default(plan.every) and not plan.is_trial and not plan.steps[0][1].anchor_ns:
+        elif replaces_default(plan.every) and not plan.is_trial and not plan.steps[0].phase.anchor_ns:
             replaced += [one for one in self.in_force(plan.starts_ns - 1) if one.offset == DEFAULT_OFFSET]
         return sum(
             one.used - one.inherited
@@ -392,12 +312,6 @@ class AccountGrants:
         """Return False if the default allowance reset differently at `time_ns` than its current counters do."""
         return grant.offset != DEFAULT_OFFSET or grant.rule == self._windows_at(grant, time_ns).default.rule
 
-    def _forgotten_use(self, window: WindowCounter) -> int:
-        """Return the most that may have been used in a window that the opening balance doesn't remember."""
-        months = self.opening_months
-        months = months[(months["start_ns"] < window.end_ns) & (window.start_ns < months["end_ns"])]
-        return sum(read_int128(included) for included in months["included"])
-
     def load_spans(self, load: int) -> list[int]:
         """Return the ranges of event time in which the usage rows of a load count."""
         return self._ledger.loads.spans_for(load, self._months)
@@ -408,11 +322,7 @@ class AccountGrants:
 
     def month_at(self, time_ns: int) -> Period:
         """Return the account's billing month that contains `time_ns`."""
-        for month in self._found_months[-_KEPT_MONTHS:]:
-            if month.start_ns <= time_ns < month.end_ns:
-                return month
-        self._found_months.append(self._ledger.month_of(self.account, self.feature_index, time_ns))
-        return self._found_months[-1]
+        return self._calendar.month_at(time_ns)
 
     def interval_at(self, time_ns: int, month: Period) -> Period:
         """Return the interval around `time_ns`, within `month`, in which no grant or window changes.
@@ -455,7 +365,7 @@ class AccountGrants:
     def _inherits_since(self, grant: ReplayGrant) -> int:
         """Return from when on a plan grant inherits the usage of daily or monthly windows, or TIME_END_NS."""
         plan = grant.plan
-        if plan is None or not plan.may_inherit or plan.steps[0][2].every not in {"day", "month"}:
+        if plan is None or not plan.may_inherit or plan.steps[0].included.every not in {"day", "month"}:
             return TIME_END_NS
         since_ns = self._windows.plan_window(plan, plan.starts_ns).start_ns
         return since_ns if since_ns < plan.starts_ns else TIME_END_NS
@@ -510,7 +420,7 @@ class AccountGrants:
         return hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
 
     def _grant_digest_input(self, grant: ReplayGrant, time_ns: int) -> object:
-        terms = grant.terms[: bisect_right(grant.terms, time_ns - 1, key=_until_of) + 1]
+        terms = grant.terms[: bisect_right(grant.terms, time_ns - 1, key=itemgetter(0)) + 1]
         window = self._period_at(grant, time_ns - 1)
         return window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
 
@@ -518,16 +428,13 @@ class AccountGrants:
         # A later change can alter the whole window in which it takes effect.
         window = self._windows.plan_window(plan, max(min(time_ns, plan.expires_ns) - 1, plan.starts_ns))
         steps = [(start_ns, included) for start_ns, _, included in plan.steps if start_ns < time_ns]
-        term, calendar = (
-            plan.fixed_term,
-            Calendar(self._months, self._ledger.features[self.feature_index].zone),
-        )
+        term = plan.fixed_term
         return (
             window,
             (plan.group, plan.earlier, plan.trial_starts_ns, plan.resumes, plan.may_inherit),
             steps,
             [
-                (cycle, cycle.anchor_ns and calendar.zone_at(cycle.from_ns).name)
+                (cycle, cycle.anchor_ns and self._calendar.zone_at(cycle.from_ns).name)
                 for cycle in plan.cycles
                 if cycle.from_ns < time_ns
             ],

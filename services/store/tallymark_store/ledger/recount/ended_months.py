@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -20,6 +20,7 @@ from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 from tallymark_store.ledger.notes import SealedMonth, Settled
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import (
     PackedInt128,
     StartingPoint,
@@ -28,9 +29,6 @@ from tallymark_store.ledger.storage.starting_points import (
 )
 from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 MONTH_NS_MAX: Final = 35 * DAY_NS  # an upper bound on the length of a billing month
 _KIND: Final = RecordKind.LEDGER_MONTH
@@ -127,7 +125,7 @@ def as_sealed(month: Month, notes: Iterable[object]) -> Month:
 class EndedMonths(NamedTuple):
     """Reads a ledger together with its partition's month records. Reads may raise MonthFileDamagedError."""
 
-    ledger: Ledger
+    ledger: LedgerState
     records: MonthRecords
 
     def shed_months(self, starts: Period) -> list[int]:
@@ -210,10 +208,8 @@ class EndedMonths(NamedTuple):
         for month in shed_months:
             if (record := self.record(account, feature_index, month)) is not None:
                 found += [as_sealed(one, record.notes) for one in record.months]
-        notes, shed_ns = (
-            ledger.notes.of(account, feature_index, SealedMonth),
-            ledger.shed.of(account, feature_index).point.time_ns,
-        )
+        notes = ledger.notes.of(account, feature_index, SealedMonth)
+        shed_ns = ledger.shed.of(account, feature_index).point.time_ns
         found += [as_sealed(Month(*one), notes) for one in ledger.months_of(first) if one[1] > shed_ns]
         return sorted(found)
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from tallymark_protocol.definitions.features import EVERY_PLAN, UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_store.ledger.recount.account_grants import ReplayGrant, WindowCounter
+from tallymark_store.ledger.recount.replay_state import ReplayGrant, WindowCounter
 from tallymark_store.ledger.rules.draw_order import (
     Candidate,
     Rank,
@@ -18,9 +17,7 @@ from tallymark_store.ledger.rules.draw_order import (
 )
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.rules.rollover import Carried
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.state import LedgerState
 
 DrawableWindow = tuple[ReplayGrant, WindowCounter]  # a grant, and one of its windows
 
@@ -31,7 +28,9 @@ class GrantOrder:
     A plan grant's window that began before rules version 13 is ordered like the window of any other grant.
     """
 
-    def __init__(self, ledger: Ledger, account: int, feature_index: int, plans: Sequence[PlanGrant]) -> None:
+    def __init__(
+        self, ledger: LedgerState, account: int, feature_index: int, plans: Sequence[PlanGrant]
+    ) -> None:
         self._terms_ns = ledger.terms_ns
         self._months, self._zone = ledger.billings.months_of(account), ledger.features[feature_index].zone
         self.seniorities = seniorities(plans)
@@ -77,7 +76,7 @@ class GrantOrder:
         return covered
 
 
-def serve_tranches(ledger: Ledger, first: int, time_ns: int) -> None:
+def serve_tranches(ledger: LedgerState, first: int, time_ns: int) -> None:
     """Compute for the core the tranches of a chain's plan grants that are in force at `time_ns`.
 
     `first` is the row of the chain's first grant, and `time_ns` lies in the current windows of the rows.
@@ -91,10 +90,8 @@ def serve_tranches(ledger: Ledger, first: int, time_ns: int) -> None:
             row
         ].item()
         if every & EVERY_PLAN and starts_ns <= time_ns < expires_ns and not tables.tranches.has(row):
-            window, carried = (
-                Period(window_start_ns, window_end_ns),
-                ledger.notes.carried(account, feature_index, key),
-            )
+            window = Period(window_start_ns, window_end_ns)
+            carried = ledger.notes.carried(account, feature_index, key)
             tranches = order.tranches(plans[key], window, carried, time_ns)
             if tables.tranches.put(account, row, tranches, order.seniorities[key]):
                 tables.set_fields(**tables.tranches.native)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tallymark_core.library import core
 from tallymark_protocol import limits
@@ -26,9 +26,9 @@ from tallymark_store.ledger.records import (
     RecountedRow,
     RecountedWindow,
 )
-from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET, ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month, record_month
-from tallymark_store.ledger.recount.replay import MonthSums, Replayer, StartingPointMismatchError
+from tallymark_store.ledger.recount.replay import Replayer, StartingPointMismatchError
+from tallymark_store.ledger.recount.replay_state import MonthSums, ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.shedding import (
     NO_MONTH,
     Replayed,
@@ -38,11 +38,9 @@ from tallymark_store.ledger.recount.shedding import (
     replay_ranges,
     shedding_of,
 )
+from tallymark_store.ledger.state import LedgerState
+from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET
 from tallymark_store.ledger.storage.usage_rows import FREE_ROW, UsageRow
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
-
 
 _STARTING_POINT_WORK: Final = 5  # the `RecountResult.work` of making one starting point and its month record
 _MONTHS_IN_STARTING_POINT: Final = 2  # how many later starting points still contain a month's window
@@ -65,7 +63,7 @@ class UnreadMonthsError(Exception):
 
 
 def recount_account(
-    ledger: Ledger,
+    ledger: LedgerState,
     account: int,
     feature_index: int,
     now_ns: int,
@@ -109,7 +107,7 @@ def recount_account(
     raise AssertionError("the last range expects no starting point")
 
 
-def expected_work(ledger: Ledger, account: int, feature_index: int) -> int:
+def expected_work(ledger: LedgerState, account: int, feature_index: int) -> int:
     """Estimate the `RecountResult.work` of an account's recount."""
     grants = list(ledger.tables.chain(account, feature_index))
     return _work_of(core.count_usages(ledger.tables.native, grants[0]), len(grants))

@@ -12,39 +12,29 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
-
-import msgspec
+from typing import NamedTuple
 
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS, UNMEASURED
-from tallymark_store.ledger.grants.windows import Inherited
+from tallymark_store.ledger.grants.windows import GrantWindows, Inherited
 from tallymark_store.ledger.notes import SealedMonth, Settled
-from tallymark_store.ledger.recount.account_grants import (
-    AccountGrants,
-    ReplayGrant,
-    WindowCounter,
-    is_payable,
-)
+from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.grant_order import GrantOrder
+from tallymark_store.ledger.recount.legacy_opening_balances import refund
 from tallymark_store.ledger.recount.overage_changes import OverageChanges, with_reported_overage
+from tallymark_store.ledger.recount.replay_state import MonthSums, ReplayGrant, is_payable
 from tallymark_store.ledger.recount.reserved_usage import ReservedUsage, ended_windows
-from tallymark_store.ledger.recount.shedding import (
-    NO_MONTH,
-    ReplayRange,
-    replay_ranges,
-)
+from tallymark_store.ledger.recount.shedding import NO_MONTH, ReplayRange, replay_ranges
+from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.reservations import Reservation
 from tallymark_store.ledger.storage.starting_points import ORIGIN, StartingPoint
 from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.ledger.storage.usage_rows import UsageRow, usage_rows
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 
 class StartingPointMismatchError(Exception):
@@ -75,19 +65,15 @@ class EndedCoverage(NamedTuple):
         return sum(held.amount for end_ns, held in self.ends if time_ns < end_ns)
 
 
-class MonthSums(msgspec.Struct):
-    """The running sums of one billing month during a replay."""
+def renewable_windows(ledger: LedgerState, account: int, feature_index: int) -> GrantWindows:
+    """Return `LedgerState.windows`, able to find by a replay what a plan grant's first window inherits."""
 
-    end_ns: int
-    included: int = 0
-    over: int = 0
-    hard: int = 0
-    prepaid: int = 0  # the part of the opening balance's `included` that one-time grants covered
+    def inherited(plan: PlanGrant) -> Inherited:
+        if not ledger.may_inherit(account, feature_index, plan):
+            return Inherited()
+        return Replayer(ledger, account, feature_index, skips_measuring=True).inherited_by(plan.key)
 
-
-def inherited_by(ledger: Ledger, account: int, feature_index: int, key: int) -> Inherited:
-    """Replay an account, and return what the first window of the plan grant with a key inherits."""
-    return Replayer(ledger, account, feature_index, skips_measuring=True).inherited_by(key)
+    return ledger.windows(account, feature_index, inherited)
 
 
 def interval_usages_of(
@@ -104,7 +90,7 @@ def interval_usages_of(
 
 
 def ended_coverage_of(
-    ledger: Ledger,
+    ledger: LedgerState,
     account: int,
     feature_index: int,
     reservations: Sequence[Reservation],
@@ -140,7 +126,9 @@ class Replayer:
     With `skips_measuring`, it never asks for raw events.
     """
 
-    def __init__(self, ledger: Ledger, account: int, feature_index: int, *, skips_measuring: bool) -> None:
+    def __init__(
+        self, ledger: LedgerState, account: int, feature_index: int, *, skips_measuring: bool
+    ) -> None:
         self._ledger, self._account, self._feature_index = ledger, account, feature_index
         self._first = next(ledger.tables.chain(account, feature_index), -1)
         self.grants = AccountGrants(ledger, account, feature_index)
@@ -149,10 +137,7 @@ class Replayer:
         self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []
         self._gives_up = skips_measuring
         # By the source of usage rows, the ranges of event time in which the rows count.
-        self._spans: dict[int, list[int]] = {
-            OWN_EVENTS: [0, TIME_END_NS],
-            BEFORE_TRACKING: [0, TIME_END_NS],
-        }
+        self._spans: dict[int, list[int]] = {OWN_EVENTS: [0, TIME_END_NS], BEFORE_TRACKING: [0, TIME_END_NS]}
         self._measured_ns = ledger.measured_ns(account, feature_index)
         self._range = ReplayRange(self.grants.shed.point, {})
         self._notes: list[SealedMonth | Settled] = [
@@ -305,6 +290,7 @@ class Replayer:
         time_ns, over, withheld = rows[0].start_ns, 0, 0
         costs: dict[bool, int] = {}  # by whether the events count in a billing month
         for row in rows:
+            # The spans alternate starts and ends, so an odd count of earlier bounds is inside a span.
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
                 is_in_month = row.source != BEFORE_TRACKING
                 costs[is_in_month] = costs.get(is_in_month, 0) + row.cost
@@ -372,7 +358,7 @@ class Replayer:
         if len(windows) > 1:
             windows.sort(key=lambda one: self._order.rank(one[0], one[1], time_ns))
         if cost < 0:
-            return _give_back([counter for _, counter in windows], -cost, month)
+            return refund([counter for _, counter in windows], -cost, month)
         covered = [
             *reserved,
             *self._order.draw(windows, time_ns, cost - sum(portion for _, portion in reserved)),
@@ -412,31 +398,3 @@ def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
             kept[at] = other.plus(row)
             return
     kept.append(row)
-
-
-def _give_back(counters: list[WindowCounter], amount: int, month: MonthSums) -> int:
-    """Refund usage that is part of an opening balance: first the overage, then the use of grants.
-
-    Return the change of the overage.
-    """
-    amount = min(amount, month.included + month.over)
-    is_known = any(counter.used or counter.beyond for counter in counters) and all(
-        counter.is_remembered for counter in counters
-    )
-    beyond = sum(counter.beyond for counter in counters) if is_known else amount
-    less_over = max(min(amount, month.over, beyond), amount - month.included)
-    month.over -= less_over
-    month.included -= amount - less_over
-    rest = less_over
-    for counter in counters:
-        part = min(rest, counter.beyond)
-        counter.beyond -= part
-        rest -= part
-    rest = amount - less_over
-    for counter in reversed(counters):
-        comes_once = counter.end_ns == TIME_END_NS
-        part = min(rest, counter.used, month.prepaid if comes_once else rest)
-        counter.used -= part
-        month.prepaid -= part * comes_once
-        rest -= part
-    return -less_over

@@ -19,8 +19,9 @@ from collections.abc import Iterable, Sequence
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_store.ledger.features.versions import OWN_EVENTS
 from tallymark_store.ledger.notes import Settled
-from tallymark_store.ledger.recount.account_grants import AccountGrants, ReplayGrant
+from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.grant_order import DrawableWindow, GrantOrder
+from tallymark_store.ledger.recount.replay_state import ReplayGrant
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
 

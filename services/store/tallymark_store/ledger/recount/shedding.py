@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -30,6 +30,7 @@ from tallymark_store.ledger.recount.ended_months import (
     encode_ended_month,
     record_month,
 )
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import (
     ORIGIN,
     ShedLoad,
@@ -38,9 +39,6 @@ from tallymark_store.ledger.storage.starting_points import (
     encode_summary,
 )
 from tallymark_store.ledger.storage.usage_rows import UsageRow
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 SHED_AGE_NS = 35 * DAY_NS  # how long after a UTC month's end its billing months are shed
 NO_MONTH: Final = ORIGIN.month
@@ -61,7 +59,7 @@ def last_month_to_shed(now_ns: int) -> int:
     return month_number(now_ns - SHED_AGE_NS) - 1
 
 
-def chains_to_shed(ledger: Ledger, last_month: int) -> list[tuple[int, int]]:
+def chains_to_shed(ledger: LedgerState, last_month: int) -> list[tuple[int, int]]:
     """Return the chains that have data to shed up to the UTC month `last_month`, by feature and account."""
     tables, end_ns, found = ledger.tables, month_bounds(last_month).end_ns, []
     ends, lasts = tables.months["end_ns"], tables.usages["last_ns"]

@@ -7,14 +7,12 @@ grants or its next recount, because usage in the current interval never draws on
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallymark_core.library import core
 from tallymark_store.ledger.recount.replay import EndedCoverage, ended_coverage_of
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.reservations import Reservation
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 _CACHED_MAX: Final = 16_384  # chains
 _NONE: Final = EndedCoverage(0, (), 0)
@@ -26,7 +24,7 @@ class SpanningReservations:
     No checkpoint has the cache, and no record's meaning depends on it.
     """
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: LedgerState) -> None:
         self._ledger = ledger
         # By chain: the time of the last change of grants, the reservations made before it, and the result.
         self._cache: dict[tuple[int, int], tuple[int, list[Reservation], EndedCoverage]] = {}

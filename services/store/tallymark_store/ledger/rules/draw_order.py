@@ -58,7 +58,7 @@ def tranches_of(
     if amount == UNLIMITED or plan.lost_ns <= window.end_ns or not plan.rolls_over:
         return [Tranche(min(window.end_ns, plan.lost_ns), amount)]
     own = plan.amount_at(time_ns, window.start_ns, ())
-    later = surviving(carried, plan.step_at(time_ns)[2].rollover, own=own)
+    later = surviving(carried, plan.step_at(time_ns).included.rollover, own=own)
     end = Anchor.at(window.end_ns, zone)
     return [
         Tranche(window.end_ns, amount - total(later)),

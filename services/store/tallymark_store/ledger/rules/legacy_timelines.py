@@ -6,18 +6,14 @@ Pure.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from msgspec.structs import astuple, replace
 
 from tallymark_store.ledger.rules.facts import Cancellation, Due, Fact, Migration, Overrides, Quantity, Start
-from tallymark_store.ledger.rules.phases import (
-    LEGACY_FIELDS,
-    NO_PLAN,
-    Phase,
-    Timeline,
-    phase_at,
-    settings_of,
-)
+from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, Timelines, phase_at, settings_of
+
+LEGACY_FIELDS: Final = 11  # the leading fields of `Phase` that rules version 12 knows
 
 
 def facts_of(timeline: Timeline, now_ns: int, month_end_ns: int) -> list[Fact]:
@@ -50,13 +46,12 @@ def _facts_between(previous: Phase, phase: Phase, head: tuple[int, int, Due, str
     if not phase.plan:
         yield Cancellation(*head, ends_contract=True)
         return
-    is_same_plan, prorates = (
-        previous.plan == phase.plan,
-        bool(phase.prorated) and phase.prorated != previous.prorated,
-    )
+    is_same_plan = previous.plan == phase.plan
+    prorates = bool(phase.prorated) and phase.prorated != previous.prorated
     # It gets a call number of its own, so that withdrawing the plan's start doesn't withdraw the migration.
     if phase.is_migration:
-        yield Migration(-1 - head[0], *head[1:], phase.version, previous.version if is_same_plan else None)
+        own_call = -1 - head[0]  # negative, and so the number of no other call
+        yield Migration(own_call, *head[1:], phase.version, previous.version if is_same_plan else None)
         previous = replace(previous, version=phase.version)
     starts = settings_of(
         replace(previous, quantity=phase.quantity, overrides=phase.overrides)
@@ -88,3 +83,14 @@ def as_legacy(timeline: Timeline, facts: list[Fact]) -> Timeline:
         earlier = replace(Phase(*astuple(phase)[:LEGACY_FIELDS]), is_migration=is_migration)
         found.append(earlier if phase.is_derived else phase)
     return found
+
+
+def stored_fields(timelines: Timelines) -> dict[str, list[tuple[object, ...]]]:
+    """Return timelines as a release without facts encodes them, so that digests agree during an upgrade."""
+    return {group: [astuple(one)[:LEGACY_FIELDS] for one in phases] for group, phases in timelines.items()}
+
+
+def suspended_by(trial: Phase, timeline: Timeline) -> list[Phase]:
+    """Return the subscriptions that follow a trial of rules version 12, which has no `suspended` field."""
+    following = phase_at(timeline, trial.trial_ends_ns) or NO_PLAN
+    return following.subscriptions() if following.start_ns == trial.trial_ends_ns else []

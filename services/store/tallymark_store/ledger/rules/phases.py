@@ -14,7 +14,6 @@ from tallymark_protocol.model import Allowance, Term
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
-LEGACY_FIELDS: Final = 11  # the leading fields of `Phase` that rules version 12 knows
 
 _start_of: Final = attrgetter("start_ns")
 
@@ -73,7 +72,8 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def subscriptions(self) -> list[Phase]:
         """Return the active subscription, if any, followed by the suspended subscriptions."""
-        return [self] * bool(self.plan) + (self.suspended.subscriptions() if self.suspended else [])
+        suspended = self.suspended.subscriptions() if self.suspended else []
+        return [self, *suspended] if self.plan else suspended
 
 
 NO_PLAN: Final = Phase(0, 0)

@@ -30,7 +30,9 @@ Plans = Mapping[tuple[str, int], PlanVersion]
 LENGTHS: Final[Mapping[Every | None, int]] = {"month": MONTH, "year": YEAR}
 
 _start_of: Final = itemgetter(0)
-_EVERY_CODES: Final = {every: EVERY_PLAN + code for code, every in enumerate((None, *EVERY))}
+# The core's code for how often a grant resets. The code of a plan grant has EVERY_PLAN added.
+EVERY_CODES: Final = {every: code for code, every in enumerate((None, *EVERY))}
+_FIRST_KEY: Final = -2  # keys count down from here, because -1 identifies the default allowance
 
 
 class Included(NamedTuple):
@@ -69,6 +71,14 @@ def features_of(phase: Phase, plans: Plans) -> set[int]:
     return {*plans[phase.plan, phase.version].allowances, *phase.overrides} if phase.plan else set()
 
 
+class PlanStep(NamedTuple):
+    """The allowance of a plan grant from an instant on, and the phase that it comes from."""
+
+    start_ns: int
+    phase: Phase
+    included: Included
+
+
 class PlanGrant(NamedTuple):
     """A grant that is derived from a subscription."""
 
@@ -80,7 +90,7 @@ class PlanGrant(NamedTuple):
     # When the group's earlier grants with the same window length were in force. For daily and monthly
     # windows, only the last such grant is listed.
     earlier: list[Period]
-    steps: list[tuple[int, Phase, Included]]  # the start, phase and allowance of each step
+    steps: list[PlanStep]  # in time order
     cycles: Sequence[Cycle] = ()  # the anchors of its windows, including those of the grant that it resumes
     fixed_term: Period | None = None  # the span of a trial or a contract, for `with_remainder`
     trial_starts_ns: int = 0  # see `Phase.trial_starts_ns`
@@ -118,14 +128,14 @@ class PlanGrant(NamedTuple):
         former_ns = earlier.cycles[-1].anchor_ns if earlier.cycles else 0
         return not self.cycles or self.cycles[0].anchor_ns in {0, former_ns}
 
-    def step_at(self, time_ns: int) -> tuple[int, Phase, Included]:
+    def step_at(self, time_ns: int) -> PlanStep:
         """Return the step in effect at `time_ns`, or the first step if the grant hasn't started."""
         return self.steps[bisect_right(self.steps, time_ns, 1, key=_start_of) - 1]
 
     def next_step_ns(self, time_ns: int) -> int:
         """Return when the first step after `time_ns` starts; 0 if there is none."""
         following = bisect_right(self.steps, time_ns, 1, key=_start_of)
-        return self.steps[following][0] if following < len(self.steps) else 0
+        return self.steps[following].start_ns if following < len(self.steps) else 0
 
     @property
     def rolls_over(self) -> bool:
@@ -142,7 +152,7 @@ class PlanGrant(NamedTuple):
         while (
             self.fixed_term and included.prorated is None and max(window_start_ns, self.starts_ns) < start_ns
         ):
-            if (earlier := self.step_at(start_ns - 1))[2].amount != included.amount:
+            if (earlier := self.step_at(start_ns - 1)).included.amount != included.amount:
                 break
             start_ns, _, included = earlier
         own = included.prorated if window_start_ns <= start_ns else None
@@ -154,7 +164,7 @@ class PlanGrant(NamedTuple):
     ) -> Carried:
         """Return the rollover from a window into the next, under the step in effect at the window's end."""
         own = self.amount_at(window.end_ns - 1, window.start_ns, ())
-        rollover = self.step_at(window.end_ns - 1)[2].rollover
+        rollover = self.step_at(window.end_ns - 1).included.rollover
         return after_month(
             carried, rollover, own=own, used=used, is_whole_month=is_whole_month, is_by_expiry=is_by_expiry
         )
@@ -162,7 +172,9 @@ class PlanGrant(NamedTuple):
     def carried_through(self, first: Period, count: int, carried: Carried) -> Carried:
         """Return the rollover after `count` whole unused months of one step, starting with `first`."""
         own = self.amount_at(first.end_ns - 1, first.start_ns, ())
-        return after_unused_months(carried, self.step_at(first.start_ns)[2].rollover, own=own, count=count)
+        return after_unused_months(
+            carried, self.step_at(first.start_ns).included.rollover, own=own, count=count
+        )
 
 
 def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, terms_ns: int) -> list[PlanGrant]:
@@ -220,7 +232,7 @@ def _with_later_windows(grants: list[PlanGrant]) -> list[PlanGrant]:
 
 
 def _continues_in(grant: PlanGrant, phase: Phase, included: Included) -> bool:
-    return included.every == grant.steps[-1][2].every and phase.trial_starts_ns == grant.trial_starts_ns
+    return included.every == grant.steps[-1].included.every and phase.trial_starts_ns == grant.trial_starts_ns
 
 
 def _new_grant(
@@ -233,18 +245,18 @@ def _new_grant(
     follows_trial: bool,
 ) -> PlanGrant:
     """Return the grant that a phase starts, still without steps."""
-    is_add_on = plans[phase.plan, phase.version].record.plan.kind == "add_on"
-    every = _EVERY_CODES[included.every] + EVERY_ADD_ON * is_add_on
+    every = EVERY_PLAN + EVERY_CODES[included.every]
+    if plans[phase.plan, phase.version].record.plan.kind == "add_on":
+        every += EVERY_ADD_ON
     alike = partial(_grants_of_same_trial, before, phase.trial_starts_ns)
     earlier: list[Period] = []
     if (last := next((one for one in alike() if one.every == every), None)) is not None:
-        earlier = [
-            *last.earlier * (included.every in {"year", None}),
-            Period(last.starts_ns, last.expires_ns),
-        ]
+        earlier = [Period(last.starts_ns, last.expires_ns)]
+        if included.every in {"year", None}:
+            earlier[:0] = last.earlier
     follows_default = not (phase.trial_starts_ns or phase.anchor_ns or follows_trial)
     return PlanGrant(
-        -2 - phase.number,
+        _FIRST_KEY - phase.number,
         group,
         every,
         phase.start_ns,
@@ -274,7 +286,7 @@ def _following_anchor(suspended: PlanGrant, paid: Phase) -> PlanGrant:
     The grant's last window then ends with the subscription's, even if the anchor changes during the
     suspension.
     """
-    every = suspended.steps[-1][2].every
+    every = suspended.steps[-1].included.every
     if every not in LENGTHS:
         return suspended
     return suspended._replace(cycles=with_cycle(suspended.cycles, paid, LENGTHS[every]))
@@ -291,7 +303,7 @@ def _with_phase(grant: PlanGrant, phase: Phase, included: Included) -> PlanGrant
         != (former.plan, former.version, former.quantity, former.term)
     )
     if included != had or included.prorated is not None or has_new_line:
-        grant.steps.append((phase.start_ns, phase, included))
+        grant.steps.append(PlanStep(phase.start_ns, phase, included))
     if included.every not in LENGTHS:
         return grant
     cycles = with_cycle(grant.cycles, phase, LENGTHS[included.every])

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from tallymark_protocol.periods.account_months import AccountMonths
+from tallymark_protocol.periods.account_months import AccountMonths, Billing
 from tallymark_protocol.periods.anchors import Anchor
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.periods.zones import UTC, ZoneTable
@@ -56,6 +56,12 @@ class Calendar(NamedTuple):
         """Return the account's time zone at `time_ns`; before its first billing day, that billing day's zone."""
         billings = self.months.billings
         return (self.months.billing_at(time_ns) or billings[0]).zone if billings else self.zone
+
+
+def matches_billing(anchor_ns: int, billing: Billing, *, is_utc: bool) -> bool:
+    """Return whether the months of an anchor are those of a billing day: the same day, time and zone."""
+    _, day, clock_ns, zone = Anchor.at(anchor_ns, UTC if is_utc else billing.zone)
+    return (day, clock_ns, zone.name) == (billing.day, billing.clock_ns, billing.zone.name)
 
 
 class Periods:

@@ -100,7 +100,8 @@ class Derivation:
             dues = [self._due_ns(one) for one in self._scheduled]
             following = [*dues, self._trial_ends_ns() or TIME_END_NS]
             following += [one.announced_ns for one in self._unannounced[-1:]]
-            following += [self._from_ns] * (self._now_ns < self._from_ns)
+            if self._now_ns < self._from_ns:
+                following.append(self._from_ns)
             if (time_ns := min(following)) >= end_ns:
                 return
             self._step(
@@ -164,8 +165,10 @@ class Derivation:
             self._withdraw(fact, self._due_ns(_Scheduled(fact, has_trial_term)))
         # The trial and the paid subscription each run to the end of their own term.
         elif isinstance(fact, Cancellation) and has_trial_term:
-            self._scheduled += [_Scheduled(fact, is_of_trial=True)] * names_trial
-            self._scheduled += [_Scheduled(fact, has_named_paid=True)] * names_paid
+            if names_trial:
+                self._scheduled.append(_Scheduled(fact, is_of_trial=True))
+            if names_paid:
+                self._scheduled.append(_Scheduled(fact, has_named_paid=True))
         else:
             is_of_trial = has_trial_term and (names_trial or not names_paid)
             self._scheduled.append(_Scheduled(fact, is_of_trial, names_paid))
@@ -283,11 +286,9 @@ class Derivation:
                 ):
                     found.version = migration.version
         if same is None and former:
-            found.quantity, found.anchor_ns, found.is_utc = (
-                former[0].quantity,
-                former[0].anchor_ns,
-                former[0].is_utc,
-            )
+            found.quantity = former[0].quantity
+            found.anchor_ns = former[0].anchor_ns
+            found.is_utc = former[0].is_utc
             found.term = "year" if former[0].term == "year" else None  # the year is paid for
             found.years_ns = former[-1].years_ns if self._is_yearly(former[-1]) else 0
         if fact.first_month == "new":
@@ -369,7 +370,9 @@ class Derivation:
             cycle = Cycle(now_ns, anchor_ns, paid.is_utc, self._restarts)
             if length not in self._periods:
                 self._periods[length] = Periods(calendar, length, [cycle])
-            elif cycle[1:3] != self._periods[length].cycles[-1][1:3]:
+            elif (
+                last := self._periods[length].cycles[-1]
+            ).anchor_ns != anchor_ns or last.is_utc != paid.is_utc:
                 self._periods[length].add(cycle)
 
     def _add_phase(self) -> None:
@@ -382,11 +385,9 @@ class Derivation:
         if settings_of(phase) == settings_of(self.phases[-1] if self.phases else NO_PLAN):
             return
         if phase is paid:
-            prorates, plans, default_at = (
-                self._first_month == "prorated",
-                self._context.plans,
-                self._context.default_at,
-            )
+            prorates = self._first_month == "prorated"
+            plans = self._context.plans
+            default_at = self._context.default_at
             amounts = prorated_amounts(
                 self.phases, phase, self._periods, plans, default_at, prorates=prorates
             )

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from tallymark_store.ledger.storage.tables import MONTH, WHOLE_GRANT, Rows, Tables
+from tallymark_store.ledger.storage.tables import HARD_OVERAGE, MONTH, WHOLE_GRANT, Rows, Tables
 
 
 class OpeningBalances:
@@ -53,6 +53,15 @@ class OpeningBalances:
         return OpeningBalances(
             *(rows[np.isin(rows["feature"], list(feature_indexes))] for rows in (self.grants, self.months))
         )
+
+
+def clear_prepaid(tables: Tables, feature_indexes: list[int], offset: int) -> None:
+    """Zero "prepaid" in the months of some features, because recounts use that field as HARD_OVERAGE."""
+    months = tables.months
+    for row in np.flatnonzero(
+        np.isin(months["feature"], feature_indexes) & (months["prepaid"] != 0)
+    ).tolist():
+        tables.save_month(offset, row)[HARD_OVERAGE] = 0
 
 
 def _sorted(*tables: Rows) -> Rows:

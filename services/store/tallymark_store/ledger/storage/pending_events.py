@@ -99,7 +99,7 @@ def event_rows(pending_events: Rows) -> Rows:
 
 def metric_keys(rows: Rows) -> Rows:
     """Return the key of each row's metric: 2 * feature index for overage, and one more for alerts."""
-    keys: Rows = 2 * rows["feature"].astype(np.int64) + (rows["kind"] != OVERAGE)
+    keys: Rows = 2 * rows["feature"].astype(np.int64) + np.where(rows["kind"] == OVERAGE, 0, 1)
     return keys
 
 

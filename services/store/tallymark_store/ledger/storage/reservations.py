@@ -57,6 +57,13 @@ class _Stored(msgspec.Struct, array_like=True):
     outlasts_ns: int = 0
 
 
+def _stored_fields(held: Reservation) -> tuple[object, ...]:
+    """Return a reservation's fields without the unset ones at the end, as earlier releases store them."""
+    if held.made_ns:
+        return held
+    return held[:3] if held.properties else held[:2]
+
+
 class Reservations:
     """The reservations of one replica of a partition."""
 
@@ -102,13 +109,14 @@ class Reservations:
 
     def _set(self, account: int, feature_index: int, key: bytes, held: Reservation | None) -> None:
         of_account = self._held.setdefault((account, feature_index), {})
-        self._count += (held is not None) - (key in of_account)
+        self._count -= len(of_account)
         if held is not None:
             of_account[key] = held
         else:
             of_account.pop(key, None)
             if not of_account:
                 del self._held[account, feature_index]
+        self._count += len(of_account)
 
     def commit(self, end_offset: int, append_ns: int) -> None:
         """Trim the undo log below `end_offset`, and occasionally drop expired reservations."""
@@ -144,7 +152,7 @@ class Reservations:
             if offset >= folded_offset:
                 known[account, feature_index, key] = before
         listed = sorted(
-            (*name, *(held if held.made_ns else held[:3] if held.properties else held[:2]))
+            (*name, *_stored_fields(held))
             for name, held in known.items()
             if held is not None and held.retained_until_ns > last_ns
         )

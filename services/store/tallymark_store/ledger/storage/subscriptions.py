@@ -14,14 +14,8 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.facts import Cancellation, Fact
-from tallymark_store.ledger.rules.phases import (
-    LEGACY_FIELDS,
-    Phase,
-    PlanVersion,
-    Timeline,
-    Timelines,
-    phases_from,
-)
+from tallymark_store.ledger.rules.legacy_timelines import stored_fields
+from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines, phases_from
 
 _NONE: Final[Timelines] = {}
 _DECODED_ACCOUNTS_MAX: Final = 2_048  # accounts whose timelines are kept decoded
@@ -202,23 +196,12 @@ class Subscriptions:
             return b""
         plans = [(one.offset, one.record) for one in self.plans.values() if one.offset < folded_offset]
         if not facts:
-            return _encode((plans, _as_legacy(timelines)))
+            legacy = {account: stored_fields(_decode_timelines(own)) for account, own in timelines.items()}
+            return _encode((plans, legacy))
         tables = (
             {account: msgspec.Raw(one) for account, one in table.items()} for table in (timelines, facts)
         )
         return _encode((plans, *tables))
-
-
-def _as_legacy(timelines: dict[int, bytes]) -> object:
-    """Return timelines as a release without facts encodes them, so that digests agree during an upgrade."""
-    astuple = msgspec.structs.astuple
-    return {
-        account: {
-            group: [astuple(one)[:LEGACY_FIELDS] for one in phases]
-            for group, phases in _decode_timelines(own).items()
-        }
-        for account, own in timelines.items()
-    }
 
 
 def version_of(record: PlanRecord, offset: int = -1) -> PlanVersion:

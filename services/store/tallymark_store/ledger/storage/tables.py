@@ -20,6 +20,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import ChangeHints, LedgerCounters
 from tallymark_core.library import Structure, core
 from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.tables.growing_arrays import Arena
@@ -90,6 +91,7 @@ PENDING_EVENT: Final = np.dtype(
     ]
 )
 
+DEFAULT_OFFSET: Final = -1  # identifies the default allowance where a grant has its event's offset
 # The "offset" of a row whose plan grant was withdrawn. The chain's next plan grant reuses the row.
 UNUSED_OFFSET: Final = -(2**62)
 # The field of a month with the overage under a hard limit. If the feature isn't recounted, the field has the
@@ -110,6 +112,11 @@ _SPARE_ROWS: Final = 64
 def read_int128(words: Any) -> int:
     """Return the value of a 128-bit field, which numpy holds as two words."""
     return int128.from_words(*words.tolist())
+
+
+def grant_offset(grant: Row) -> int:
+    """Return the number by which records and notes refer to a grant: its "offset", or DEFAULT_OFFSET."""
+    return DEFAULT_OFFSET if grant["every"] == EVERY_DEFAULT else int(grant["offset"])
 
 
 class Grant:
@@ -139,10 +146,8 @@ def _are_nonzero(side_rows: Rows) -> npt.NDArray[np.bool_]:
 
 def with_fields(rows: Rows, kind: np.dtype[Any]) -> Rows:
     """Convert rows to a dtype with more fields, which become 0, or with fewer fields."""
-    found, common = (
-        np.zeros(len(rows), kind),
-        [name for name in kind.names or () if name in (rows.dtype.names or ())],
-    )
+    found = np.zeros(len(rows), kind)
+    common = [name for name in kind.names or () if name in (rows.dtype.names or ())]
     found[common] = rows[common]
     return found
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 
 from tallymark_protocol.chunks.layout import CHUNK_ENTRY
@@ -11,16 +9,14 @@ from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS
 from tallymark_protocol.chunks.single_events import read_event
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.rules import V6_VOID_REFUNDS, V7_EXACT_REFUNDS
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.pending_events import PRODUCER
 from tallymark_store.ledger.updates import draws, grant_changes, settlements, voids
 
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
-
 
 def apply_batch(
-    ledger: Ledger,
+    ledger: LedgerState,
     data: Bytes,
     columns: Ints,
     schemas: SchemaTable,

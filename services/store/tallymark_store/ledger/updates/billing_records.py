@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
-from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_store.ledger.notes import KeptWindow
 from tallymark_store.ledger.records import SetBilling
-from tallymark_store.ledger.recount.account_grants import DEFAULT_OFFSET
+from tallymark_store.ledger.state import LedgerState
+from tallymark_store.ledger.storage.tables import grant_offset
 from tallymark_store.ledger.updates import draws
 from tallymark_store.ledger.updates.first_billing import move_to_billing
 
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
-
-def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int) -> None:
+def set_billing(ledger: LedgerState, change: SetBilling, offset: int, append_ns: int) -> None:
     """Set an account's billing day, and align its windows and months with that day."""
     account, is_first = change.account, not ledger.billings.rows_of(change.account)
     ledger.billings.add(
@@ -33,14 +29,14 @@ def set_billing(ledger: Ledger, change: SetBilling, offset: int, append_ns: int)
             move_to_billing(
                 ledger.tables, rows, ledger.windows(account, feature_index), change.from_ns, offset
             )
-        if feature_index in ledger.versions.recount_starts:
+        if ledger.is_recounted(feature_index):
             _note_kept_windows(ledger, rows if is_first else [], change.from_ns, offset)
             ledger.make_stale(rows[0], offset)
         if is_first:
             draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
 
 
-def _note_kept_windows(ledger: Ledger, rows: Iterable[int], from_ns: int, offset: int) -> None:
+def _note_kept_windows(ledger: LedgerState, rows: Iterable[int], from_ns: int, offset: int) -> None:
     """Add a `KeptWindow` note for each daily or monthly window that runs on past the first billing day."""
     for grant in map(ledger.tables.grant, rows):
         account, feature_index = int(grant["account"]), int(grant["feature"])
@@ -49,5 +45,6 @@ def _note_kept_windows(ledger: Ledger, rows: Iterable[int], from_ns: int, offset
             ledger.windows(account, feature_index).every_of(grant) in {"day", "month"}
             and start_ns < from_ns < end_ns
         ):
-            made = DEFAULT_OFFSET if grant["every"] == EVERY_DEFAULT else int(grant["offset"])
-            ledger.notes.add(KeptWindow(offset, account, feature_index, made, start_ns, end_ns))
+            ledger.notes.add(
+                KeptWindow(offset, account, feature_index, grant_offset(grant), start_ns, end_ns)
+            )

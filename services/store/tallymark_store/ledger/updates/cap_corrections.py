@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 
@@ -25,10 +25,8 @@ from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX, EffectiveCap, Rep
 from tallymark_store.ledger.features.versions import OWN_EVENTS
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.phases import NO_PLAN, Phase, Timeline, phase_at
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import Rows
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 # Stands for any cap on the whole billing month. Such a count starts from the month's usage, so it also
 # includes loads, and events from before the cap was set.
@@ -37,7 +35,7 @@ _BILLING_MONTH_CAP: Final = EffectiveCap(Cap("month", None, "month"), "feature")
 _cap_inputs: Final = attrgetter("plan", "version", "overrides", "trial_starts_ns", "anchor_ns")
 
 
-def correct_counts(ledger: Ledger, changes: Iterable[CostChange], offset: int, append_ns: int) -> None:
+def correct_counts(ledger: LedgerState, changes: Iterable[CostChange], offset: int, append_ns: int) -> None:
     """Apply changes in the costs of stored events to the running counts, for the record at `offset`."""
     caps = ledger.caps
     if caps is None:
@@ -57,15 +55,13 @@ def correct_counts(ledger: Ledger, changes: Iterable[CostChange], offset: int, a
                 else []
             )
         if (held, change.feature_index) != (known, feature_index):
-            known, feature_index, rule = (
-                held,
-                change.feature_index,
-                caps.first_rule_of(change.feature_index, held),
-            )
+            known = held
+            feature_index = change.feature_index
+            rule = caps.first_rule_of(change.feature_index, held)
         caps.correct(rule, change, offset, append_ns)
 
 
-def _caps_when_stored(ledger: Ledger, change: CostChange) -> list[EffectiveCap]:
+def _caps_when_stored(ledger: LedgerState, change: CostChange) -> list[EffectiveCap]:
     uid, log = ledger.features[change.feature_index].uid, ledger.feature_log
     earlier = reversed(range(bisect_left(log, change.offset, key=lambda entry: entry[0])))
     record = next((log[at][1] for at in earlier if log[at][1].uid == uid), None)
@@ -78,7 +74,7 @@ def _caps_when_stored(ledger: Ledger, change: CostChange) -> list[EffectiveCap]:
 
 
 def note_backdated(
-    ledger: Ledger, change: TimelineChange, before: Timeline, offset: int, append_ns: int
+    ledger: LedgerState, change: TimelineChange, before: Timeline, offset: int, append_ns: int
 ) -> None:
     """Save the phases that a backdated change has replaced, if they may have had other caps."""
     if change.from_ns >= append_ns or not before or ledger.terms_ns == NEVER:
@@ -94,7 +90,7 @@ def note_backdated(
         )
 
 
-def _may_differ_in_caps(ledger: Ledger, old: Phase, new: Phase) -> bool:
+def _may_differ_in_caps(ledger: LedgerState, old: Phase, new: Phase) -> bool:
     if _cap_inputs(old) == _cap_inputs(new):
         return False
     allowances = [record.plan.allowance for record in ledger.features if record.plan]
@@ -105,7 +101,7 @@ def _may_differ_in_caps(ledger: Ledger, old: Phase, new: Phase) -> bool:
     return any(one.caps for one in allowances)
 
 
-def changes_in(ledger: Ledger, step: Step) -> Iterator[CostChange]:
+def changes_in(ledger: LedgerState, step: Step) -> Iterator[CostChange]:
     """Yield the changes in cost that a correction step makes for caps. Raises RemoteProtocolError."""
     try:
         sets = [property_set(one.items()) for one in step.cap_properties]
@@ -123,7 +119,7 @@ def changes_in(ledger: Ledger, step: Step) -> Iterator[CostChange]:
             )
 
 
-def subtract_reverted_loads(ledger: Ledger, usages: Rows, offset: int, now_ns: int) -> None:
+def subtract_reverted_loads(ledger: LedgerState, usages: Rows, offset: int, now_ns: int) -> None:
     """Subtract the usage rows of reverted loads from the counts of the running billing month."""
     if ledger.caps is None or not ledger.caps.has_v13_rules:
         return
@@ -144,7 +140,7 @@ def subtract_reverted_loads(ledger: Ledger, usages: Rows, offset: int, now_ns: i
     correct_counts(ledger, changes, offset, now_ns)
 
 
-def capped_properties(ledger: Ledger, accounts: Iterable[int]) -> set[str] | None:
+def capped_properties(ledger: LedgerState, accounts: Iterable[int]) -> set[str] | None:
     """Return the properties by which the current and former caps of some accounts may count or filter.
 
     Return None if corrections change no counts: there is no cap, or the log is before rules version 13.

@@ -7,7 +7,6 @@ capacity, it returns early with a request in the tables' counters, and is called
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -17,17 +16,16 @@ from tallymark_core.library import core
 from tallymark_store.ledger.features.versions import Charge
 from tallymark_store.ledger.grants.plan_rows import PlanRows
 from tallymark_store.ledger.grants.windows import Inherited
+from tallymark_store.ledger.recount.boundary_rules import serve_boundary_rules
 from tallymark_store.ledger.recount.grant_order import serve_tranches
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.updates.suspended_alerts import resume_alerts
 
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
-
 
 def draw(
-    ledger: Ledger,
+    ledger: LedgerState,
     data: Bytes,
     columns: Ints,
     slots: Ints,
@@ -57,11 +55,11 @@ def draw(
         ) < last:
             _serve_need(ledger, base_offset, append_ns)
     finally:
-        if ledger.outlines.is_in_use:
-            ledger.outlines.forget()
+        if ledger.boundary_tables.is_active:
+            ledger.boundary_tables.deactivate(ledger.tables)
 
 
-def add_cost(ledger: Ledger, account: int, charge: Charge, offset: int, append_ns: int) -> None:
+def add_cost(ledger: LedgerState, account: int, charge: Charge, offset: int, append_ns: int) -> None:
     """Add a cost, which may be negative, to an account's usage rows, and make its recount urgent."""
     feature_index, source, time_ns, cost, precedes_feature = charge
     if precedes_feature and not 0 < ledger.measured_ns(account, feature_index) <= max(time_ns, 1):
@@ -73,18 +71,18 @@ def add_cost(ledger: Ledger, account: int, charge: Charge, offset: int, append_n
     ledger.urgent_recounts[account, feature_index] = None
 
 
-def complete(ledger: Ledger, step: Callable[[], bool], offset: int, append_ns: int) -> None:
+def complete(ledger: LedgerState, step: Callable[[], bool], offset: int, append_ns: int) -> None:
     """Call `step`, a function of the core, until it succeeds, serving the core's request after each failure."""
     try:
         while not step():
             _serve_need(ledger, offset, append_ns)
     finally:
-        if ledger.outlines.is_in_use:
-            ledger.outlines.forget()
+        if ledger.boundary_tables.is_active:
+            ledger.boundary_tables.deactivate(ledger.tables)
 
 
 def check_alerts(
-    ledger: Ledger,
+    ledger: LedgerState,
     accounts: npt.ArrayLike,
     feature_index: int,
     offset: int,
@@ -108,7 +106,7 @@ def check_alerts(
         _serve_need(ledger, offset, append_ns)
 
 
-def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
+def _serve_need(ledger: LedgerState, offset: int, append_ns: int) -> None:
     """Supply what the core has stopped for: capacity, tranches, boundary rules, a window or a month."""
     tables = ledger.tables
     counters = tables.counters
@@ -121,17 +119,16 @@ def _serve_need(ledger: Ledger, offset: int, append_ns: int) -> None:
         counters[LedgerCounters.NEEDS_TRANCHES] = 0
         serve_tranches(ledger, row, time_ns)
     elif source >= 0:
-        ledger.outlines.serve(row)
+        serve_boundary_rules(ledger, row)
     elif time_ns < 0:
         renew(ledger, row, offset, append_ns)
     else:
-        month = ledger.month_of(
-            int(tables.grants[row]["account"]), int(tables.grants[row]["feature"]), time_ns
-        )
+        grant = tables.grants[row]
+        month = ledger.month_of(int(grant["account"]), int(grant["feature"]), time_ns)
         core.add_month(tables.with_capacity(), offset, row, month.start_ns, month.end_ns)
 
 
-def renew(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
+def renew(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
     """Advance a grant's row to the window that contains `append_ns`.
 
     If the feature tracks usage, an expired grant advances only to its last window.

@@ -32,15 +32,13 @@ def move_to_billing(
 
 
 def _cut_months(tables: Tables, first: int, from_ns: int, offset: int) -> None:
-    row = int(tables.side_row(first)["month"]) - 1
-    while row >= 0:
+    for row in list(tables.month_chain(first)):
         if tables.months[row]["end_ns"] > from_ns:
             month = tables.save_month(offset, row)
             month["end_ns"] = from_ns
             if month["start_ns"] >= from_ns:
                 for name in ("start_ns", "end_ns", "included", "over", HARD_OVERAGE):
                     month[name] = 0
-        row = int(tables.months[row]["next"]) - 1
 
 
 def _cut_windows(stored: Windows, from_ns: int, starts_ns: int) -> Windows:

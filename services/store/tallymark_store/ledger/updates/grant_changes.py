@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 
@@ -14,20 +14,18 @@ from tallymark_protocol.chunks.single_events import SingleEvent, account_numbers
 from tallymark_protocol.definitions.features import Terms, ended_by, hold_of, is_of_join, terms_of
 from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
 from tallymark_store.ledger.notes import FormerTerms, Moved, Revised, revised_amount
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows
 from tallymark_store.ledger.updates import draws
 from tallymark_store.ledger.updates.settlements import reservation_of
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 # More consecutive grants than this count as an import, whose recounts run in the background.
 _URGENT_GRANTS_MAX: Final = 16
 
 
 def make_grants(
-    ledger: Ledger,
+    ledger: LedgerState,
     data: Bytes,
     columns: Ints,
     found: GrantEvents,
@@ -71,7 +69,7 @@ def make_grants(
         ledger.urgent_recounts |= dict.fromkeys(chain for chain in chains if ledger.is_stale(*chain))
 
 
-def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, offset: int) -> None:
+def _recount_shed_usage(ledger: LedgerState, accounts: list[int], patterns: Rows, offset: int) -> None:
     """Flag the chains for a recount in which a new grant may cover shed usage.
 
     The core does the same for the usage rows that are in the tables.
@@ -87,7 +85,13 @@ def _recount_shed_usage(ledger: Ledger, accounts: list[int], patterns: Rows, off
 
 
 def apply_single_event(
-    ledger: Ledger, event: SingleEvent, feature_index: int, offset: int, append_ns: int, *, has_v7_rules: bool
+    ledger: LedgerState,
+    event: SingleEvent,
+    feature_index: int,
+    offset: int,
+    append_ns: int,
+    *,
+    has_v7_rules: bool,
 ) -> None:
     """Apply an event that changes a grant, or that begins or ends a reservation."""
     record, properties = ledger.features[feature_index], parse_properties(event.properties)
@@ -111,21 +115,21 @@ def apply_single_event(
             draws.check_alerts(ledger, [event.account], feature_index, offset, append_ns)
 
 
-def has_moved(ledger: Ledger, row: int) -> bool:
+def has_moved(ledger: LedgerState, row: int) -> bool:
     """Return whether a join has moved what was left of a grant to another account."""
     grant = ledger.tables.grants[row]
     moved = ledger.notes.of(int(grant["account"]), int(grant["feature"]), Moved)
     return any(one.grant == grant["offset"] for one in moved)
 
 
-def _note_move(ledger: Ledger, row: int, offset: int) -> None:
+def _note_move(ledger: LedgerState, row: int, offset: int) -> None:
     grant = ledger.tables.grants[row]
     if (feature_index := int(grant["feature"])) in ledger.versions.recount_starts:
         ledger.notes.add(Moved(offset, int(grant["account"]), feature_index, int(grant["offset"])))
 
 
 def _change_grant(
-    ledger: Ledger, row: int, terms: Terms, offset: int, append_ns: int, *, has_v7_rules: bool
+    ledger: LedgerState, row: int, terms: Terms, offset: int, append_ns: int, *, has_v7_rules: bool
 ) -> None:
     if append_ns >= ledger.tables.grants[row]["window_end"]:
         draws.renew(ledger, row, offset, append_ns)
@@ -142,7 +146,7 @@ def _change_grant(
         grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if has_v7_rules else terms.expires_ns
 
 
-def _revise_grant(ledger: Ledger, row: int, difference: int, offset: int) -> None:
+def _revise_grant(ledger: LedgerState, row: int, difference: int, offset: int) -> None:
     """Retroactively change a grant's original amount, for the time until its amount was first changed."""
     grant = ledger.tables.save_grant(offset, row)
     account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
@@ -155,15 +159,15 @@ def _revise_grant(ledger: Ledger, row: int, difference: int, offset: int) -> Non
         ledger.notes.add(Revised(offset, account, feature_index, made, same[-1].until_ns, difference))
     if not moves and len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
         grant["amount"] = revised_amount(int(grant["amount"]), difference)
-    if feature_index in ledger.versions.recount_starts:
+    if ledger.is_recounted(feature_index):
         ledger.make_stale(core.first_grant(ledger.tables.native, account, feature_index), offset)
 
 
-def _note_former_terms(ledger: Ledger, row: int, offset: int, append_ns: int) -> None:
+def _note_former_terms(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
     """Save the terms of a grant that is about to change in a `FormerTerms` note, for recounts."""
     grant = ledger.tables.grant(row)
     account, feature_index = int(grant["account"]), int(grant["feature"])
-    if feature_index not in ledger.versions.recount_starts:
+    if not ledger.is_recounted(feature_index):
         return
     terms = (int(grant[name]) for name in ("amount", "overage_max", "expires_ns"))
     ledger.notes.add(FormerTerms(offset, account, feature_index, int(grant["offset"]), append_ns, *terms))

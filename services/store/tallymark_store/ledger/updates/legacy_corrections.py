@@ -12,8 +12,8 @@ more than that.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,21 +22,21 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billing.correction_steps import Charges, Ints, Step, Use, unpacked
+from tallymark_store.ledger.features.legacy_costs import Cost
+from tallymark_store.ledger.recount.replay import renewable_windows
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
-from tallymark_store.ledger.updates.legacy_refunds import Cost, VoidedEvent, is_forgotten
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
+from tallymark_store.ledger.updates import draws
+from tallymark_store.ledger.updates.legacy_refunds import is_forgotten, refund
+from tallymark_store.ledger.updates.voided_events import VoidedEvent
 
 
 class LegacyCorrection(NamedTuple):
     """Applies the record of a correction step to a ledger."""
 
-    ledger: Ledger
+    ledger: LedgerState
     offset: int
     append_ns: int
-    refund: Callable[[VoidedEvent, Cost], object]
-    draw: Callable[[VoidedEvent, Cost], None]
 
     def apply(self, step: Step) -> Charges:
         """Refund and charge the grants. Return the changes to `Step.refunded`."""
@@ -44,7 +44,7 @@ class LegacyCorrection(NamedTuple):
         before = refunded.copy()
         for event, cost in self._grouped(unpacked(step.given_back, Use.WORDS)):
             key, charged = self._month_key(event, cost), self._charged(event, cost)
-            self.refund(event, cost)
+            refund(self.ledger, event, cost, None, self.offset, self.append_ns, has_v7_rules=True)
             if self._is_forgotten(event, cost):
                 refunded[key] += charged - self._charged(event, cost)
         for event, cost in self._grouped(unpacked(step.used_again, Use.WORDS)):
@@ -53,15 +53,23 @@ class LegacyCorrection(NamedTuple):
                 charged = min(cost.amount, refunded[key])
                 refunded[key] -= charged
                 self._add_included(event, cost._replace(amount=cost.amount - charged))
-                self.draw(event, cost._replace(amount=charged))
+                self._draw(event, cost._replace(amount=charged))
             elif cost.tracks_usage or self._has_same_windows_now(event, cost):
-                self.draw(event, cost)
+                self._draw(event, cost)
         refunded.subtract(before)
         return [
             (*key, max(min(amount, limits.VALUE_MAX), -limits.VALUE_MAX))
             for key, amount in refunded.items()
             if amount
         ]
+
+    def _draw(self, event: VoidedEvent, cost: Cost) -> None:
+        """Draw the cost of a restored event from the grants of its event time."""
+        ledger, offset, append_ns = self.ledger, self.offset, self.append_ns
+        feature_index, time_ns = ledger.feature_index_of(cost.uid), min(event.time_ns, event.stored_ns)
+        use = event.account, feature_index, cost.amount, time_ns, event.offset, offset, append_ns
+        if cost.amount > 0 and not ledger.features[feature_index].deleted:
+            draws.complete(ledger, lambda: core.draw_cost(ledger.tables.native, *use), offset, append_ns)
 
     def _grouped(self, uses: Ints) -> Iterator[tuple[VoidedEvent, Cost]]:
         """Group the events that are treated alike. Yield one event of each group, with the total cost.
@@ -94,10 +102,8 @@ class LegacyCorrection(NamedTuple):
     def _group_bounds(self, account: int, feature_index: int, times: Ints) -> tuple[Ints, Ints]:
         """Return the sorted instants and offsets that separate an account's events into such groups."""
         ledger, instants, offsets = self.ledger, [], []
-        windows, rows = (
-            ledger.windows(account, feature_index),
-            list(ledger.tables.chain(account, feature_index)),
-        )
+        windows = renewable_windows(ledger, account, feature_index)
+        rows = list(ledger.tables.chain(account, feature_index))
         for grant in map(ledger.tables.grant, rows):
             instants += [
                 int(grant[name]) for name in ("starts_ns", "expires_ns", "window_start", "window_end")
@@ -116,7 +122,7 @@ class LegacyCorrection(NamedTuple):
         return list(self.ledger.tables.chain(event.account, self.ledger.feature_index_of(cost.uid)))
 
     def _is_forgotten(self, event: VoidedEvent, cost: Cost) -> bool:
-        windows = self.ledger.windows(event.account, self.ledger.feature_index_of(cost.uid))
+        windows = renewable_windows(self.ledger, event.account, self.ledger.feature_index_of(cost.uid))
         return cost.tracks_usage and is_forgotten(
             self.ledger.tables, self._rows(event, cost), windows, event, self.append_ns
         )

@@ -6,98 +6,27 @@ is computed from the feature as it was at the event's offset.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import NamedTuple
-
-import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.chunks.layout import TIME_ABSENT
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
 from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, FeatureRecord
-from tallymark_protocol.definitions.voids import (
-    VoidedPlace,
-    id_of_amended,
-    reserved_properties,
-    voided_place,
-    voided_properties,
-)
-from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.ledger.features.draw_tables import event_cost
+from tallymark_store.ledger.features.legacy_costs import Cost, cost_at
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Windows
+from tallymark_store.ledger.recount.replay import renewable_windows
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.tables import Rows, Tables, read_int128
-
-
-class VoidedEvent(NamedTuple):
-    """An event that was voided."""
-
-    account: int
-    slot: int  # of the event's metric
-    value: int
-    offset: int
-    stored_ns: int
-    time_ns: int
-    properties: Mapping[str, str]
-    amended: int = -1  # the position in the payload of the event that replaces it; -1: none
-    reserved: Mapping[str, str] = {}  # the properties of its reservation, by which caps counted it
-
-
-class Cost(NamedTuple):
-    """What an event cost when it was stored."""
-
-    uid: int  # of the feature
-    amount: int
-    tracks_usage: bool  # whether the feature tracked usage when the event was stored
-
-
-def voided_events(
-    data: Bytes, columns: Ints, slots: Ints, verdicts: Bytes | None, owners: Mapping[int, int]
-) -> list[VoidedEvent]:
-    """Return the events that a payload's accepted events void.
-
-    `owners` maps each slot that holds voided events to the slot of the metric that they are subtracted from.
-    """
-    owner_of = np.array([owners.get(slot, -1) for slot in slots.tolist()], np.int64)[
-        metric_numbers(data, columns)
-    ]
-    chosen = owner_of >= 0
-    if verdicts is not None:
-        chosen &= verdicts == 0
-    found = []
-    for event in np.flatnonzero(chosen).tolist():
-        copy, time_ns = read_event(data, columns, event), read_time(data, columns, event)
-        properties = parse_properties(copy.properties)
-        place = voided_place(properties)
-        if place is not None:
-            stored_ns = place.stored_ns if place.stored_ns >= 0 else time_ns
-            found.append(
-                VoidedEvent(
-                    copy.account,
-                    int(owner_of[event]),
-                    copy.value,
-                    place.offset,
-                    stored_ns,
-                    time_ns,
-                    voided_properties(properties),
-                    event - 1 if _amends(data, columns, verdicts, event - 1, place) else -1,
-                    reserved_properties(properties),
-                )
-            )
-    return found
-
-
-def _amends(data: Bytes, columns: Ints, verdicts: Bytes | None, event: int, voided: VoidedPlace) -> bool:
-    """Return whether the event at a position replaces a voided event, whose copy then follows it directly."""
-    if event < 0 or (verdicts is not None and verdicts[event]):
-        return False
-    return read_event(data, columns, event).id == encode_event_id(
-        id_of_amended(voided.partition, voided.offset)
-    )
+from tallymark_store.ledger.updates import draws
+from tallymark_store.ledger.updates.voided_events import VoidedEvent
 
 
 def cost_of(
@@ -113,30 +42,64 @@ def cost_of(
     )
 
 
-def cost_at(
-    offset: int,
-    uid: int,
-    value: int,
-    properties: Mapping[str, str],
-    log: Iterable[tuple[int, FeatureRecord]],
-    *,
-    counts: bool,
-) -> Cost | None:
-    """Return what an event of the metric with a uid cost at `offset`; None if it drew on no feature.
+class AmendedEvent(NamedTuple):
+    """The time and the cost of the event that replaces a voided event."""
 
-    `log` has each FEATURE record with its offset. With `counts`, the event's value is ignored.
-    """
-    newest = {record.uid: record for changed, record in log if changed < offset}
-    for record in newest.values():
-        if uid in record.metrics and not record.deleted:
-            cost = event_cost(
-                record.feature.draws[record.metrics.index(uid)], value, properties, counts=counts
-            )
-            return Cost(record.uid, cost, record.tracking_uids is not None) if cost > 0 else None
-    return None
+    time_ns: int
+    cost: int
+
+
+def amended_event(
+    ledger: LedgerState, voided: VoidedEvent, data: Bytes, columns: Ints, slots: Ints, append_ns: int
+) -> AmendedEvent | None:
+    """Return the event of a payload that replaces a voided event, if it has the same account and metric."""
+    drawing = ledger.metrics.drawing.get(voided.slot)
+    if (
+        voided.amended < 0
+        or drawing is None
+        or slots[metric_numbers(data, columns)[voided.amended]] != voided.slot
+    ):
+        return None
+    event, time_ns = read_event(data, columns, voided.amended), read_time(data, columns, voided.amended)
+    cost = event_cost(drawing.draw, event.value, parse_properties(event.properties), counts=drawing.counts)
+    return (
+        AmendedEvent(append_ns if time_ns == TIME_ABSENT else min(time_ns, append_ns), cost)
+        if event.account == voided.account
+        else None
+    )
 
 
 def refund(
+    ledger: LedgerState,
+    voided: VoidedEvent,
+    cost: Cost | None,
+    amended: AmendedEvent | None,
+    offset: int,
+    append_ns: int,
+    *,
+    has_v7_rules: bool,
+) -> int:
+    """Refund a voided event. Return the part of its cost that stays drawn for the amended event."""
+    feature_index = -1 if cost is None else ledger.feature_index_of(cost.uid)
+    if cost is None or feature_index < 0:
+        return 0
+    if amended is not None and ledger.metrics.drawing[voided.slot].feature_index != feature_index:
+        amended = None  # the metric draws on another feature by now
+    tables, account, already_drawn = ledger.tables, voided.account, 0
+    draws.check_alerts(ledger, [account], feature_index, offset, append_ns)
+    rows = list(tables.chain(account, feature_index))
+    if cost.tracks_usage:
+        windows = renewable_windows(ledger, account, feature_index)
+        already_drawn = _refund_tracked(
+            tables, rows, windows, voided, cost.amount, offset, append_ns, amended
+        )
+    else:
+        _refund_untracked(tables, rows, voided, cost.amount, offset, append_ns, has_v7_rules=has_v7_rules)
+    draws.check_alerts(ledger, [account], feature_index, offset, append_ns, rearms=False)
+    return already_drawn
+
+
+def _refund_untracked(
     tables: Tables,
     rows: list[int],
     voided: VoidedEvent,
@@ -181,14 +144,7 @@ def refund(
                 cost -= part
 
 
-class AmendedEvent(NamedTuple):
-    """The time and the cost of the event that replaces a voided event."""
-
-    time_ns: int
-    cost: int
-
-
-def refund_tracked(
+def _refund_tracked(
     tables: Tables,
     rows: list[int],
     windows: GrantWindows,
@@ -200,7 +156,7 @@ def refund_tracked(
 ) -> int:
     """Refund an event of a feature with usage tracking: first its month's overage, then its grants.
 
-    The change of the overage is queued as a pending event. Most arguments are those of `refund`.
+    The change of the overage is queued as a pending event. Most arguments are those of `_refund_untracked`.
 
     Returns:
         The part of the cost that stays drawn for the `amended` event. If both events fall in the same
@@ -232,10 +188,8 @@ def refund_tracked(
     refunded.lower_overage(less_over)
     month["prepaid"] = refunded.lower_use(cost - less_over, int(month["prepaid"]))
     refunded.write(offset)
-    month["included"], month["over"] = (
-        int128.to_words(included - cost + less_over),
-        int128.to_words(over - less_over),
-    )
+    month["included"] = int128.to_words(included - cost + less_over)
+    month["over"] = int128.to_words(over - less_over)
     if less_over:
         core.queue_overage(
             tables.with_capacity(), offset, voided.account, int(month["feature"]), time_ns, -less_over, 0
@@ -324,7 +278,8 @@ class _RefundWindows:
             part = min(amount, window.used, prepaid if comes_once else amount)
             self._found[row] = window._replace(used=window.used - part)
             amount -= part
-            prepaid -= part * comes_once
+            if comes_once:
+                prepaid -= part
         return prepaid
 
     def write(self, offset: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,12 +17,10 @@ from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
 from tallymark_store.ledger.notes import Settled
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.reserved_usage import ended_windows
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.reservations import Reservation
 from tallymark_store.ledger.updates import draws
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 
 class Settlement(NamedTuple):
@@ -36,18 +34,18 @@ class Settlement(NamedTuple):
 
 
 def reservation_of(
-    ledger: Ledger, hold: Hold, account: int, feature_index: int, offset: int, append_ns: int
+    ledger: LedgerState, hold: Hold, account: int, feature_index: int, offset: int, append_ns: int
 ) -> Reservation:
     """Return the reservation that an event with a `Hold` creates."""
     held = Reservation(hold.amount, append_ns + hold.for_ns, property_set(hold.properties.items()))
-    if append_ns < ledger.terms_ns or feature_index not in ledger.versions.recount_starts:
+    if append_ns < ledger.terms_ns or not ledger.is_recounted(feature_index):
         return held
     _, next_ns = _last_and_next_change(ledger, account, feature_index, offset, append_ns)
     return held._replace(made_ns=append_ns, outlasts_ns=next_ns if next_ns < held.expires_ns else 0)
 
 
 def settlements_in(
-    ledger: Ledger, data: Bytes, columns: Ints, found: GrantEvents, append_ns: int
+    ledger: LedgerState, data: Bytes, columns: Ints, found: GrantEvents, append_ns: int
 ) -> Iterator[Settlement]:
     """Yield the settlements in a payload whose reservations the ledger still remembers."""
     first = -1
@@ -64,7 +62,7 @@ def settlements_in(
 
 
 def note_if_ended(
-    ledger: Ledger,
+    ledger: LedgerState,
     settlement: Settlement,
     data: Bytes,
     columns: Ints,
@@ -78,7 +76,7 @@ def note_if_ended(
     The settlement's events must not be drawn yet. The recount that follows uses the note (`reserved_usage`).
     """
     first, end, account, feature_index, held = settlement
-    if not held.made_ns or feature_index not in ledger.versions.recount_starts:
+    if not held.made_ns or not ledger.is_recounted(feature_index):
         return
     changed_ns, _ = _last_and_next_change(ledger, account, feature_index, offset, append_ns)
     if changed_ns <= held.made_ns:
@@ -102,7 +100,7 @@ def note_if_ended(
 
 
 def _last_and_next_change(
-    ledger: Ledger, account: int, feature_index: int, offset: int, append_ns: int
+    ledger: LedgerState, account: int, feature_index: int, offset: int, append_ns: int
 ) -> list[int]:
     """Return when an account's grants or windows last changed, and when they will next change."""
     found = np.zeros(2, np.int64)

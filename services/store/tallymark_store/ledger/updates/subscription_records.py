@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from tallymark_core.library import core
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.ledger.grants.plan_rows import PlanRows, same_rows
@@ -12,15 +10,15 @@ from tallymark_store.ledger.records import SubscriptionChanges, TimelineChange
 from tallymark_store.ledger.rules.facts import Migration, Start
 from tallymark_store.ledger.rules.phases import Phase, phases_from
 from tallymark_store.ledger.rules.plan_grants import PlanGrant, features_of, grants_of_group
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.updates import billing_records, draws
 from tallymark_store.ledger.updates.cap_corrections import note_backdated
 from tallymark_store.ledger.updates.suspended_alerts import suspend_alerts
 
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
-
-def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int, append_ns: int) -> None:
+def apply_subscriptions(
+    ledger: LedgerState, record: SubscriptionChanges, offset: int, append_ns: int
+) -> None:
     """Apply the `SubscriptionChanges` record at `offset`."""
     ledger.urgent_recounts = {}
     if record.billing is not None:
@@ -77,7 +75,7 @@ def apply_subscriptions(ledger: Ledger, record: SubscriptionChanges, offset: int
 
 
 def _update_plan_rows(
-    ledger: Ledger,
+    ledger: LedgerState,
     change: TimelineChange,
     feature_index: int,
     old: list[PlanGrant],
@@ -93,6 +91,6 @@ def _update_plan_rows(
     PlanRows(tables, ledger.notes, account, feature_index, offset).follow(
         old, new, change.from_ns, GrantWindows(ledger.features[feature_index])
     )
-    is_backdated = change.from_ns < append_ns and feature_index in ledger.versions.recount_starts
+    is_backdated = change.from_ns < append_ns and ledger.is_recounted(feature_index)
     if is_backdated or (not same_rows(old, new) and ledger.has_usage(account, feature_index)):
         ledger.make_stale(core.first_grant(tables.native, account, feature_index), offset)

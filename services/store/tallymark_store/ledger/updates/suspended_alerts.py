@@ -7,7 +7,7 @@ the earlier state for the grant that resumes the paid window.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import EVERY_PLAN
@@ -15,17 +15,15 @@ from tallymark_store.ledger.grants.plan_rows import keeps_row
 from tallymark_store.ledger.grants.windows import Inherited
 from tallymark_store.ledger.notes import Suspended
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
+from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
-
-if TYPE_CHECKING:
-    from tallymark_store.ledger.state import Ledger
 
 # The fields of the alert state that a `Suspended` note saves, in their order.
 _SAVED_FIELDS: Final = ("percent", "percent_high", "left", "left_low")
 
 
 def suspend_alerts(
-    ledger: Ledger,
+    ledger: LedgerState,
     account: int,
     feature_index: int,
     old: Sequence[PlanGrant],
@@ -47,7 +45,7 @@ def suspend_alerts(
             if grant.is_suspended:
                 _save_alert_state(ledger, account, feature_index, grant.key, offset)
         elif not keeps_row(former, grant) and ledger.has_usage(account, feature_index):
-            if former.step_at(append_ns)[2] == grant.step_at(append_ns)[2]:
+            if former.step_at(append_ns).included == grant.step_at(append_ns).included:
                 # The new row shows no usage until the recount. That must not look like a top-up, which rearms
                 # thresholds.
                 alert_state = ledger.tables.save_grant(
@@ -58,13 +56,13 @@ def suspend_alerts(
                 _save_alert_state(ledger, account, feature_index, grant.resumes, offset)
 
 
-def _save_alert_state(ledger: Ledger, account: int, feature_index: int, key: int, offset: int) -> None:
+def _save_alert_state(ledger: LedgerState, account: int, feature_index: int, key: int, offset: int) -> None:
     alert_state = ledger.tables.side_row(next(ledger.tables.chain(account, feature_index)))
     percent, percent_high, left, left_low = (int(alert_state[name]) for name in _SAVED_FIELDS)
     ledger.notes.add(Suspended(offset, account, feature_index, key, (percent, percent_high, left, left_low)))
 
 
-def resume_alerts(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inherited:
+def resume_alerts(ledger: LedgerState, row: int, offset: int, append_ns: int) -> Inherited:
     """Restore the alert state if a row is about to get its first window, which continues a suspended one.
 
     Return the usage and the rollover in the suspended grant's row, which serve until the recount. A scheduled
@@ -76,10 +74,8 @@ def resume_alerts(ledger: Ledger, row: int, offset: int, append_ns: int) -> Inhe
     is_first = grant["every"] & EVERY_PLAN and grant["window_start"] == grant["window_end"]
     if not is_first or not ledger.features[feature_index].feature.has_marks:
         return Inherited()
-    plan, chain = (
-        ledger.plan_grants(account, feature_index)[int(grant["offset"])],
-        list(tables.chain(account, feature_index)),
-    )
+    plan = ledger.plan_grants(account, feature_index)[int(grant["offset"])]
+    chain = list(tables.chain(account, feature_index))
     if not plan.resumes:
         return Inherited()
     suspended = next(tables.grants[one] for one in chain if tables.grants[one]["offset"] == plan.resumes)
