@@ -25,6 +25,6 @@ function converted(text) {
 mkdirSync(target, { recursive: true });
 for (const name of readdirSync(source).filter((one) => /\.[jt]s$/.test(one))) {
   const text = readFileSync(new URL(name, source), "utf8");
-  const [file, content] = [new URL(name.replace(/\.([jt]s)$/, ".c$1"), target), name.endsWith(".js") ? converted(text) : text];
+  const [file, content] = [new URL(name.replace(/\.([jt]s)$/, ".c$1"), target), name.endsWith(".js") ? converted(text) : text.replace(/ from "(.+)\.js";$/gm, ' from "$1.cjs";')];
   if (!existsSync(file) || readFileSync(file, "utf8") !== content) writeFileSync(file, content); // another npm may be packing the file
 }

@@ -13,21 +13,6 @@ import (
 // Caps sets the caps of single accounts, and reads how much of their caps they have used.
 type Caps struct{ client *Client }
 
-// Cap is the most that may be taken of a feature in a window. It gives nothing, and changes no bill. Amounts are text in units.
-type Cap struct {
-	Code           string            `json:"code"`                     // a plan's or an account's cap replaces one with the same code
-	Name           string            `json:"name,omitempty"`           // for display; empty: the name of the cap that it replaces
-	Amount         string            `json:"amount"`                   // such as "50", or Unlimited
-	Every          string            `json:"every"`                    // such as "minute", "15 minutes", "hour", "day", "week" or "month"
-	FromFirstUse   bool              `json:"from_first_use,omitempty"` // the first use opens a window, rather than the clock
-	Per            string            `json:"per,omitempty"`            // a property whose values each have their own count
-	Amounts        map[string]string `json:"amounts,omitempty"`        // other amounts for named values of Per
-	Where          map[string]string `json:"where,omitempty"`          // count only the events with this value of one property
-	IfMissing      string            `json:"if_missing,omitempty"`     // "share": takes without the property share one count; empty: they are refused
-	Counts         string            `json:"counts,omitempty"`         // "overage": only the month's overage; empty: all usage
-	AlertAtPercent []int             `json:"alert_at_percent,omitempty"`
-}
-
 // capFields is a Cap without its JSON methods.
 type capFields Cap
 
@@ -59,51 +44,12 @@ func (c *Cap) UnmarshalJSON(text []byte) error {
 	return err
 }
 
-// CapUsage is what is used of a cap in its running window.
-type CapUsage struct {
-	Value    string // of the cap's Per property; empty: the whole account, or the events without the property
-	Amount   string // empty: unlimited
-	Used     string
-	Held     string    // by reservations
-	Left     string    // empty: unlimited
-	ResetsAt time.Time `json:"resets_at"` // zero: no window is open
-}
-
-// CapState is a cap that holds for an account, with its usage.
-type CapState struct {
-	CapUsage
-	Feature    string
-	Cap        Cap
-	Source     string     // "feature", "plan", "account" or "customer"
-	ExpiresAt  time.Time  `json:"expires_at"` // zero: never
-	Values     []CapUsage // for a cap with Per: the values with the most usage first
-	ValueCount int        `json:"value_count"` // of values with usage in their running windows
-}
-
 // ListCapsRequest chooses an account's caps.
 type ListCapsRequest struct {
 	Account string
 	Feature string // empty: all features that the key covers
 	Value   string // for caps with Per: only this value, such as one member
 	Limit   int    // the most values of each cap; 0: 100
-}
-
-// SetCapRequest names an account and the cap that it gets.
-type SetCapRequest struct {
-	Account    string    `json:"account"`
-	Feature    string    `json:"feature"`
-	Cap        Cap       `json:"cap"`
-	ExpiresAt  time.Time `json:"-"`           // when the former cap holds again; zero: never
-	ByCustomer bool      `json:"by_customer"` // the customer's own cap, which holds besides all others; with a customer token: always
-}
-
-// RemoveCapRequest names one of an account's own caps.
-type RemoveCapRequest struct {
-	Account    string `json:"account"`
-	Feature    string `json:"feature"`
-	Code       string `json:"code"`
-	ByCustomer bool   `json:"by_customer"`         // as in SetCapRequest
-	Temporary  bool   `json:"temporary,omitempty"` // end only a cap with ExpiresAt; the cap that it replaced holds again
 }
 
 // List returns the caps that hold for an account, with what is used and left of each.

@@ -55,30 +55,6 @@ type EventChoice struct {
 	Properties map[string]*string // nil takes a property away
 }
 
-// TotalChange is an account's total in a billing period, without and with a correction.
-type TotalChange struct {
-	Account    string
-	MetricCode string `json:"metric"`
-	Period     Period
-	Before     string // in units, as Aggregate.Total is; empty if there is no total
-	After      string
-	Difference string
-	Events     int64 // by how many events the total grows
-	IsSealed   bool  `json:"is_sealed"` // the total stays, and the change is an adjustment
-}
-
-// Effect is what a correction would change, or has changed.
-type Effect struct {
-	Events      int64
-	OutAlready  int64         `json:"out_already"` // of these, the events that another correction has taken out
-	Changes     []TotalChange // at most 1,000 of each partition
-	ChangeCount int64         `json:"change_count"`
-	Examples    []StoredEvent
-	Firsts      []StoredEvent // for Repeats: by example, the event that it repeats
-	Until       map[int]int64 // by partition, the offset below which events are covered
-	IsNew       bool          `json:"is_new"` // false: an earlier call had done all the work
-}
-
 // Preview is what Apply takes: an effect, and the choice as it was sent.
 type Preview struct {
 	Effect
@@ -103,39 +79,6 @@ type RevertRequest struct {
 	MetricCode     string
 	Name           string
 	IdempotencyKey string // as in VoidRequest
-}
-
-// CorrectionKind says what a correction does to its events.
-type CorrectionKind string
-
-// The kinds of corrections.
-const (
-	CorrectionVoid  CorrectionKind = "void"
-	CorrectionAmend CorrectionKind = "amend"
-)
-
-// CorrectionState says whether a correction counts.
-type CorrectionState string
-
-// The states of a correction.
-const (
-	CorrectionInForce    CorrectionState = "in_force"
-	CorrectionReverted   CorrectionState = "reverted"
-	CorrectionIncomplete CorrectionState = "incomplete" // it was cut off, and the same Apply finishes it
-)
-
-// Correction is an entry of a metric's list of corrections.
-type Correction struct {
-	Name          string
-	Kind          CorrectionKind
-	State         CorrectionState
-	OfAllAccounts bool `json:"of_all_accounts"`
-	Events        int64
-	Period        Period // End is zero if it never ends
-	Reason        string
-	Author        string
-	CreatedAt     time.Time `json:"created_at"`
-	RevertedAt    time.Time `json:"reverted_at"` // zero unless it is reverted
 }
 
 type eventChoice struct {

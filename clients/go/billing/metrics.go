@@ -38,12 +38,6 @@ const (
 	PeriodLifetime PeriodType = "lifetime"
 )
 
-// DimensionFilter is a property to filter and group by. Without values it takes any.
-type DimensionFilter struct {
-	Key    string   `json:"key"`
-	Values []string `json:"values,omitempty"`
-}
-
 // AlertThreshold is a total at which an alert is raised; a recurring one also at each multiple.
 type AlertThreshold struct {
 	Code      string

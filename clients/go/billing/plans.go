@@ -10,67 +10,6 @@ import (
 // Plans defines plans, lists their subscribers, and migrates subscribers between versions.
 type Plans struct{ client *Client }
 
-// PlanKind says how a plan combines with others.
-type PlanKind string
-
-// The kinds of plans.
-const (
-	PlanBase  PlanKind = "base"   // replaces default allowances
-	PlanAddOn PlanKind = "add_on" // adds to them
-	PlanPack  PlanKind = "pack"   // credits that a Stripe checkout grants once
-)
-
-// Term is what one payment covers.
-type Term string
-
-// The terms.
-const (
-	TermMonth Term = "month"
-	TermYear  Term = "year"
-)
-
-// Plan is a named set of allowances to which accounts subscribe.
-type Plan struct {
-	Code         string               `json:"code"`
-	Features     map[string]Allowance `json:"features,omitempty"` // by the feature's code
-	Name         string               `json:"name,omitempty"`
-	Description  string               `json:"description,omitempty"`
-	Kind         PlanKind             `json:"kind,omitempty"`          // empty: PlanBase
-	Group        string               `json:"group,omitempty"`         // plans of one kind and group replace each other
-	Default      bool                 `json:"default,omitempty"`       // the plan holds for accounts without a subscription
-	Term         Term                 `json:"term,omitempty"`          // cancellations and downgrades wait for its end; empty: TermMonth
-	StripePrices []string             `json:"stripe_prices,omitempty"` // ids or lookup keys
-	ValidDays    int                  `json:"valid_days,omitempty"`    // after which a pack's credits expire; 0: never
-	Version      int                  `json:"version,omitempty"`       // set by the server
-}
-
-// MigrateRequest says which subscribers get which version, and when.
-type MigrateRequest struct {
-	Plan           string `json:"-"`
-	Version        int    `json:"version,omitempty"`      // 0: the current version
-	FromVersion    int    `json:"from_version,omitempty"` // 0: every earlier version
-	When           When   `json:"when,omitempty"`         // Now or MonthEnd; empty: only a downgrade waits for the term's end
-	Preview        bool   `json:"preview,omitempty"`      // only return what would change
-	IdempotencyKey string `json:"-"`                      // as in VoidRequest
-}
-
-// AllowanceChange is how a feature's allowance differs between two versions.
-type AllowanceChange struct {
-	FromVersion   int `json:"from_version"`
-	Feature       string
-	Before, After *Allowance // nil: the version lacks the feature
-}
-
-// Migration is what a migration changes, or would change.
-type Migration struct {
-	Plan      string
-	Version   int
-	Accounts  int64
-	AtOnce    map[int]int64 `json:"at_once"` // by former version, the accounts that change immediately
-	Scheduled map[int]int64 // by former version, the accounts that change later
-	Changes   []AllowanceChange
-}
-
 // Create creates a plan, and returns it with its version. The error is ErrAlreadyExists if a plan has this code, also if it is the same.
 func (p *Plans) Create(ctx context.Context, plan Plan) (Plan, error) {
 	var stored Plan

@@ -9,46 +9,12 @@ import (
 
 const settlePath = "/v1/reservations/settle"
 
-// TakeRequest is an event that is stored only if the account's grants and caps have room for it.
-type TakeRequest struct {
-	Account        string            `json:"account"`
-	MetricCode     string            `json:"metric"`
-	Value          string            `json:"value,omitempty"` // text in units, as Allowance.Amount is; empty: 1
-	ID             string            `json:"id,omitempty"`    // a request with the same id takes nothing more
-	Properties     map[string]string `json:"properties,omitempty"`
-	IdempotencyKey string            `json:"-"` // as in VoidRequest; not needed with an ID
-}
-
-// Decision says whether a take or a reservation is allowed. A refusal is no error.
-type Decision struct {
-	Allowed    bool
-	Left       string // of the grants; empty: unlimited
-	Cap        string // the code of the cap that refused the request
-	CapLeft    string `json:"cap_left"` // what is left of that cap in its window, if it refused for lack of room
-	Message    string // why a take was refused, or why a cap refused a reservation
-	RetryAfter int    `json:"retry_after"` // in how many seconds a refused request may find room; 0: waiting won't help
-}
-
-// Taken says whether an event is stored.
-type Taken struct {
-	Decision
-	Over     string    // the account's overage in the current window
-	ResetsAt time.Time `json:"resets_at"` // of the allowance; zero: never
-	Reason   string    // of a refusal: "limit_reached" or "no_feature"
-}
-
 // Reservation names an amount that is held for some usage.
 type Reservation struct {
 	Account    string            `json:"account"`
 	Feature    string            `json:"feature"`
 	ID         string            `json:"id"`                   // serves one attempt
 	Properties map[string]string `json:"properties,omitempty"` // of the usage: caps count the reservation and its settlement by them
-}
-
-// Held says whether an amount is reserved.
-type Held struct {
-	Decision
-	ExpiresAt time.Time `json:"expires_at"`
 }
 
 // Take checks the account's grants and caps, and stores the event, in one step.

@@ -5,20 +5,6 @@ import (
 	"time"
 )
 
-// StoredEvent is an event as voids and corrections show it.
-type StoredEvent struct {
-	Account       string
-	MetricCode    string    `json:"metric"`
-	Value         string    // in units, as Aggregate.Total is
-	Timestamp     time.Time `json:"time"`
-	StoredAt      time.Time `json:"stored_at"`
-	ID            string
-	Properties    map[string]string
-	OperationType OperationType `json:"operation"`
-	Place         string        // partition and offset, such as 3:17
-	Load          string        // empty: it belongs to no load
-}
-
 // VoidRequest names one event, by its ID or its Place.
 type VoidRequest struct {
 	AccountID      uint64
@@ -35,14 +21,6 @@ type Amendment struct {
 	Value      string // in units, such as "12.5"; of a metric without decimals, the whole number that Event.Value would have
 	Timestamp  time.Time
 	Properties map[string]*string // nil takes a property away
-}
-
-// Voided is an event that no total has any more.
-type Voided struct {
-	Event  StoredEvent
-	Reason string
-	IsNew  bool     `json:"is_new"`  // false: an earlier call had voided it
-	KeptBy []string `json:"kept_by"` // other metrics that still count their copy of the event
 }
 
 type eventToVoid struct {

@@ -3,6 +3,7 @@
 import { entriesOf, exact, fromDocument, isObject, newId, sumOf, toDocument } from "./documents.js";
 import { errandText, eventText } from "./entries.js";
 import { checkNone, IngestError, invalid, LimitReachedError, UnavailableError } from "./errors.js";
+import { OPTION_FIELDS } from "./fields.js";
 import { LocalTakes } from "./local_takes.js";
 import { MemoryBox } from "./memory_box.js";
 import { newMeteredFetch } from "./model_fetch.js";
@@ -113,6 +114,12 @@ export class Client {
   #write(path, content, { timeoutMs, signal, idempotencyKey, ...others }, method = "POST") {
     checkNone(others);
     return this.request(method, path, { ...content, timeoutMs, signal, idempotencyKey });
+  }
+
+  /** Sends a write whose document gets the options that `fields` names. */
+  #writeOptions(path, document, fields, options) {
+    const others = Object.fromEntries(Object.entries(options).filter(([name]) => !fields.includes(name)));
+    return this.#write(path, { document: { ...document, ...Object.fromEntries(fields.map((name) => [name, options[name]])) } }, others);
   }
 
   /** Posts a document that has an id. An error gets the id, because the write may have happened and its repeat needs the id. */
@@ -333,14 +340,12 @@ export class Client {
 
   // Plans and subscriptions
 
-  async subscribe(account, plan, { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source, anchor, term, ...options } = {}) {
-    const terms = { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source, anchor, term };
-    return this.#write("/v1/subscriptions", { document: { account: accountText(account), plan, ...terms } }, options);
+  async subscribe(account, plan, options = {}) {
+    return this.#writeOptions("/v1/subscriptions", { account: accountText(account), plan }, OPTION_FIELDS.SubscribeOptions, options);
   }
 
-  async changeSubscription(account, plan, { quantity, overrides, when, firstMonth, ...options } = {}) {
-    const document = { account: accountText(account), plan, quantity, overrides, when, firstMonth };
-    return (await this.#write("/v1/subscriptions/change", { document }, options)).subscription;
+  async changeSubscription(account, plan, options = {}) {
+    return (await this.#writeOptions("/v1/subscriptions/change", { account: accountText(account), plan }, OPTION_FIELDS.ChangeSubscriptionOptions, options)).subscription;
   }
 
   async cancel(account, plan, { when, ...options } = {}) {
@@ -371,11 +376,11 @@ export class Client {
   plans = {
     ...this.#definitions("plans"),
     preview: async (plan) => this.#post(`${planPath(plan.code)}/preview`, plan),
-    whatIf: async (plan, { insteadOf, versions, months, limit, ...options } = {}) => this.#write("/v1/what-if", { document: { plan, insteadOf, versions, months, limit } }, options),
+    whatIf: async (plan, options = {}) => this.#writeOptions("/v1/what-if", { plan }, OPTION_FIELDS.WhatIfOptions, options),
     versions: async (code) => (await this.#get(`${planPath(code)}/versions`)).plans,
     subscriberCounts: async () => (await this.#get("/v1/subscriber-counts")).subscribers,
     subscribers: (code) => this.#subscribers(code),
-    migrate: async (code, { version, fromVersion, when, preview, ...options } = {}) => this.#write(`${planPath(code)}/migrate`, { document: { version, fromVersion, when, preview } }, options),
+    migrate: async (code, options = {}) => this.#writeOptions(`${planPath(code)}/migrate`, {}, OPTION_FIELDS.MigrateOptions, options),
   };
 
   async* #subscribers(plan) {

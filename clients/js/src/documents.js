@@ -1,9 +1,7 @@
 // Arguments and answers as the HTTP API has them: its names have underscores, and no number is rounded on the way.
 
 import { invalid } from "./errors.js";
-
-const OF_USERS = new Set(["properties", "group", "rates", "amounts", "used", "dimensions", "where", "unanswered"]); // fields whose keys are texts of users
-const BY_CODE = new Set(["features", "overrides", "entitlements", "subscribers"]); // fields whose keys are codes, and whose values are documents
+import { MAPS_OF_DOCUMENTS, MAPS_OF_VALUES } from "./fields.js";
 
 /** Returns whether a value has entries by name. */
 export const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
@@ -16,8 +14,8 @@ function renamed(value, rename, leaf) {
   if (value === null || typeof value !== "object" || value instanceof Date) return leaf(value);
   const nested = (inner) => renamed(inner, rename, leaf);
   const field = (name, inner) => {
-    if (isObject(inner) && OF_USERS.has(name)) return withSameKeys(inner, leaf);
-    return isObject(inner) && BY_CODE.has(name) ? withSameKeys(inner, nested) : nested(inner);
+    if (isObject(inner) && MAPS_OF_VALUES.has(name)) return withSameKeys(inner, leaf);
+    return isObject(inner) && MAPS_OF_DOCUMENTS.has(name) ? withSameKeys(inner, nested) : nested(inner);
   };
   return Object.fromEntries(Object.entries(value).map(([name, inner]) => [rename(name), field(name, inner)]));
 }

@@ -1,3 +1,13 @@
+// The types of the API's documents are generated, in types.d.ts.
+
+import type {
+  Alert, Allowance, Bill, Cap, CapState, ChangeKind, ChangeSubscriptionOptions, Closed, Correction, CorrectionEffect, Entitlement,
+  Every, Feature, Limit, Metric, MigrateOptions, Migration, Period, Plan, SubscribeOptions, Subscription, Taken, Totals, Usage,
+  Voided, WhatIf, WhatIfOptions,
+} from "./types.js";
+
+export * from "./types.js";
+
 /** An account's name, such as "acme", or its number. */
 export type Account = string | number | bigint;
 
@@ -76,12 +86,6 @@ export interface Receipt {
   rejected: Rejection[];
 }
 
-/** A time range from `start` (inclusive) to `end` (exclusive). A null `end` means no end. */
-export interface Period {
-  start: string;
-  end: string | null;
-}
-
 export interface Range {
   /** The "current" (default) or "last" billing period, "month", "last-month", "all", or a month such as "2026-11". */
   period?: "current" | "last" | "month" | "last-month" | "all" | `${number}-${number}` | undefined;
@@ -94,25 +98,6 @@ export interface Range {
 }
 
 export type Unit = "minute" | "hour" | "day" | "month";
-
-export interface Totals {
-  /** In the metric's units. Null for max, min, latest and average if there are no events. */
-  total: Exact | null;
-  /** The number of events. */
-  count: number;
-  /** For a metric over time: the level at the end of the period, or now. */
-  amount?: Exact;
-  average?: Exact;
-}
-
-export interface Usage extends Totals {
-  metric: string;
-  account?: string;
-  period: Period;
-  /** In a total over all accounts: the number of accounts with usage. */
-  accounts?: number;
-  lastEventAt: string | null;
-}
 
 export interface BreakdownRow extends Totals {
   /** The value of each dimension. Null means that the property is missing, and `{other: true}` stands for undeclared values. */
@@ -189,79 +174,6 @@ export interface MeteredFetchOptions {
   timeoutMs?: number | undefined;
 }
 
-export interface Taken {
-  /** Whether the event is stored; for a local take, tracked. */
-  allowed: boolean;
-  /** Is set if the server hasn't answered, and `allowed` is the caller's `otherwise`. */
-  isUnanswered?: true;
-  /** The remaining amount; null if unlimited. */
-  left: Exact | null;
-  over: Exact;
-  resetsAt: string | null;
-  reason: "limit_reached" | "no_feature" | null;
-  /** The code of the cap that refused the event. */
-  cap: string | null;
-  /** What is left of that cap in its window, if it refused for lack of room. */
-  capLeft: Exact | null;
-  /** Why the event was refused, as a sentence; empty if it is stored. */
-  message: string;
-  /** After how many seconds a refused event may find room, for a `Retry-After` header. Null if waiting won't help. */
-  retryAfter: number | null;
-}
-
-/** The most that may be taken of a feature in a window. A cap gives nothing, and changes no bill. */
-export interface Cap<A = Amount> {
-  /** Names the cap in refusals. A plan's or an account's cap replaces one with the same code. */
-  code: string;
-  /** For display. Without one, a cap has the name of the cap that it replaces. */
-  name?: string | undefined;
-  /** Null is unlimited. */
-  amount: A | null;
-  /** Such as "minute", "15 minutes", "hour", "day", "week" or "month". */
-  every: string;
-  /** The first use opens a window, such as one of "5 hours", rather than the clock. */
-  fromFirstUse?: boolean | undefined;
-  /** A property, such as "member", whose values each have their own count. */
-  per?: string | null | undefined;
-  /** Other amounts for named values of `per`, exactly as they are spelt. */
-  amounts?: Record<string, A | null> | undefined;
-  /** Count only the events with this value of one property. */
-  where?: Record<string, string> | undefined;
-  /** Whether takes without the property are refused (the default), or share one count. */
-  ifMissing?: "refuse" | "share" | undefined;
-  /** "overage" caps only the month's overage. Default: "usage". */
-  counts?: "usage" | "overage" | undefined;
-  alertAtPercent?: number[] | undefined;
-}
-
-/** What is used of a cap in its running window. */
-export interface CapUsage {
-  /** The value of the cap's `per` property; null for the whole account, or for events without the property. */
-  value: string | null;
-  /** Null if unlimited. */
-  amount: Exact | null;
-  used: Exact;
-  /** The amount held by reservations. */
-  held: Exact;
-  /** Null if unlimited. */
-  left: Exact | null;
-  /** Null if no window is open. */
-  resetsAt: string | null;
-}
-
-/** A cap that holds for an account, with its usage. */
-export interface CapState extends CapUsage {
-  feature: string;
-  cap: Cap<Exact>;
-  /** Where the cap was set. */
-  source: "feature" | "plan" | "account" | "customer";
-  expiresAt: string | null;
-  /** For a cap with `per`: the values with the most usage first. */
-  values: CapUsage[];
-  /** How many values have usage in their running windows. */
-  valueCount: number;
-}
-
 export interface CapOptions extends WriteOptions {
   /** The customer's own cap, which holds besides all other caps and can't be higher than them. With a customer token, this is always so. */
   byCustomer?: boolean | undefined;
@@ -277,193 +189,11 @@ export interface Caps {
   remove(account: Account, feature: string, code: string, options?: CapOptions & { temporary?: boolean | undefined }): Promise<CapState[]>;
 }
 
-export type Limit = "hard" | "soft";
-export type Every = "day" | "month" | "year";
-
-export interface Entitlement {
-  account: string;
-  feature: string;
-  allowed: boolean;
-  /** The remaining amount; null if unlimited. */
-  left: Exact | null;
-  used: Exact;
-  /** The amount held by reservations. */
-  held: Exact;
-  overage: Exact;
-  resetsAt: string | null;
-  asOf: string;
-  limit: Limit;
-  maxOverage: Exact | null;
-  /** The amount that earlier months have carried into this month, used or not. */
-  rolledOver: Exact;
-  /** What the amounts are shown in, such as "USD". */
-  unit: string | null;
-  /** `used` plus `overage`: what a bill calls used. */
-  totalUsed: Exact;
-  /** What the active grants give in their current windows; null if unlimited. */
-  amount: Exact | null;
-  /** The feature's name for display. */
-  name: string;
-  /** True if no metric draws on the feature, as on single sign-on or seats. */
-  isSwitch: boolean;
-  /** Null while there is too little recent usage to go by. */
-  estimate: Estimate | null;
-}
-
-/** What happens if an account goes on at its recent pace. */
-export interface Estimate {
-  /** The average usage on the last complete days. */
-  perDay: Exact;
-  /** When nothing will be left; null if the grants last, are unlimited, or have run out already. */
-  runsOutAt: string | null;
-  /** Nothing is left, or takes are refused with less than a day's usage left. */
-  hasRunOut: boolean;
-  /** The usage, with overage, at which the account's billing month will end. */
-  monthTotal: Exact;
-  monthEndsAt: string;
-  /** How many days the pace rests on. */
-  days: number;
-}
-
-/** How much of a feature a plan includes. */
-export interface Allowance<A = Amount> {
-  /** Null is unlimited, or access to an on/off feature. */
-  amount: A | null;
-  /** Default: "month". Null makes it a one-time allowance. */
-  every?: Every | null | undefined;
-  /** Default: "hard". */
-  limit?: Limit | undefined;
-  /** The maximum overage of a soft limit per window. Default: no maximum. */
-  maxOverage?: A | null | undefined;
-  /** Whether the subscription's quantity multiplies the amount and the rollover's maximum. */
-  perSeat?: boolean | undefined;
-  /** Carries what a month leaves into the following `months` (default: for ever), up to `max` in all (default: no maximum). */
-  rollover?: { max?: A | null | undefined; months?: number | null | undefined } | null | undefined;
-  caps?: Cap<A>[] | undefined;
-}
-
-/** What one payment covers. */
-export type Term = "month" | "year";
-
-export type PlanKind = "base" | "add_on" | "pack";
-
-/** A named set of allowances to which accounts subscribe. */
-export interface Plan {
-  code: string;
-  /** By the feature's code, exactly as it is spelt. */
-  features?: Record<string, Allowance> | undefined;
-  name?: string | undefined;
-  description?: string | undefined;
-  /** A "base" plan (the default) replaces default allowances, and an "add_on" adds to them. A Stripe checkout grants a "pack" once. */
-  kind?: PlanKind | undefined;
-  /** Plans of one kind and group replace each other. An add-on without a group replaces nothing. */
-  group?: string | undefined;
-  /** Whether the plan holds for accounts without a subscription. */
-  default?: boolean | undefined;
-  /** Cancellations and downgrades wait for the term's end. Default: "month". */
-  term?: Term | undefined;
-  /** The ids or lookup keys of the plan's Stripe prices. */
-  stripePrices?: string[] | undefined;
-  /** After how many days a pack's credits expire. */
-  validDays?: number | null | undefined;
-  /** Set by the server. An update that names a version is refused unless that is still the current version. */
-  version?: number | undefined;
-}
-
 /** One version of a plan, as the server returns it. */
 export type PlanVersion = { [K in Exclude<keyof Plan, "features">]-?: Exclude<Plan[K], undefined> } & { features: Record<string, Allowance<Exact>> };
 
 /** When a change takes effect. An instant may be in the past or the future. */
 export type When = "now" | "term_end" | "month_end" | Date | (string & {});
-
-export interface SubscribeOptions extends WriteOptions {
-  /** The number of seats, or of add-ons. Default: the account's quantity, or 1. */
-  quantity?: number | undefined;
-  /** By feature, allowances that replace the plan's for this account. Default: they stay if the plan stays. */
-  overrides?: Record<string, Allowance> | undefined;
-  /** Default: now, but a downgrade waits for the end of the paid term. */
-  when?: When | undefined;
-  /** The allowance for the month of the change: the "whole" amount (the default), a "prorated" amount, or a "new" term. */
-  firstMonth?: "whole" | "prorated" | "new" | undefined;
-  trialDays?: number | undefined;
-  trialEndsAt?: Instant | undefined;
-  /** "end" (the default) returns the account to its former plan, and "continue" keeps it on this plan. */
-  afterTrial?: "end" | "continue" | undefined;
-  endsAt?: Instant | undefined;
-  /** Default: a subscriber's own version, and otherwise the current version. */
-  version?: number | undefined;
-  /** The billing day that a first subscription or a new month sets. Default: the day on which it starts. */
-  billingDay?: number | undefined;
-  /** The time zone of the billing months of an account that has no billing day. Default: UTC. With an anchor, "UTC" makes the terms count in UTC. */
-  timeZone?: string | undefined;
-  /** A label for the system that manages the subscription. */
-  source?: string | undefined;
-  /** An instant at which a term begins. Default: unchanged, or the terms follow the account's billing months. */
-  anchor?: Instant | undefined;
-  /** Default: it stays if the plan stays, and is otherwise the plan's. */
-  term?: Term | undefined;
-}
-
-export interface ChangeSubscriptionOptions extends WriteOptions {
-  /** The number of seats, or of add-ons. Default: unchanged. */
-  quantity?: number | undefined;
-  /** By feature, allowances that replace the plan's for this account; `{}` removes them. Default: unchanged. */
-  overrides?: Record<string, Allowance> | undefined;
-  /** Default: now, but a downgrade waits for the end of the paid term. */
-  when?: When | undefined;
-  firstMonth?: "whole" | "prorated" | undefined;
-}
-
-/** What can be scheduled, and withdrawn. An "end" is the `endsAt` of a contract. */
-export type ChangeKind = "plan" | "quantity" | "overrides" | "cancellation" | "end" | "pause";
-
-/** An account's subscription to a plan. */
-export interface Subscription {
-  account: string;
-  plan: string;
-  version: number;
-  kind: PlanKind;
-  /** "default" is the default plan, which needs no subscription. */
-  state: "active" | "trial" | "scheduled" | "ended" | "default" | "paused";
-  quantity: number;
-  overrides: Record<string, Allowance<Exact>>;
-  startedAt: string;
-  trialEndsAt: string | null;
-  /** When the account leaves the plan; null if that isn't scheduled. */
-  endsAt: string | null;
-  /** The next scheduled change. Its `plan` is null if the subscription ends, or is paused. */
-  next: { at: string; plan: string | null; version: number | null; quantity: number | null } | null;
-  source: string;
-  /** From when the terms count; null if they follow the billing months. */
-  anchor: string | null;
-  term: Term;
-  /** The end of the running term or trial; null if none is running. */
-  termEndsAt: string | null;
-}
-
-export interface MigrateOptions extends WriteOptions {
-  /** The version that the subscribers get. Default: the current version. */
-  version?: number | undefined;
-  /** Migrate only the subscribers of this version. Default: those of every earlier version. */
-  fromVersion?: number | undefined;
-  /** Default: now, but a downgrade waits for the end of each account's term. */
-  when?: "now" | "month_end" | undefined;
-  /** Only return what would change. */
-  preview?: boolean | undefined;
-}
-
-/** What a migration changes, or would change. */
-export interface Migration {
-  plan: string;
-  version: number;
-  accounts: number;
-  /** By former version, the number of accounts that change immediately. */
-  atOnce: Record<string, number>;
-  /** By former version, the number of accounts that change later. */
-  scheduled: Record<string, number>;
-  /** Null means that the version lacks the feature. */
-  changes: { fromVersion: number; feature: string; before: Allowance<Exact> | null; after: Allowance<Exact> | null }[];
-}
 
 export interface HoldOptions {
   /** The reservation's id, with which any process can settle it. */
@@ -484,28 +214,6 @@ export interface Held {
 export interface Reservation extends Held {
   /** Reports usage by metric. Several reports add up. */
   use(used: Record<string, Amount>): void;
-}
-
-/** A record that an account crossed a metric's threshold or a feature's alert threshold. */
-export interface Alert {
-  id: string;
-  account: string;
-  metric: string;
-  threshold: string;
-  thresholdValue: Exact;
-  value: Exact;
-  period: Period;
-  triggeredAt: string;
-  feature?: string;
-  used?: Exact;
-  included?: Exact | null;
-  left?: Exact | null;
-  /** The code of the cap that raised the alert. `used`, `included` and `left` are then the cap's. */
-  cap?: string;
-  /** The value of that cap's `per` property. */
-  capValue?: string | null;
-  /** With the threshold "pace": when the grants will be used up, as an estimate. */
-  runsOutAt?: string;
 }
 
 export interface AlertChoice {
@@ -529,26 +237,6 @@ export interface WriteOptions extends CallOptions {
   idempotencyKey?: string | undefined;
 }
 
-/** An event as it was stored. */
-export interface StoredEvent {
-  account: string;
-  metric: string;
-  value: Exact;
-  time: string;
-  storedAt: string;
-  id: string | null;
-  properties: Record<string, string>;
-  operation: string;
-  /** Partition and offset, such as "3:17". */
-  place: string;
-  load?: string;
-  voided?: boolean;
-  /** The name of the correction that voided the event. */
-  correction?: string;
-  /** The source metric, if the event is a derived metric's copy. */
-  copyOf?: string;
-}
-
 /** Selects one event, by its `id` or its `place`. */
 export interface VoidOptions extends WriteOptions {
   id?: string | undefined;
@@ -562,15 +250,6 @@ export interface AmendOptions extends VoidOptions {
   time?: Instant | undefined;
   /** New property values. Null removes a property. */
   properties?: Record<string, string | number | boolean | null> | undefined;
-}
-
-export interface Voided {
-  event: StoredEvent;
-  reason: string;
-  /** False if an earlier call already voided the event. */
-  isNew: boolean;
-  /** Derived metrics that still count their copy of the event. */
-  keptBy?: string[];
 }
 
 /** Selects events by `period` (no default), or by `from` and `to`. They are voided, unless `value`, `factor` or `properties` is given to amend them. */
@@ -589,167 +268,10 @@ export interface EventChoice extends Omit<Range, "filters"> {
   properties?: Record<string, string | number | boolean | null> | undefined;
 }
 
-/** An account's total for one billing period, before and after a correction. */
-export interface TotalChange {
-  account: string;
-  metric: string;
-  period: Period;
-  before: Exact | null;
-  after: Exact | null;
-  difference: Exact;
-  /** The change in the number of events. */
-  events: number;
-  /** True if the total is closed or sealed, so that the change becomes an adjustment. */
-  isSealed: boolean;
-}
-
-/** The total for one combination of dimension values. */
-export interface GroupTotal {
-  group: Record<string, string | null | { other: true }>;
-  total: Exact | null;
-}
-
-/** An account's usage of a feature in one billing month: `included` and `over` add up to `used`. */
-export interface FeatureShare {
-  account: string;
-  period: Period;
-  used: Exact;
-  included: Exact;
-  over: Exact;
-}
-
-/** A part of a bill's period in which an account was on a plan. In an adjustment, `quantity` and `features` are differences. */
-export interface PlanLine {
-  plan: string;
-  version: number;
-  period: Period;
-  quantity: number;
-  term: "month" | "year";
-  isTrial: boolean;
-  /** True if the account had no subscription. */
-  isDefault: boolean;
-  /** The account that had the plan: the bill's account, or a joined account. */
-  account: string;
-  /** The usage that the plan's own allowance covered in `period`, and the overage. */
-  features: { feature: string; used: Exact; included: Exact; over: Exact; overHardLimit: Exact }[];
-}
-
-/** An account's quantities for one billing period, without prices. In each line, `accounts` lists the share of each joined account. */
-export interface Bill {
-  account: string;
-  /** The month in which the period ends, such as "2026-11". */
-  month: string;
-  period: Period;
-  state: "running" | "ended" | "closed";
-  closedAt: string | null;
-  /** True while an operation or a recount is in progress: read the bill again. */
-  isChanging: boolean;
-  plans: PlanLine[];
-  usage: { metric: string; period: Period; total: Exact | null; count: number; groups: GroupTotal[] | null;
-    accounts: { account: string; total: Exact | null; count: number }[] }[];
-  features: (FeatureShare & { feature: string; overHardLimit: Exact; accounts: FeatureShare[]; unit: string | null })[];
-  /** Changes to earlier, closed bills. For a feature, the difference refers to its overage. The metric "tallymark.plans" changes seats. */
-  adjustments: (TotalChange & { id: string; feature: string | null; unit: string | null; included: Exact; overHardLimit: Exact; groups: GroupTotal[] | null;
-    plans: PlanLine[]; correction: string; isRevert: boolean })[];
-}
-
-/** The result of `closeBills`, as numbers of bills. */
-export interface Closed {
-  closed: number;
-  closedBefore: number;
-  /** Bills that stay open because their period has not ended. */
-  running: number;
-  /** By account, why its bill can't be computed and stays open. */
-  unanswered: Record<string, string>;
-}
-
-/** What a correction would change, or did change. */
-export interface CorrectionEffect {
-  events: number;
-  /** How many of those events another correction already removed from the totals. */
-  outAlready: number;
-  /** At most 1,000 per partition; `changeCount` counts all changes. */
-  changes: TotalChange[];
-  changeCount: number;
-  examples: StoredEvent[];
-  /** With `repeats`: for each example, the earlier event that it duplicates. */
-  firsts: StoredEvent[];
-  /** The range of event times that the correction covers. */
-  period: Period;
-  /** By partition, the offset below which events are covered. */
-  until: Record<string, number>;
-  /** False if an earlier call already did all the work. */
-  isNew: boolean;
-}
-
 /** The argument of `corrections.apply`. It can be stored as JSON. */
 export interface CorrectionPreview extends CorrectionEffect {
   metric: string;
   choice: EventChoice & { account: string | null };
-}
-
-export interface Correction {
-  name: string;
-  kind: "void" | "amend";
-  /** "incomplete" means that the correction was interrupted; repeating the `apply` call finishes it. */
-  state: "in_force" | "reverted" | "incomplete";
-  ofAllAccounts: boolean;
-  events: number;
-  period: Period;
-  reason: string;
-  author: string;
-  createdAt: string | null;
-  revertedAt: string | null;
-}
-
-export interface Metric {
-  code: string;
-  /** For display. */
-  name?: string | undefined;
-  /** Default: "count". */
-  aggregation?: "count" | "sum" | "max" | "min" | "latest" | "average" | "count_unique" | "time_sum" | "time_average" | undefined;
-  decimals?: number | null | undefined;
-  dimensions?: { key: string; values?: string[] | undefined }[] | undefined;
-  thresholds?: { code: string; value: Amount; recurring?: boolean | undefined; retired?: boolean | undefined }[] | undefined;
-  /** Default: "30-days". */
-  period?: "30-days" | "calendar" | "day" | "year" | "lifetime" | undefined;
-  billingCycleDay?: number | undefined;
-  timeZone?: string | undefined;
-  uniqueType?: "uint64" | "int64" | "string" | undefined;
-  /** The grace period: how long after its end a billing period is sealed. */
-  graceSeconds?: number | null | undefined;
-  retainRawDays?: number | null | undefined;
-  description?: string | undefined;
-  source?: {
-    type?: string | undefined;
-    value?: string | null | undefined;
-    dimensions?: Record<string, string> | undefined;
-    metric?: string | undefined;
-    account?: string | undefined;
-    where?: Record<string, string[]> | undefined;
-  } | null | undefined;
-  timeUnit?: "second" | "minute" | "hour" | "day" | "calendar_day" | "calendar_month" | undefined;
-  endsWithPeriod?: boolean | undefined;
-}
-
-export interface Feature {
-  code: string;
-  /** For display. */
-  name?: string | undefined;
-  /** The metrics whose events draw on the feature. */
-  draws?: { metric: string; rate?: number | undefined; by?: string | undefined; rates?: Record<string, number> | undefined; otherwise?: number | undefined }[] | undefined;
-  /** The default allowance, for accounts that have the feature neither by a plan nor by a recurring grant. A null amount is unlimited. */
-  default?: { amount: Amount | null; every?: Every | null | undefined; limit?: Limit | undefined; maxOverage?: Amount | null | undefined } | null | undefined;
-  timeZone?: string | undefined;
-  description?: string | undefined;
-  alertAtPercent?: number[] | undefined;
-  alertBelow?: Amount[] | undefined;
-  /** Raise one alert per window when an account is on course to run out. */
-  alertOnPace?: boolean | undefined;
-  /** Caps for every account. */
-  caps?: Cap[] | undefined;
-  /** What the amounts are shown in. `decimals` are those of the rates: with `{ name: "USD", decimals: 9 }`, a rate of 2500 is $0.0000025. */
-  unit?: { name: string; decimals?: number | undefined } | undefined;
 }
 
 export interface Definitions<T, Stored = T> {
@@ -762,66 +284,6 @@ export interface Definitions<T, Stored = T> {
 }
 
 /** An `update` stores a new version, and subscribers keep their version until you `migrate` them. A plan with subscribers can't be deleted. */
-export interface WhatIfOptions extends CallOptions {
-  /** The plan whose accounts are replayed. Default: the code of the tried plan. */
-  insteadOf?: string | undefined;
-  /** Only the subscribers of these versions. */
-  versions?: number[] | undefined;
-  /** Whole billing months before the current one, up to 12. Default: 3. */
-  months?: number | undefined;
-  /** Accounts listed for each feature. Default: 100. */
-  limit?: number | undefined;
-}
-
-/** An account's last months under one plan. `beyondLimit` is the part of `over` that a take refuses. */
-export interface WhatIfOutcome {
-  /** The current month comes last. */
-  months: { period: Period; used: Exact; included: Exact; over: Exact; beyondLimit: Exact }[];
-  over: Exact;
-  beyondLimit: Exact;
-  /** The usage that grants cover, such as prepaid credits. */
-  fromGrants: Exact;
-  /** What is left now; null if unlimited. */
-  left: Exact | null;
-  /** The first day with overage, such as "2026-11-20". */
-  overFrom: string | null;
-  /** The first day with usage beyond the limit. */
-  refusedFrom: string | null;
-  /** False if the two days are estimates. */
-  areDaysExact: boolean;
-}
-
-/** What has happened to an account's usage of a feature, and what would have happened. */
-export interface WhatIfAccount {
-  account: string;
-  effect: "worse" | "same" | "better";
-  actual: WhatIfOutcome;
-  whatIf: WhatIfOutcome;
-  /** The usage that new or changed caps would have refused. */
-  caps: { cap: string; amount: Exact; windows: number; refusedFrom: string }[];
-}
-
-/** All accounts' last months of a feature under one plan. */
-export interface WhatIfTotals {
-  accountsOver: number;
-  /** Accounts with usage beyond a limit, or beyond a new cap. */
-  accountsRefused: number;
-  over: Exact;
-  beyondLimit: Exact;
-  accountsOverByMonth: number[];
-}
-
-/** The last months of a plan's accounts, as they were and as they would have been under another plan. */
-export interface WhatIf {
-  plan: string;
-  insteadOf: string;
-  months: number;
-  /** The features whose allowances change. In `rows`, the accounts that are hurt most come first. */
-  features: { feature: string; accounts: number; worse: number; better: number; actual: WhatIfTotals; whatIf: WhatIfTotals; rows: WhatIfAccount[] }[];
-  /** What the replay can't know. */
-  unknown: { kind: "refused" | "cap" | "months" | "events" | "window"; feature: string; cap: string | null; accounts: number; message: string }[];
-}
-
 export interface Plans extends Definitions<Plan, PlanVersion> {
   /** Checks a new or changed plan, and returns it with the version that it would get. Stores nothing. */
   preview(plan: Plan): Promise<PlanVersion>;

@@ -18,7 +18,7 @@ class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
     account: str
     metric: MetricCode
     period: Interval
-    before: Units | None
+    before: Units | None  # Null if there is no total, such as the maximum of no events.
     after: Units | None
     difference: Units
     events: int  # The change in the number of events.

@@ -23,9 +23,11 @@ class CapDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     name: str | UnsetType = UNSET
     amount: Annotated[Any, AMOUNT]
     every: str  # Such as `minute`, `15 minutes`, `hour`, `day`, `week` or `month`.
-    from_first_use: bool = False  # The first use opens a window, rather than the clock.
-    per: str | None = None  # A dimension whose values each have their own count.
-    amounts: dict[str, Annotated[Any, AMOUNT]] = {}  # Other amounts for named values of that dimension.
+    # The first use opens a window, such as one of 5 hours, rather than the clock.
+    from_first_use: bool = False
+    per: str | None = None  # A dimension, such as `member`, whose values each have their own count.
+    # Other amounts for named values of `per`, exactly as they are spelt.
+    amounts: dict[str, Annotated[Any, AMOUNT]] = {}
     where: dict[str, str] = {}  # Count only the events with this value of one dimension.
     # Whether takes without the dimension are refused, or share one count.
     if_missing: Literal["refuse", "share"] = "refuse"
@@ -36,11 +38,12 @@ class CapDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
 class CapUsageDocument(msgspec.Struct, frozen=True, kw_only=True):
     """What is used of a cap in its running window."""
 
-    value: str | None  # Null: the whole account, or the events without the dimension.
-    amount: Units | None
+    # The value of the cap's dimension. Null: the whole account, or the events without the dimension.
+    value: str | None
+    amount: Units | None  # Null: unlimited.
     used: Units
-    held: Units
-    left: Units | None
+    held: Units  # The amount held by reservations.
+    left: Units | None  # Null: unlimited.
     resets_at: Timestamp | None  # Null: no window is open.
 
 
@@ -49,10 +52,10 @@ class CapStateDocument(CapUsageDocument, frozen=True, kw_only=True):
 
     feature: str
     cap: CapDocument
-    source: CapSource
-    expires_at: Timestamp | None
+    source: CapSource  # Where the cap was set.
+    expires_at: Timestamp | None  # When an account's own cap ends; null: never.
     values: list[CapUsageDocument]  # For a cap with `per`: the values with the most usage first.
-    value_count: int
+    value_count: int  # How many values have usage in their running windows.
 
 
 def cap_of(document: CapDocument, decimals: int | None) -> Cap:

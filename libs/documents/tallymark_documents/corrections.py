@@ -39,7 +39,7 @@ class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
     period: Interval  # The time range of the selected events.
     events: int
     out_already: int  # How many of the selected events another correction already removed.
-    changes: list[ChangeOut]  # At most 1,000 per partition.
+    changes: list[ChangeOut]  # At most 1,000 per partition; `change_count` counts all changes.
     change_count: int
     examples: list[EventOut]
     firsts: list[EventOut]  # With `repeats`: for each example, the earlier event that it duplicates.
@@ -54,15 +54,17 @@ class CorrectionOut(msgspec.Struct, frozen=True, kw_only=True):
     """A correction."""
 
     name: str
-    kind: Literal["void", "amend"]
+    kind: Literal["void", "amend"]  # What the correction does to its events.
+    # Whether the correction counts. An `incomplete` correction was interrupted, and the same request finishes
+    # it.
     state: Literal["in_force", "reverted", "incomplete"]
     of_all_accounts: bool
     events: int
-    period: Interval
+    period: Interval  # The range of event times that the correction covers.
     reason: str
     author: str
     created_at: Timestamp | None
-    reverted_at: Timestamp | None
+    reverted_at: Timestamp | None  # Null unless the correction is reverted.
 
 
 def selected_range(terms: CorrectionTerms) -> Interval:

@@ -40,23 +40,23 @@ class EstimateDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What an account may use of a feature now. `left` is null if usage is unlimited."""
+    """What an account may use of a feature now."""
 
     account: str
     feature: str
     allowed: bool
-    left: Units | None
-    used: Units
+    left: Units | None  # Null: unlimited.
+    used: Units  # The usage that grants have covered.
     held: Units  # The amount held by reservations, which `left` excludes.
     overage: Units  # Usage that no grant covered.
     resets_at: Timestamp | None  # When an allowance next resets or starts; null: never.
     as_of: Timestamp
     limit: Limit
-    max_overage: Units | None
-    rolled_over: Units  # The amount that earlier months have carried into this month.
+    max_overage: Units | None  # Null: no maximum.
+    rolled_over: Units  # The amount that earlier months have carried into this month, used or not.
     unit: UnitName
     name: str  # The feature's name for display; empty if it has none.
-    is_switch: bool  # Whether no metric draws on the feature.
+    is_switch: bool  # Whether no metric draws on the feature, as on single sign-on or seats.
     amount: Units | None  # What the active grants give in their windows; null: unlimited.
     total_used: Units  # `used` plus `overage`: what a bill calls used.
     estimate: EstimateDocument | None  # Null while there is too little recent usage to go by.
@@ -151,7 +151,7 @@ class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
     over: Units  # The account's overage in the current window, after this request.
     cap: _CAP
     cap_left: _CAP_LEFT
-    message: str  # Why the request was refused, as a sentence.
+    message: str  # Why the request was refused, as a sentence; empty if the event is stored.
     retry_after: _RETRY_AFTER
 
 

@@ -42,7 +42,8 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
 
     code: str
     name: str | UnsetType = UNSET  # For display.
-    draws: list[DrawDocument] = []
+    draws: list[DrawDocument] = []  # The metrics whose events draw on the feature.
+    # The allowance of accounts that have the feature neither by a plan nor by a recurring grant.
     default: AllowanceDocument | None = None
     time_zone: str = "UTC"
     description: str = ""

@@ -29,8 +29,8 @@ MAX_OVERAGE = Meta(description="The maximum overage of a soft limit per window, 
 class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How much of a feature an account may use: per day, month or year, or (null) one-time."""
 
-    amount: Annotated[Any, AMOUNT]
-    every: Every | None = "month"
+    amount: Annotated[Any, AMOUNT]  # In units. Null: unlimited, or access to an on/off feature.
+    every: Every | None = "month"  # How often the allowance resets; null: it is one-time.
     limit: Annotated[Limit, LIMIT] | UnsetType = UNSET
     max_overage: Annotated[Any, AMOUNT, MAX_OVERAGE] | UnsetType = UNSET
 
@@ -38,14 +38,15 @@ class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 class RolloverDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Carries what a month leaves into the following months."""
 
-    max: Annotated[Any, AMOUNT] = None  # The cap on all that is carried, in units. Null: no cap.
+    max: Annotated[Any, AMOUNT] = None  # The most that is carried in all, in units. Null: no maximum.
     months: int | None = None  # For how many months a carried amount lasts. Null: for ever.
 
 
 class PlanAllowanceDocument(AllowanceDocument, frozen=True):
     """How much of a feature a plan includes."""
 
-    per_seat: bool | UnsetType = UNSET  # Whether the subscription's quantity multiplies the amount.
+    # Whether the subscription's quantity multiplies the amount and the rollover's maximum.
+    per_seat: bool | UnsetType = UNSET
     rollover: RolloverDocument | UnsetType | None = UNSET
     caps: list[CapDocument] | UnsetType = UNSET
 
@@ -59,13 +60,17 @@ class PlanDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     # A base plan replaces default allowances, an add-on adds to them, and a Stripe checkout grants a pack
     # once.
     kind: PlanKind = "base"
-    group: str = ""  # Plans of one kind and group replace each other.
+    # Plans of one kind and group replace each other. An add-on without a group replaces nothing.
+    group: str = ""
     default: bool = False  # Whether the plan holds for accounts without a subscription.
+    # The allowances by the feature's code, exactly as it is spelt.
     features: dict[str, PlanAllowanceDocument] = {}
     term: Term = "month"  # What one payment covers. Cancellations and downgrades wait for its end.
     stripe_prices: list[str] = []  # The ids or lookup keys of the plan's Stripe prices.
-    valid_days: int | None = None  # After how many days a pack's credits expire.
-    version: int = 0  # Set by the server. In a change, the version that it is based on; 0: any.
+    valid_days: int | None = None  # After how many days a pack's credits expire; null: never.
+    # Set by the server. A change that names a version other than 0 is refused unless that version is still
+    # current.
+    version: int = 0
 
 
 class ScheduledChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,13 +89,14 @@ class SubscriptionDocument(msgspec.Struct, frozen=True, kw_only=True):
     plan: str
     version: int
     kind: PlanKind
+    # Whether the subscription is in effect. `default` is the default plan, which needs no subscription.
     state: SubscriptionState
     quantity: int
     overrides: dict[str, PlanAllowanceDocument]
     started_at: Timestamp
-    trial_ends_at: Timestamp | None
+    trial_ends_at: Timestamp | None  # Null: the subscription is no trial.
     ends_at: Timestamp | None  # When the account leaves the plan; null: that isn't scheduled.
-    next: ScheduledChangeDocument | None
+    next: ScheduledChangeDocument | None  # Null: nothing is scheduled.
     source: str  # Who manages the subscription, such as `stripe`.
     anchor: Timestamp | None  # From when the terms count; null: they follow the billing months.
     term: Term

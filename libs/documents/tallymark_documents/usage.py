@@ -99,7 +99,7 @@ class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     billing_cycle_day: int = 1
     time_zone: str = "UTC"
     unique_type: UniqueName = "uint64"
-    grace_seconds: int | None = None
+    grace_seconds: int | None = None  # The grace period: how long after its end a billing period is sealed.
     retain_raw_days: int | None = None
     description: str = ""
     source: Source | None = None
@@ -220,8 +220,9 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
     included: Units | msgspec.UnsetType | None = msgspec.UNSET
     left: Units | msgspec.UnsetType | None = msgspec.UNSET
     cap: str | msgspec.UnsetType = msgspec.UNSET  # Only in a cap's alert, whose amounts are the cap's.
+    # The member, or other value, for which that cap counts.
     cap_value: str | msgspec.UnsetType | None = msgspec.UNSET
-    # Only with the threshold `pace`: when the grants will be used up.
+    # Only with the threshold `pace`: when the grants will be used up, as an estimate.
     runs_out_at: Timestamp | msgspec.UnsetType = msgspec.UNSET
 
 

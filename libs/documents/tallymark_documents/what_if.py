@@ -38,7 +38,7 @@ class WhatIfOutcomeDocument(msgspec.Struct, frozen=True, kw_only=True):
     beyond_limit: BeyondLimit
     from_grants: Units  # The usage that grants cover, such as prepaid credits.
     left: Units | None  # What is left now; null: unlimited.
-    over_from: dt.date | None  # The first day with overage.
+    over_from: dt.date | None  # The first day with overage, such as 2026-11-20.
     refused_from: dt.date | None  # The first day with usage beyond the limit.
     are_days_exact: bool  # False: the two days are estimates.
 
@@ -100,7 +100,7 @@ class WhatIfDocument(msgspec.Struct, frozen=True, kw_only=True):
     plan: str
     instead_of: str
     months: int
-    features: list[WhatIfFeatureDocument]
+    features: list[WhatIfFeatureDocument]  # The features whose allowances change.
     unknown: list[WhatIfUnknownDocument]
 
 

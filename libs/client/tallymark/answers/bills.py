@@ -68,7 +68,7 @@ class Bill(msgspec.Struct, frozen=True, kw_only=True):
     account: str  # the account's name, or its number as text
     month: str  # the month in which the period ends, such as "2026-11"
     period: Period
-    state: Literal["running", "ended", "closed"]  # a closed bill never changes
+    state: Literal["running", "ended", "closed"]  # whether the bill may change; a closed bill never does
     closed_at: dt.datetime | None  # None unless the bill is closed
     is_changing: bool  # True while an operation or a recount is in progress: read the bill again
     plans: list[PlanLine]  # the account's plans; empty if only some metrics or features are read

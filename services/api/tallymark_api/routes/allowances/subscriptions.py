@@ -40,12 +40,14 @@ class SubscribeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     when: Annotated[
         str | None, Meta(description=f"{_WHEN} Default: only a downgrade waits for the term's end.")
     ] = None
-    # The whole new allowance, a prorated one, or a new term with a full allowance.
+    # The allowance for the month of the change: the `whole` new amount, a `prorated` difference for the time
+    # left, or a `new` term with a full allowance.
     first_month: FirstMonth = "whole"
     trial_days: int | None = None
-    trial_ends_at: Timestamp | None = None
-    after_trial: AfterTrial = "end"  # Whether the account returns to its former plan, or stays.
-    ends_at: Timestamp | None = None
+    trial_ends_at: Timestamp | None = None  # In place of `trial_days`.
+    # What follows a trial: the account returns to its former plan (`end`), or stays (`continue`).
+    after_trial: AfterTrial = "end"
+    ends_at: Timestamp | None = None  # Default: never.
     version: int | None = None  # Default: a subscriber's version, or the current one.
     # For a first subscription, or a new month. Default: the day on which it starts.
     billing_day: int | None = None
@@ -81,7 +83,8 @@ class _ChosenSubscriptions(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
 class WithdrawRequest(_ChosenSubscriptions, frozen=True, kw_only=True):
     """The subscriptions whose scheduled changes are withdrawn."""
 
-    kind: ChangeKind | None = None  # `end` is the `ends_at` of a contract. Default: all kinds but `end`.
+    # The kind of scheduled change; `end` is the `ends_at` of a contract. Default: all kinds but `end`.
+    kind: ChangeKind | None = None
 
 
 class PauseRequest(_ChosenSubscriptions, frozen=True, kw_only=True):

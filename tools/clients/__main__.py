@@ -1,0 +1,6 @@
+"""Writes the generated files into `clients`."""
+
+from tools.clients.files import generated
+
+for path, text in generated().items():
+    path.write_text(text, encoding="utf-8")
