@@ -19,11 +19,11 @@ from tallymark_alerts.counters import AlertsCounters
 from tallymark_alerts.erasures import Erasures
 from tallymark_alerts.filters import NAMES_MAX
 from tallymark_alerts.lost_leaders import LostLeaders
-from tallymark_alerts.senders import SENDER_CALLS, Senders, SendersConfig
+from tallymark_alerts.senders import Senders, SendersConfig
 from tallymark_alerts.stores import AskedStores
 from tallymark_alerts.subscription_checks import check_fetch
 from tallymark_alerts.tail import Tail
-from tallymark_alerts.webhooks import WEBHOOK_CALLS, Webhooks, WebhooksConfig
+from tallymark_alerts.webhooks import Webhooks, WebhooksConfig
 from tallymark_alerts.window import Window
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
@@ -37,6 +37,7 @@ from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_runtime.server.audited_changes import AuditedCoordinator
 from tallymark_runtime.server.endpoint import ServerLimits
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, call_deadline
+from tallymark_runtime.server.handlers import Handlers, handles
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
@@ -135,6 +136,7 @@ class AlertsService(HandlerBase):
         self._subscribers = Quota(
             "subscribers' filters", count_max=SERVER_LIMITS.calls_max, size_max=NAMES_MAX
         )
+        self._handlers = Handlers(self, self.webhooks, self.senders)
         self._server = FrameServer(self, self._welcome, limits=SERVER_LIMITS, guard=guard)
 
     async def start(self) -> None:
@@ -207,27 +209,23 @@ class AlertsService(HandlerBase):
 
     async def on_call(self, connection: ServerConnection, call: Call) -> Message:
         """Answer a subscriber, or a call about webhooks or senders."""
-        if isinstance(call, AlertsFetch):
-            try:
-                batch = await self._fetch(call, connection.caller_id)
-                if self._access is not None:
-                    self._access.check(
-                        connection.caller, call
-                    )  # the key may have been revoked during the wait
-            except TallymarkError as error:
-                count_in(self.counters.failures, int(error.code))
-                raise
-            self.counters.answers += 1
-            self.counters.delivered += len(batch.alerts)
-            return batch
         await self._erasures.check(call)
-        if isinstance(call, WEBHOOK_CALLS):
-            with self._audited.auditing(connection, call):
-                return await self.webhooks.answer(call)
-        if isinstance(call, SENDER_CALLS):
-            with self._audited.auditing(connection, call):
-                return await self.senders.answer(call)
-        return await super().on_call(connection, call)
+        with self._audited.auditing(connection, call):
+            answer = await self._handlers.answer(call, connection)
+        return answer or await super().on_call(connection, call)
+
+    @handles
+    async def _answer_subscriber(self, call: AlertsFetch, connection: ServerConnection) -> AlertsBatch:
+        try:
+            batch = await self._fetch(call, connection.caller_id)
+            if self._access is not None:  # the key may have been revoked during the wait
+                self._access.check(connection.caller, call)
+        except TallymarkError as error:
+            count_in(self.counters.failures, int(error.code))
+            raise
+        self.counters.answers += 1
+        self.counters.delivered += len(batch.alerts)
+        return batch
 
     async def _fetch(self, call: AlertsFetch, caller: CallerId) -> AlertsBatch:
         check_fetch(call, self._config.partition_count)

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_alerts.webhooks import WEBHOOK_CALLS, Webhooks, calls, coordinator_records
+from tallymark_alerts.webhooks import Webhooks, calls, coordinator_records
 from tallymark_alerts.webhooks.calls import check_secret, is_id
 from tallymark_alerts.webhooks.coordinator_records import Letter, Owner, Progress, Total
 from tallymark_protocol import limits
@@ -25,6 +25,7 @@ from tallymark_protocol.messages import (
     WebhooksResult,
 )
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.server.handlers import Handlers
 from tallymark_runtime.system.clock import RealClock
 
 from .alerts_webhook_fakes import SECRET, Alerts, make_webhooks
@@ -244,7 +245,7 @@ async def test_ids_that_are_of_no_webhook(scene: Scene, webhook_id: str) -> None
         WebhookDeadLetters(webhook_id),
         WebhookRedeliver(webhook_id),
     ):
-        assert isinstance(call, WEBHOOK_CALLS)
+        assert type(call) in Handlers(scene.one).calls
         with pytest.raises(NotFoundError):
             await scene.one.answer(call)
     assert [item.key for item in (await scene.coordinator.range(b"")).items] == [b"metrics/a"]

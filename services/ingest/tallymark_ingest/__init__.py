@@ -1,7 +1,8 @@
 """The gateway: splits chunks by partition, batches them, routes them to the leaders and returns receipts.
 
 `serve` starts a gateway. `ingestion.gateway` is its pure core, and `server` its I/O shell. `calls` builds the
-objects that answer all other calls, which lie in one subpackage for each subject.
+handlers of all other calls. They lie in one subpackage for each subject, or, where they combine several
+subjects, in `definition_calls` and `history_calls`.
 """
 
 from tallymark_ingest.config import GatewayConfig, ServerConfig

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import struct
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import google_crc32c
 
 from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.permissions import EVERYTHING
+from tallymark_runtime.server.handlers import Handlers
 
 
 class Ev(NamedTuple):
@@ -192,3 +196,8 @@ def property_set(**values: str) -> bytes:
     for key, value in sorted((k.encode(), v.encode()) for k, v in values.items()):
         out += bytes([len(key)]) + key + struct.pack("<H", len(value)) + value
     return out
+
+
+def answering(*owners, permissions=EVERYTHING):
+    """Return a function that has the handlers of some objects answer a call."""
+    return partial(Handlers(*owners).answer, origin=SimpleNamespace(permissions=permissions))

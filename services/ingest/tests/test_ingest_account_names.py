@@ -22,5 +22,5 @@ async def test_a_store_that_left_is_no_final_answer():
     found = await names.numbers(AccountNumbers(["acme"], registers=True))
     assert [item.error.retriable for item in found.unanswered] == [True]
     with pytest.raises(UnavailableError, match="has left") as caught:
-        await names.answer(AccountList())
+        await names.list(AccountList())
     assert caught.value.retriable

@@ -4,12 +4,16 @@ callers have read.
 
 from __future__ import annotations
 
+import random
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
 from tallymark_ingest.cluster.keys import KeyAdmin
-from tallymark_ingest.definitions.features import FeatureAdmin
-from tallymark_ingest.definitions.metrics import MetricsAdmin
+from tallymark_ingest.definition_calls import DefinitionCalls
+from tallymark_ingest.history.loads import LoadAdmin
+from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     FeatureCreate,
@@ -27,10 +31,19 @@ from tallymark_protocol.messages import (
     MetricUpdate,
 )
 from tallymark_protocol.model import Feature, MetricSchema
-from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.wire.codec import decode_call
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.system.clock import ManualClock
+
+from .ingest_helpers import answering
+
+
+def definition_calls(coordinator):
+    """Return a function that answers the calls, in a cluster without stores."""
+    leaders = Leaders(SimpleNamespace(nodes=SimpleNamespace(addresses=lambda _: [])), partition_count=0)
+    loads = LoadAdmin(coordinator, ManualClock(), random.Random(1))
+    core = SimpleNamespace(metrics_revision=0)
+    return answering(DefinitionCalls(coordinator, leaders, core, loads, subscribers=None, connected=None))
 
 
 class Metrics:
@@ -39,14 +52,14 @@ class Metrics:
     create, update, delete = MetricCreate, MetricUpdate, MetricDelete
 
     def __init__(self):
-        self.admin = MetricsAdmin(MemoryCoordinator(ManualClock()))
+        self.answer = definition_calls(MemoryCoordinator(ManualClock()))
 
     def described(self, text):
         return MetricSchema(code="x", description=text)
 
     async def read(self):
         """Return what a caller reads before a change: the version, and the description."""
-        (info,) = (await self.admin.answer(MetricList())).metrics
+        (info,) = (await self.answer(MetricList())).metrics
         return Found(info.uid, info.version), info.schema.description
 
 
@@ -56,14 +69,14 @@ class Features:
     create, update, delete = FeatureCreate, FeatureUpdate, FeatureDelete
 
     def __init__(self):
-        self.admin = FeatureAdmin(MemoryCoordinator(ManualClock()))
+        self.answer = definition_calls(MemoryCoordinator(ManualClock()))
 
     def described(self, text):
         return Feature("x", description=text)
 
     async def read(self):
         """Return what a caller reads before a change: the version, and the description."""
-        result = await self.admin.answer(FeatureList())
+        result = await self.answer(FeatureList())
         return result.found["x"], result.features[0].description
 
 
@@ -74,7 +87,7 @@ def calls(request):
 
 async def test_a_late_change_undoes_no_newer_one(calls):
     """Whoever still waits for the change reads again. A change that is made already is no error."""
-    answer = calls.admin.answer
+    answer = calls.answer
     await answer(calls.create(calls.described("first")))
     found, _ = await calls.read()
     await answer(calls.update(calls.described("second"), found))
@@ -88,7 +101,7 @@ async def test_a_late_change_undoes_no_newer_one(calls):
 
 async def test_a_late_deletion_leaves_what_was_created_anew(calls):
     """A late change leaves it, too, though both have version 1."""
-    answer = calls.admin.answer
+    answer = calls.answer
     await answer(calls.create(calls.described("first")))
     found, _ = await calls.read()
     await answer(calls.delete("x", found))
@@ -104,15 +117,15 @@ async def test_a_late_deletion_leaves_what_was_created_anew(calls):
 
 async def test_calls_of_early_clients_change_whatever_there_is(calls):
     """They name no version."""
-    await calls.admin.answer(calls.create(calls.described("first")))
+    await calls.answer(calls.create(calls.described("first")))
     for message in (calls.update(calls.described("second")), calls.delete("x")):
         tag, *values = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
         found = message.__struct_fields__.index("found")
         assert values[found] is None
         fields = [tag, *values[:found]]
-        await calls.admin.answer(decode_call(msgspec.msgpack.encode(fields)))
+        await calls.answer(decode_call(msgspec.msgpack.encode(fields)))
     with pytest.raises(NotFoundError):
-        await calls.admin.answer(calls.delete("x"))
+        await calls.answer(calls.delete("x"))
 
 
 async def test_late_calls_about_keys_undo_no_newer_ones():
@@ -123,9 +136,7 @@ async def test_late_calls_about_keys_undo_no_newer_ones():
         return []
 
     admin = KeyAdmin(MemoryCoordinator(ManualClock()), ManualClock(), no_numbers, has_admin_key=lambda: True)
-
-    async def call(message):
-        return await admin.answer(message, EVERYTHING, b"")
+    call = answering(admin)
 
     await call(KeyCreate("report", bytes(32), ["read"]))
     known = (await call(KeyList())).revision

@@ -23,6 +23,8 @@ from tallymark_runtime.cluster.records import Node, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.system.clock import ManualClock
 
+from .ingest_helpers import answering
+
 
 def admin_of(coordinator, ask=None):
     async def no_billing(_partition, _call, kind):
@@ -38,7 +40,7 @@ async def test_no_account_is_joined_while_a_node_knows_no_joins(role):
     coordinator = MemoryCoordinator(ManualClock())
     await coordinator.put(node_key(role, "old"), msgspec.msgpack.encode(Node("old", "old:1", role)))
     with pytest.raises(UnavailableError, match="'old' runs a release that doesn't join accounts"):
-        await admin_of(coordinator).answer(AccountJoin(1, 2))
+        await answering(admin_of(coordinator))(AccountJoin(1, 2))
 
 
 async def test_a_gateway_that_has_lost_its_turn_stores_nothing():
@@ -51,23 +53,25 @@ async def test_a_gateway_that_has_lost_its_turn_stores_nothing():
 
     admin = admin_of(coordinator, ask)
     with pytest.raises(UnavailableError, match="was not made"):
-        await admin.answer(AccountJoin(1, 2))
-    assert (await admin.answer(JoinList())).joins == []
+        await answering(admin)(AccountJoin(1, 2))
+    assert (await answering(admin)(JoinList())).joins == []
 
 
 async def test_credits_that_are_on_their_way_are_not_forgotten():
     admin = admin_of(MemoryCoordinator(ManualClock()))
-    await admin.answer(AccountJoin(1, 2, 0, [JoinCredit("credits", 5)]))
+    await answering(admin)(AccountJoin(1, 2, 0, [JoinCredit("credits", 5)]))
     with pytest.raises(InvalidRequestError, match="have yet to move"):
-        await admin.answer(AccountSeparate(1, 1, leaves_credits=True))
-    await admin.answer(AccountSeparate(1, 1))
+        await answering(admin)(AccountSeparate(1, 1, leaves_credits=True))
+    await answering(admin)(AccountSeparate(1, 1))
     with pytest.raises(UnavailableError, match="by another call"):
-        await admin.answer(JoinSettle(1, 1, {"credits": 3}))
+        await answering(admin)(JoinSettle(1, 1, {"credits": 3}))
     with pytest.raises(InvalidRequestError, match="have yet to move back"):
-        await admin.answer(AccountJoin(1, 3, 2))
-    await admin.answer(JoinSettle(1, 2, {"credits": 3}))
+        await answering(admin)(AccountJoin(1, 3, 2))
+    await answering(admin)(JoinSettle(1, 2, {"credits": 3}))
     (shown,) = (
-        await admin.answer(JoinList(), Permissions(frozenset(Right), metrics=frozenset({"calls"})))
+        await answering(admin, permissions=Permissions(frozenset(Right), metrics=frozenset({"calls"})))(
+            JoinList()
+        )
     ).joins
     assert (shown.credits, shown.moved) == ([], {})  # a key for other metrics
-    assert (await admin.answer(AccountJoin(1, 3, 2))).joins[0].changes == 3
+    assert (await answering(admin)(AccountJoin(1, 3, 2))).joins[0].changes == 3

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -26,9 +26,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AlertsResult,
-    BillsReview,
     Call,
-    ClosingStep,
     Consistency,
     EventsPage,
     EventsResult,
@@ -37,7 +35,6 @@ from tallymark_protocol.messages import (
     Message,
     QueryAccounts,
     QueryAlerts,
-    QueryBills,
     QueryEvents,
     QueryJoins,
     QueryLatest,
@@ -54,7 +51,6 @@ from tallymark_protocol.messages import (
     TotalsResult,
     Welcome,
 )
-from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.rules.alert_offsets import offset_ahead
 from tallymark_protocol.rules.joins import Joins, is_joinable
 from tallymark_protocol.values.partitions import Move, Partitioning
@@ -69,6 +65,7 @@ from tallymark_runtime.catalogs.joins import JoinCatalog
 from tallymark_runtime.catalogs.metrics import MetricCatalog, UnitsCatalog
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, call_deadline
+from tallymark_runtime.server.handlers import Handlers, Origin, handles
 from tallymark_runtime.stores.moved_alerts import read_alerts
 from tallymark_runtime.stores.requests import Asking
 from tallymark_runtime.system.clock import Clock
@@ -114,6 +111,7 @@ class QueryService(HandlerBase):
         self._access = guard.access
         around = Surroundings(coordinator, clock, self._asking, self._joins, self._metrics)
         self._bills = BillCalls(around, config.partition_count, self._metric)
+        self._handlers = Handlers(self, self._bills)
         self._passed_on = 0  # questions under way without a task
 
     async def start(self) -> None:
@@ -221,7 +219,8 @@ class QueryService(HandlerBase):
         began_ns = self._clock.monotonic_ns()
         counters.under_way += 1
         try:
-            answer = await self._answer(connection, call)
+            answer = await self._handlers.answer(call, Origin(self._access, connection))
+            answer = answer or await super().on_call(connection, call)
         except BaseException as error:
             counters.failed(call, error)
             raise
@@ -233,65 +232,50 @@ class QueryService(HandlerBase):
             return msgspec.structs.replace(answer, as_of={}, lag={}, silence_ms={}, ordered={})
         return answer
 
-    async def _answer(self, connection: ServerConnection, call: Call) -> Message:
-        count = self._config.partition_count
-        match call:
-            case QueryRealtime():
-                return await self._realtime(call)
-            case QueryTotals():
-                return await self._totals(call)
-            case QueryStatement():
-                return StatementResult(await self._statement(call))
-            case QueryBills() | BillsReview() | ClosingStep():
-                access, caller = self._access, connection.caller
-                permissions = EVERYTHING if access is None else access.permissions(caller)
-                return await self._bills.answer(
-                    call, permissions, is_node=access is None or access.is_open_to(caller)
-                )
-            case QueryTop():
-                return await self._top(call)
-            case QuerySums():
-                return await self._sums(call)
-            case QueryAccounts():
-                return await self._accounts(call)
-            case QueryJoins():
-                await self._joins.wait_revision(call.revision)
-                return JoinsResult([])
-            case QueryEvents():
-                if call.metric_code is not None:
-                    await self._metric(call.metric_code)
-                if call.voided:
-                    if call.metric_code is None:
-                        raise InvalidRequestError("voided events are listed by metric")
-                    await self._metrics.catch_up()
-                    copies = self._metrics.voids_of(call.metric_code)
-                    if copies is None:
-                        return EventsPage([], "")
-                    call = msgspec.structs.replace(call, metric_code=copies)
-                page = plan.events(call, count)
-                found = await self._asking.ask(page.partition, page, EventsResult)
-                return plan.events_page(page.partition, found)
-            case QueryLatest():
-                asked = (self._asking.ask(q.partition, q, EventsResult) for q in plan.latest(call, count))
-                return plan.merge_latest(call, await asyncio.gather(*asked))
-            case QueryAlerts():
-                if call.metric_code is not None:
-                    await self._metric(call.metric_code)
-                wanted = plan.alerts(call, self._partitioning)
-                pages = await asyncio.gather(
-                    *(read_alerts(self._asking, self._partitioning, q) for q in wanted)
-                )
-                for asked_page, found_page in zip(wanted, pages, strict=True):
-                    if 0 <= found_page.end < asked_page.from_position:
-                        await self._check_ahead(asked_page)
-                return plan.merge_alerts(call, wanted, pages)
-        return await super().on_call(connection, call)
+    @handles
+    async def _wait_for_joins(self, call: QueryJoins) -> JoinsResult:
+        await self._joins.wait_revision(call.revision)
+        return JoinsResult([])
 
-    async def _statement(self, call: QueryStatement) -> dict[str, Any]:
+    @handles
+    async def _events(self, call: QueryEvents) -> EventsPage:
+        if call.metric_code is not None:
+            await self._metric(call.metric_code)
+        if call.voided:
+            if call.metric_code is None:
+                raise InvalidRequestError("voided events are listed by metric")
+            await self._metrics.catch_up()
+            copies = self._metrics.voids_of(call.metric_code)
+            if copies is None:
+                return EventsPage([], "")
+            call = msgspec.structs.replace(call, metric_code=copies)
+        page = plan.events(call, self.partition_count)
+        found = await self._asking.ask(page.partition, page, EventsResult)
+        return plan.events_page(page.partition, found)
+
+    @handles
+    async def _latest(self, call: QueryLatest) -> Message:
+        questions = plan.latest(call, self.partition_count)
+        asked = (self._asking.ask(one.partition, one, EventsResult) for one in questions)
+        return plan.merge_latest(call, await asyncio.gather(*asked))
+
+    @handles
+    async def _alerts(self, call: QueryAlerts) -> Message:
+        if call.metric_code is not None:
+            await self._metric(call.metric_code)
+        wanted = plan.alerts(call, self._partitioning)
+        pages = await asyncio.gather(*(read_alerts(self._asking, self._partitioning, q) for q in wanted))
+        for asked_page, found_page in zip(wanted, pages, strict=True):
+            if 0 <= found_page.end < asked_page.from_position:
+                await self._check_ahead(asked_page)
+        return plan.merge_alerts(call, wanted, pages)
+
+    @handles
+    async def _statement(self, call: QueryStatement) -> StatementResult:
         record = await self._metric(call.metric_code)
         period, closed = await self._bills.statement_line(call, record)
         if closed is not None and not closed.line.is_sealed:
-            return statements.closed_document(call.account_id, record, closed)
+            return StatementResult(statements.closed_document(call.account_id, record, closed))
         if record.schema.grace_seconds is None:  # it may have been set a moment ago
             await self._metrics.catch_up()
             record = await self._metric(call.metric_code)
@@ -299,11 +283,11 @@ class QueryService(HandlerBase):
         totals = await self._totals(statements.question_for(call.account_id, period, record.schema))
         document = statements.document_of(call.account_id, record, totals, self._clock.now_ns())
         if closed is not None and not closed.line.stats.has_usage and document["lines"]:
-            return statements.closed_document(
-                call.account_id, record, closed
-            )  # these events came after the closing
-        return document
+            # These events came after the closing.
+            document = statements.closed_document(call.account_id, record, closed)
+        return StatementResult(document)
 
+    @handles
     async def _realtime(self, call: QueryRealtime) -> QueryResult:
         while True:
             record = await self._metric(call.metric_code)
@@ -328,6 +312,7 @@ class QueryService(HandlerBase):
                     return found.result(result)
             call = _at_leader(call)
 
+    @handles
     async def _totals(self, call: QueryTotals) -> QueryResult:
         zone = call.zone
         while True:
@@ -364,6 +349,7 @@ class QueryService(HandlerBase):
                 return result
             await _pause("accounts are being joined or separated: call again")
 
+    @handles
     async def _top(self, call: QueryTop) -> QueryResult:
         while True:
             record = await self._metric(call.metric_code)
@@ -379,6 +365,7 @@ class QueryService(HandlerBase):
                 return plan.merge_top(call, period, record, answers)
             call = _at_leader(call)
 
+    @handles
     async def _sums(self, call: QuerySums) -> QueryResult:
         while True:
             record = await self._metric(call.metric_code)
@@ -397,6 +384,7 @@ class QueryService(HandlerBase):
                 )
             call = _at_leader(call)
 
+    @handles
     async def _accounts(self, call: QueryAccounts) -> QueryResult:
         while True:
             record = await self._metric(call.metric_code)

@@ -437,24 +437,25 @@ def _make_calls(
     threshold_watch = ThresholdWatch(store, reads)
     calls = Calls(
         store,
-        read_calls,
-        NameCalls(
-            store,
-            lease,
-            partition_count=partition_count,
-            names_max=-(-config.account_names_max // partition_count),
-            offload=offload,
-        ),
-        StatusCalls(store, checkpointer, base.pins, capacity, node_id=config.node_id, offload=offload),
-        backups,
         definitions.sources,
+        read_calls,
+        StatusCalls(store, checkpointer, base.pins, capacity, node_id=config.node_id, offload=offload),
         EntitlementCalls(store, lease, recounts, reads, corrections, ports.rng),
-        WithdrawalCalls(store, ports.rng),
-        corrections,
         ErasureCalls(store, *base.erasures, purger, partition_count=partition_count),
-        single_changes,
-        BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
-        RetentionCalls(store, reads, corrections, config.retention, checkpointer.ask),
+        reading_files=[corrections, single_changes],
+        others=[
+            NameCalls(
+                store,
+                lease,
+                partition_count=partition_count,
+                names_max=-(-config.account_names_max // partition_count),
+                offload=offload,
+            ),
+            backups,
+            WithdrawalCalls(store, ports.rng),
+            BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
+            RetentionCalls(store, reads, corrections, config.retention, checkpointer.ask),
+        ],
     )
     return calls, read_threads, threshold_watch, recounts, levels
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -44,6 +45,7 @@ from tallymark_runtime.auth import access
 from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, Access, Guard, KeyCatalog, KeyRecord
 from tallymark_runtime.coordinator import Put
 from tallymark_runtime.server.connection import ServerConnection
+from tallymark_runtime.server.handlers import Handlers
 
 from ..profile import BaseOptions, Profile, reported
 from ..world.clock import EPOCH_NS, SimClock
@@ -374,7 +376,7 @@ class Keys:
             create = KeyCreate(name, digest_of(caller.key), rights, accounts, metrics)
             for call in (KeyRevoke(name), create):
                 try:
-                    await keys.answer(call, EVERYTHING, b"")
+                    await Handlers(keys).answer(call, SimpleNamespace(permissions=EVERYTHING))
                 except TallymarkError as error:
                     self.trace("admin", "is told: %s", error)
                 await asyncio.sleep(rng.choice((0.0, 0.5, 3.0)) if call is create else rng.choice((0.0, 2.0)))

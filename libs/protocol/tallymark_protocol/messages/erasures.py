@@ -72,5 +72,4 @@ class LeftResult(Message, frozen=True):
     places: list[str]
 
 
-ErasureCall = AccountErase | ErasureGet | ErasureList
 StoreErasureCall = StoreErasable | StoreErase | StoreLeft

@@ -160,3 +160,8 @@ class CustomersResult(Message, frozen=True):
 
     count: int  # accounts with a customer
     customers: dict[int, str] = {}  # only if the call set none
+
+
+SenderCall = (
+    SenderCreate | SenderList | SenderPause | SenderResume | SenderDelete | SenderSettle | SenderCustomers
+)

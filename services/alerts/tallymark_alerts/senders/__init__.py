@@ -35,41 +35,24 @@ from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.webhooks.lookups import Lookups
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.messages import (
-    Message,
-    SenderCreate,
-    SenderCustomers,
-    SenderDelete,
-    SenderList,
-    SenderPause,
-    SenderResume,
-    SenderSettle,
-)
+from tallymark_protocol.messages import Message, SenderCall
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
-    from tallymark_alerts.senders.calls import SenderCall, SenderCalls
+    from tallymark_alerts.senders.calls import SenderCalls
     from tallymark_alerts.senders.cluster_client import ClusterClient
     from tallymark_alerts.senders.outlets import Turns
 
-__all__ = ["SENDER_CALLS", "Senders", "SendersConfig"]
+__all__ = ["Senders", "SendersConfig"]
 
 _log = logging.getLogger(__name__)
 
-SENDER_CALLS: Final = (
-    SenderCreate,
-    SenderList,
-    SenderPause,
-    SenderResume,
-    SenderDelete,
-    SenderSettle,
-    SenderCustomers,
-)
 _POLL_S: Final = 1.0  # between two checks of which senders fall to this instance
 _FINISH_S: Final = 5.0  # how long reports under way may take when a sender is changed, or the instance stops
 _NOTE_S: Final = 10.0  # between two writes of how far a sender is behind
@@ -177,6 +160,7 @@ class Senders:
         await poll_until(lambda: all(self._served.get(one) == self._requests for one in self._senders.found))
         return min([TIME_END_NS, *(one.next_stop_ns(is_first=is_first) for one in self.running.values())])
 
+    @handles
     async def answer(self, call: SenderCall) -> Message:
         """Answer a call about senders."""
         if self._calls is None:

@@ -52,6 +52,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import (
     Message,
+    SenderCall,
     SenderCreate,
     SenderCustomers,
     SenderDelete,
@@ -70,10 +71,6 @@ from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
 from tallymark_runtime.cluster.records import SENDERS, decode_value, feature_key, feature_of, read_cluster
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
 from tallymark_runtime.system.clock import Clock
-
-SenderCall = (
-    SenderCreate | SenderList | SenderPause | SenderResume | SenderDelete | SenderSettle | SenderCustomers
-)
 
 PAUSED_BY_CALL: Final = "paused by a person"
 _ATTEMPTS_MAX: Final = 16  # attempts at a change with which other changes interfere

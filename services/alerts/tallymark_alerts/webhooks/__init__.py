@@ -13,7 +13,6 @@ import asyncio
 import importlib.metadata
 import random
 from collections.abc import Callable
-from typing import Final
 
 import msgspec
 
@@ -28,30 +27,16 @@ from tallymark_alerts.webhooks.ports import AlertReader, Sender
 from tallymark_alerts.webhooks.retry_schedule import Schedule
 from tallymark_alerts.webhooks.shared import CONNECTIONS_MAX, Shared
 from tallymark_protocol import limits
-from tallymark_protocol.messages import (
-    Message,
-    WebhookCreate,
-    WebhookDeadLetters,
-    WebhookDelete,
-    WebhookList,
-    WebhookRedeliver,
-)
+from tallymark_protocol.messages import Message
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
 from tallymark_runtime.system.randomness import secret_bytes
 
-__all__ = ["WEBHOOK_CALLS", "Webhooks", "WebhooksConfig"]
-
-WEBHOOK_CALLS: Final = (
-    WebhookCreate,
-    WebhookList,
-    WebhookDelete,
-    WebhookDeadLetters,
-    WebhookRedeliver,
-)
+__all__ = ["Webhooks", "WebhooksConfig"]
 
 
 class WebhooksConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,6 +123,7 @@ class Webhooks:
             self._watching.cancel()
             await asyncio.gather(self._watching, return_exceptions=True)
 
+    @handles
     async def answer(self, call: WebhookCall) -> Message:
         """Answer a call about webhooks."""
         return await self.calls.answer(call)

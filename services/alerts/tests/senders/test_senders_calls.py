@@ -7,11 +7,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from tallymark_alerts.senders.calls import SenderCall, SenderCalls
+from tallymark_alerts.senders.calls import SenderCalls
 from tallymark_alerts.senders.records import sender_key
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     CustomersResult,
+    SenderCall,
     SenderCustomers,
     SenderDelete,
     SenderList,

@@ -27,7 +27,6 @@ from tallymark_protocol.messages import (
     AccountErase,
     AccountsResult,
     EraseRequest,
-    ErasureCall,
     ErasureGet,
     ErasureInfo,
     ErasureList,
@@ -59,11 +58,13 @@ from tallymark_runtime.cluster.records import Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent, unchanged
 from tallymark_runtime.object_stores.targets import without_secrets
 from tallymark_runtime.object_stores.urls import open_target
+from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.system.clock import Clock
 
 AskStore = Callable[[str, StoreLeft], Awaitable[LeftResult]]  # asks the store at an address once
 # Waits for an account's operations, and returns the changes that submit the operation of its erasure.
-OperationFor = Callable[[int], Awaitable[list[Put]]]
+OperationFor = Callable[[Actor, int], Awaitable[list[Put]]]
 _OLDER: Final = "can't erase accounts"
 
 
@@ -76,6 +77,7 @@ class ErasureAdmin:
         partition_count: of the cluster.
         ask_leader: asks a partition's leader.
         ask_store: asks any store.
+        operation_for: submits the operation that finishes an erasure.
         list_url: the folder or bucket that has the list of erased accounts; "": no list is kept.
     """
 
@@ -87,6 +89,7 @@ class ErasureAdmin:
         *,
         ask_leader: Ask,
         ask_store: AskStore,
+        operation_for: OperationFor,
         list_url: str,
     ) -> None:
         self._coordinator = coordinator
@@ -94,21 +97,20 @@ class ErasureAdmin:
         self._partition_count = partition_count
         self._ask_leader = ask_leader
         self._ask_store = ask_store
+        self._operation_for = operation_for
         self._list_url = list_url
 
-    async def answer(self, call: ErasureCall, operation_for: OperationFor) -> ErasuresResult:
-        """Answer a call. Raises TallymarkError."""
-        match call:
-            case AccountErase():
-                return ErasuresResult([await self._erase(call.account, operation_for)])
-            case ErasureGet():
-                number = plain_number(call.account)
-                return ErasuresResult(
-                    [await self._status(await self._find(call.account) if number is None else number)]
-                )
-            case ErasureList():
-                found = [_info(number, erasure) for number, erasure in (await self._all()).items()]
-                return ErasuresResult(sorted(found, key=lambda one: (one.requested_ns, one.account_id)))
+    @handles
+    async def _get(self, call: ErasureGet) -> ErasuresResult:
+        number = plain_number(call.account)
+        return ErasuresResult(
+            [await self._status(await self._find(call.account) if number is None else number)]
+        )
+
+    @handles
+    async def _list(self, _: ErasureList) -> ErasuresResult:
+        found = [_info(number, erasure) for number, erasure in (await self._all()).items()]
+        return ErasuresResult(sorted(found, key=lambda one: (one.requested_ns, one.account_id)))
 
     async def check_unerased(self, account_ids: list[int]) -> None:
         """Refuse accounts that were erased. Raises InvalidRequestError."""
@@ -135,9 +137,11 @@ class ErasureAdmin:
 
     # ------------------------------------------------------------ beginning
 
-    async def _erase(self, account: str, operation_for: OperationFor) -> ErasureInfo:
+    @handles
+    async def _erase(self, call: AccountErase, origin: Origin) -> ErasuresResult:
+        actor = origin.actor
         await check_nodes(self._coordinator, lambda node: node.knows_erasures, _OLDER, ALL_ROLES)
-        number, known = await self._find(account), await self._all()
+        number, known = await self._find(call.account), await self._all()
         if number not in known and len(known) >= limits.ERASURES_MAX:
             raise InvalidRequestError(
                 f"a cluster erases at most {limits.ERASURES_MAX} accounts", code=ErrorCode.TOO_LARGE
@@ -149,7 +153,7 @@ class ErasureAdmin:
                     f"the account {number} holds the audit log's own entries, and can't be erased"
                 )
             await self._check_joined_are_erased(number, known)
-            operation = await operation_for(number)
+            operation = await self._operation_for(actor, number)
         await self._write_list([*known, number])  # first, so that the list lacks no erasure
         await self._clear_keys(number)  # before the request, so that no key outlasts a gateway's death
         key, erasure = erasure_key(number), Erasure(self._clock.now_ns())
@@ -157,7 +161,7 @@ class ErasureAdmin:
         partition = partition_of_text(str(number), self._partition_count)
         await self._ask_leader(partition, StoreErase(number), LeftResult)
         await self._clear_keys(number)  # a key may have been created meanwhile
-        return await self._status(number)
+        return ErasuresResult([await self._status(number)])
 
     async def _check_joined_are_erased(self, number: int, erased: dict[int, Erasure]) -> None:
         """Refuse to erase only a part of a customer who has several accounts."""

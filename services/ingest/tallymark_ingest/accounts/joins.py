@@ -33,7 +33,6 @@ from tallymark_protocol.messages import (
     BillingGet,
     BillingResult,
     Consistency,
-    JoinCall,
     JoinInfo,
     JoinList,
     JoinSettle,
@@ -48,7 +47,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.account_months import base_of
 from tallymark_protocol.periods.boundaries import month_of
-from tallymark_protocol.permissions import EVERYTHING, Permissions, covers_feature
+from tallymark_protocol.permissions import Permissions, covers_feature
 from tallymark_protocol.rules import joins
 from tallymark_protocol.rules.joins import Bounds, JoinRecord, Joins
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
@@ -67,6 +66,7 @@ from tallymark_runtime.cluster.records import METRICS, decode_value, metric_key,
 from tallymark_runtime.coordinator.port import Compare, Coordinator, Delete, Put, Target, absent, unchanged
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.system.clock import Clock
 
 _TURN_S: Final = 5.0  # after which the key `joining` of a gateway that has died is gone
@@ -75,7 +75,7 @@ _TELL_S: Final = 1.0  # for a query node to answer
 
 
 class JoinAdmin:
-    """Answers each `JoinCall`.
+    """Answers the calls about joins.
 
     Args:
         coordinator: has the records.
@@ -107,34 +107,49 @@ class JoinAdmin:
         self._with_credits: tuple[int, list[JoinRecord]] = 0, []  # as of a version of the joins
         self._known = Joins()
 
-    async def answer(self, call: JoinCall, permissions: Permissions = EVERYTHING) -> JoinsResult:
-        """Carry out a call. A list has the credits of the features that the caller's `permissions` cover.
+    @handles
+    async def _list(self, call: JoinList, origin: Origin) -> JoinsResult:
+        """List joins, with the credits of the features that the caller's key covers."""
+        permissions = origin.permissions
+        if call.account_id is not None:
+            check_account_id(call.account_id)
+        records = [_covered(record, permissions) for record in await self._listed(call.account_id)]
+        item = await self._coordinator.get(metric_key(call.metric_code)) if call.metric_code else None
+        return await self._shown(records, None if item is None else metric_of(item).uid)
+
+    @handles
+    async def _settle_credits(self, call: JoinSettle) -> JoinsResult:
+        check_account_id(call.account_id)
+        return await self._shown([await self._settle(call)])
+
+    @handles
+    async def _join(self, call: AccountJoin) -> JoinsResult:
+        check_account_id(call.account_id)
+        check_account_id(call.into_id)
+        if len(call.credits) > joins.CREDITS_MAX:
+            raise InvalidRequestError(
+                f"the account has credits in {len(call.credits)} grants, and at most {joins.CREDITS_MAX} "
+                "move with a join",
+                code=ErrorCode.TOO_LARGE,
+            )
+        await check_nodes(
+            self._coordinator, lambda node: node.knows_joins, "doesn't join accounts", ALL_ROLES
+        )
+        return await self._carry_out(call)
+
+    @handles
+    async def _separate(self, call: AccountSeparate) -> JoinsResult:
+        check_account_id(call.account_id)
+        return await self._carry_out(call)
+
+    async def _carry_out(self, call: AccountJoin | AccountSeparate) -> JoinsResult:
+        """Make a change, and wait until the query nodes know it.
 
         Raises:
             InvalidRequestError: the accounts can't be joined; the message says why.
             NotFoundError: the account was never joined.
-            UnavailableError: a node is away or runs an older release; with the code CHANGED, another call
-                came first.
+            UnavailableError: a node is away; with the code CHANGED, another call came first.
         """
-        if call.account_id is not None:
-            check_account_id(call.account_id)
-        if isinstance(call, JoinList):
-            records = [_covered(record, permissions) for record in await self._listed(call.account_id)]
-            item = await self._coordinator.get(metric_key(call.metric_code)) if call.metric_code else None
-            return await self._shown(records, None if item is None else metric_of(item).uid)
-        if isinstance(call, JoinSettle):
-            return await self._shown([await self._settle(call)])
-        if isinstance(call, AccountJoin):
-            check_account_id(call.into_id)
-            if len(call.credits) > joins.CREDITS_MAX:
-                raise InvalidRequestError(
-                    f"the account has credits in {len(call.credits)} grants, and at most {joins.CREDITS_MAX} "
-                    "move with a join",
-                    code=ErrorCode.TOO_LARGE,
-                )
-            await check_nodes(
-                self._coordinator, lambda node: node.knows_joins, "doesn't join accounts", ALL_ROLES
-            )
         async with self._turn() as is_mine:
             record, revision = await self._change(call, is_mine)
         await self._tell_query_nodes(revision)

@@ -10,7 +10,7 @@ import asyncio
 import builtins
 import heapq
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final
+from typing import Any
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import (
@@ -39,9 +39,8 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.values.account_names import NAMED_MIN, encode_name, home_of, partition_of_text
 from tallymark_protocol.values.identifiers import partition_of
+from tallymark_runtime.server.handlers import handles
 
-AccountCall = AccountNumbers | AccountList | AccountForget
-ACCOUNT_CALLS: Final = (AccountNumbers, AccountList, AccountForget)
 Ask = Callable[[int, Call, type[Any]], Awaitable[Any]]  # asks a partition's leader once
 
 
@@ -57,20 +56,15 @@ class AccountNames:
         self._partition_count = partition_count
         self._ask = ask
 
-    async def answer(self, call: AccountCall) -> AccountNumbersResult | AccountsResult:
-        """Answer a call. Raises TallymarkError."""
-        match call:
-            case AccountNumbers():
-                return await self.numbers(call)
-            case AccountList():
-                return await self.list(call)
-            case AccountForget():
-                home = home_of(encode_name(call.name), self._partition_count)
-                forgotten: AccountsResult = await self.ask_leader(
-                    home, StoreForgetName(home, call.name), AccountsResult
-                )
-                return forgotten
+    @handles
+    async def _forget(self, call: AccountForget) -> AccountsResult:
+        home = home_of(encode_name(call.name), self._partition_count)
+        forgotten: AccountsResult = await self.ask_leader(
+            home, StoreForgetName(home, call.name), AccountsResult
+        )
+        return forgotten
 
+    @handles
     async def numbers(self, call: AccountNumbers) -> AccountNumbersResult:
         """Return the numbers of names, each from the leader of its home.
 
@@ -126,6 +120,7 @@ class AccountNames:
             raise UnavailableError(missing.error.message)
         return found.numbers
 
+    @handles
     async def list(self, call: AccountList) -> AccountsResult:
         """Return named accounts of all partitions, in the order of their names' bytes.
 

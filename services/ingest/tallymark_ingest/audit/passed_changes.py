@@ -20,6 +20,8 @@ from tallymark_protocol.messages import (
     SubscriptionsResult,
 )
 from tallymark_runtime.server.audited_changes import Actor, name_of
+from tallymark_runtime.server.handlers import Origin
+from tallymark_runtime.system.clock import Clock
 
 A = TypeVar("A", bound=Message)
 
@@ -37,20 +39,28 @@ def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
     return actor.entry(name_of(change.kind, [account, change.metrics, identity]), change, now_ns)
 
 
-async def pass_with_entry(
-    log: AuditLog, entry: AuditEntry | None, ask: Callable[[AuditEntry | None], Awaitable[A]]
-) -> A:
-    """Return the answer of a leader, which `ask` gives a call's entry.
+class PassedChanges:
+    """Passes calls on to leaders with the entries that their changes get."""
 
-    Store the entry if the leader's release doesn't.
-    """
-    if entry is None or not log.is_known():
-        return await ask(None)
-    await log.open()
-    answer = await ask(entry)
-    if _lacks_entry(answer):
-        await log.add([entry])
-    return answer
+    def __init__(self, log: AuditLog, clock: Clock) -> None:
+        self._log = log
+        self._clock = clock
+
+    async def with_entry(
+        self, call: Call, origin: Origin, ask: Callable[[AuditEntry | None], Awaitable[A]]
+    ) -> A:
+        """Return the answer of `ask`, which gives the call's entry to a leader.
+
+        Store the entry here if the leader's release doesn't.
+        """
+        entry = entry_for(call, origin.actor, self._clock.now_ns())
+        if entry is None or not self._log.is_known():
+            return await ask(None)
+        await self._log.open()
+        answer = await ask(entry)
+        if _lacks_entry(answer):
+            await self._log.add([entry])
+        return answer
 
 
 def _lacks_entry(answer: Message) -> bool:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Iterable
 from itertools import islice
 from typing import Any, Final
 
 from msgspec.structs import astuple, replace
 
 from tallymark_ingest.cluster.node_releases import check_nodes
+from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
-    Call,
     CustomerList,
     CustomerRow,
     CustomersPage,
@@ -25,24 +25,20 @@ from tallymark_protocol.rules.customers import check_customer_list, is_reversed
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.catalogs.plans import read_plans
 from tallymark_runtime.coordinator.port import Coordinator
+from tallymark_runtime.server.handlers import handles
 
 _READ_AT_ONCE: Final = 8  # partitions; those of one store share its time
 _ASKED_AT_ONCE: Final = 16  # entitlements; a take waits behind them at the leader
 
 
 class CustomerLists:
-    """Answers each `CustomerList`. `ask_leader` asks a partition's leader for an answer of a type."""
+    """Answers each `CustomerList`."""
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        partition_count: int,
-        ask_leader: Callable[[int, Call, type[Any]], Awaitable[Any]],
-    ) -> None:
+    def __init__(self, coordinator: Coordinator, leaders: Leaders) -> None:
         self._coordinator = coordinator
-        self._partition_count = partition_count
-        self._ask_leader = ask_leader
+        self._leaders = leaders
 
+    @handles
     async def answer(self, call: CustomerList) -> CustomersPage:
         """Return a page.
 
@@ -71,14 +67,14 @@ class CustomerLists:
 
     async def _first_rows(self, call: CustomerList, plans: list[str]) -> tuple[list[CustomerRow], int]:
         """Return the first rows of all partitions, and the number of all rows."""
-        cursors, total = dict.fromkeys(range(self._partition_count), 0), 0
+        cursors, total = dict.fromkeys(range(self._leaders.partition_count), 0), 0
         rows: list[CustomerRow] = []
         while cursors:
             asked = [
                 StoreCustomers(number, call, plans, cursor)
                 for number, cursor in islice(cursors.items(), _READ_AT_ONCE)
             ]
-            answers = await _all(self._ask_leader(one.partition, one, StoreCustomersResult) for one in asked)
+            answers = await _all(self._leaders.ask(one.partition, one, StoreCustomersResult) for one in asked)
             for one, answer in zip(asked, answers, strict=True):
                 cursors[one.partition] = answer.cursor
                 if answer.cursor < 0:
@@ -92,8 +88,8 @@ class CustomerLists:
 
     def _entitlement(self, row: CustomerRow, feature: str) -> Awaitable[Any]:
         account = row.position.account_id
-        partition = partition_of(account, self._partition_count)
-        return self._ask_leader(partition, StoreEntitlement(partition, account, feature), EntitlementResult)
+        partition = partition_of(account, self._leaders.partition_count)
+        return self._leaders.ask(partition, StoreEntitlement(partition, account, feature), EntitlementResult)
 
 
 async def _all(calls: Iterable[Awaitable[Any]]) -> list[Any]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -19,6 +19,7 @@ from tallymark.answers.entitlements import entitlement_of
 from tallymark.answers.failures import unknown_metric
 from tallymark.limits.reservations import name_of
 from tallymark_ingest.definitions.known_features import KnownFeatures
+from tallymark_ingest.leaders import Leaders
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import grants_metric, hold_of
 from tallymark_protocol.errors import (
@@ -30,7 +31,6 @@ from tallymark_protocol.errors import (
     TallymarkError,
 )
 from tallymark_protocol.messages import (
-    Call,
     CapList,
     CapsResult,
     EntitlementResult,
@@ -48,12 +48,13 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import Draw
 from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.permissions import Permissions, covers_feature
+from tallymark_protocol.permissions import covers_feature
 from tallymark_protocol.rules.shares import highest_rate, share_size, usable_until_ns
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.auth.delegation import with_right_to_read
 from tallymark_runtime.server.connection import with_deadline
 from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock, TestClock
 
@@ -76,18 +77,17 @@ class ShareCalls:
     def __init__(
         self,
         clock: Clock,
-        partition_count: int,
+        leaders: Leaders,
         known: KnownFeatures,
-        ask_leader: Callable[[int, Call, type[Any]], Awaitable[Any]],
         connected: Callable[[], Awaitable[AsyncClient]],
     ) -> None:
         self._clock = clock
-        self._partition_count = partition_count
+        self._leaders = leaders
         self._known = known
-        self._ask_leader = ask_leader
         self._connected = connected
 
-    async def answer(self, call: ShareGet, permissions: Permissions) -> Share:
+    @handles
+    async def answer(self, call: ShareGet, origin: Origin) -> Share:
         """Reserve a share, or say that the server decides each take.
 
         Raises:
@@ -96,6 +96,7 @@ class ShareCalls:
             AlreadyExistsError: the reservation with this id has ended, or is no share of this size.
             UnavailableError: the partition has no leader.
         """
+        permissions = origin.permissions
         check_account_id(call.account_id)
         name_of(call.id)
         if not 0 < call.wanted <= limits.VALUE_MAX:
@@ -119,20 +120,21 @@ class ShareCalls:
         except AlreadyExistsError:  # an earlier attempt may have made its reservation just now
             return await self._reserve(call, drawing)
 
+    @handles
     async def check(self, call: SharesCheck) -> SharesEnded:
         """Ask the accounts' leaders which shares have ended. Raises InvalidRequestError."""
         if len(call.shares) > limits.SHARES_CHECKED_MAX:
             raise InvalidRequestError(f"a call checks at most {limits.SHARES_CHECKED_MAX:,} shares")
         by_partition = defaultdict[int, list[int]](list)
         for position, share in enumerate(call.shares):
-            by_partition[partition_of(check_account_id(share.account_id), self._partition_count)].append(
-                position
-            )
+            by_partition[
+                partition_of(check_account_id(share.account_id), self._leaders.partition_count)
+            ].append(position)
 
         async def ended_in(partition: int, positions: list[int]) -> list[int]:
             question = StoreShares(partition, [call.shares[at] for at in positions])
             try:
-                ended = set((await self._ask_leader(partition, question, SharesEnded)).positions)
+                ended = set((await self._leaders.ask(partition, question, SharesEnded)).positions)
             except TallymarkError:  # shares outlast a failover, and the client soon asks again
                 return []
             return [position for at, position in enumerate(positions) if at in ended]
@@ -187,7 +189,7 @@ class ShareCalls:
         self, account: int, feature: str
     ) -> tuple[EntitlementResult, CapsResult, SubscriptionsResult]:
         """Return what the leader knows of an account."""
-        partition, ask = partition_of(account, self._partition_count), self._ask_leader
+        partition, ask = partition_of(account, self._leaders.partition_count), self._leaders.ask
         found = await ask(partition, StoreEntitlement(partition, account, feature), EntitlementResult)
         caps = await ask(partition, StoreCaps(partition, CapList(account, feature, limit=1)), CapsResult)
         plans = SubscriptionsResult([])

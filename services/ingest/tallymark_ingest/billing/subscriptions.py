@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import Awaitable
+from typing import TypeVar
 
+from tallymark_ingest.audit.passed_changes import PassedChanges
 from tallymark_ingest.definitions.plan_drafts import draft_record
+from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.definitions.plans import PlanRecord, check_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     AuditEntry,
-    Call,
     EntitlementList,
     EntitlementsResult,
     Message,
@@ -31,60 +32,87 @@ from tallymark_protocol.messages import (
     WhatIfPage,
     WhatIfStep,
 )
+from tallymark_protocol.permissions import covers_feature
 from tallymark_protocol.rules.subscriptions import check_change
-from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.catalogs.plans import read_plans, unknown_plan
 from tallymark_runtime.coordinator.port import Coordinator
+from tallymark_runtime.server.handlers import Origin, handles
 
-_ANSWERS: Final[dict[type, type[Message]]] = {
-    MigrationStep: MigrationResult,
-    WhatIfStep: WhatIfPage,
-    EntitlementList: EntitlementsResult,
-}
+A = TypeVar("A", bound=Message)
 
 
 class SubscriptionCalls:
-    """Answers each `SubscriptionCall`. `ask_leader` asks a partition's leader for an answer of a type."""
+    """Answers each `SubscriptionCall`.
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        partition_count: int,
-        ask_leader: Callable[[int, Call, type[Any]], Awaitable[Any]],
-    ) -> None:
+    The handlers raise InvalidRequestError for an invalid call, NotFoundError for an unknown plan, version or
+    feature, and UnavailableError if the partition has no leader.
+    """
+
+    def __init__(self, coordinator: Coordinator, leaders: Leaders, passed: PassedChanges) -> None:
         self._coordinator = coordinator
-        self._partition_count = partition_count
-        self._ask_leader = ask_leader
+        self._leaders = leaders
+        self._passed = passed
 
-    async def answer(self, call: SubscriptionCall, entry: AuditEntry | None = None) -> Message:
-        """Return the leader's answer. The leader stores `entry` with the call's change.
-
-        Raises:
-            InvalidRequestError: the call is invalid; the message says why.
-            NotFoundError: there is no such plan, version or feature.
-            UnavailableError: the partition has no leader.
-        """
-        if isinstance(call, SubscriberCount):
-            return SubscriberCounts(await self.counts())
-        if isinstance(call, SubscriptionChange):
+    @handles
+    async def _change(self, call: SubscriptionChange, origin: Origin) -> SubscriptionsResult:
+        async def ask(entry: AuditEntry | None) -> SubscriptionsResult:
             check_change(call)
-        if isinstance(call, SubscriberList | MigrationStep | WhatIfStep):
-            partition = call.partition
-            if not 0 <= partition < self._partition_count or call.cursor < 0:
-                raise InvalidRequestError(f"there is no page {call.cursor} of partition {partition}")
-        else:
-            partition = partition_of(check_account_id(call.account_id), self._partition_count)
-        asked = StoreSubscriptions(partition, call, await self._plan_of(call), entry)
-        found: Message = await self._ask_leader(
-            partition, asked, _ANSWERS.get(type(call), SubscriptionsResult)
-        )
-        return found
+            partition = self._leaders.partition_of(call.account_id)
+            question = StoreSubscriptions(partition, call, await self._plan_of(call), entry)
+            return await self._leaders.ask(partition, question, SubscriptionsResult)
 
-    async def _plan_of(self, call: SubscriptionCall) -> PlanRecord | None:
-        if isinstance(call, SubscriptionList | EntitlementList | SubscriberCount):
-            return None
-        if isinstance(call, WhatIfStep):
-            return await draft_record(self._coordinator, call)
+        return await self._passed.with_entry(call, origin, ask)
+
+    @handles
+    async def _list(self, call: SubscriptionList, origin: Origin) -> SubscriptionsResult:
+        return await self._ask(self._leaders.partition_of(call.account_id), call, origin, SubscriptionsResult)
+
+    @handles
+    async def _entitlements(self, call: EntitlementList, origin: Origin) -> EntitlementsResult:
+        found = await self._ask(self._leaders.partition_of(call.account_id), call, origin, EntitlementsResult)
+        permissions = origin.permissions
+        return EntitlementsResult(
+            {code: one for code, one in found.features.items() if covers_feature(permissions, code)}
+        )
+
+    @handles
+    async def _subscribers(self, call: SubscriberList, origin: Origin) -> SubscriptionsResult:
+        partition = self._leaders.partition_of_page(call.partition, call.cursor)
+        return await self._ask(partition, call, origin, SubscriptionsResult, await self._plan_of(call))
+
+    @handles
+    async def _migrate(self, call: MigrationStep, origin: Origin) -> MigrationResult:
+        partition = self._leaders.partition_of_page(call.partition, call.cursor)
+        return await self._ask(partition, call, origin, MigrationResult, await self._plan_of(call))
+
+    @handles
+    async def _what_if(self, call: WhatIfStep, origin: Origin) -> WhatIfPage:
+        partition = self._leaders.partition_of_page(call.partition, call.cursor)
+        return await self._ask(
+            partition, call, origin, WhatIfPage, await draft_record(self._coordinator, call)
+        )
+
+    @handles
+    async def _count(self, call: SubscriberCount, origin: Origin) -> SubscriberCounts:
+        async def count(_: AuditEntry | None) -> SubscriberCounts:
+            return SubscriberCounts(await self.counts())
+
+        return await self._passed.with_entry(call, origin, count)
+
+    async def _ask(
+        self,
+        partition: int,
+        call: SubscriptionCall,
+        origin: Origin,
+        kind: type[A],
+        plan: PlanRecord | None = None,
+    ) -> A:
+        def ask(entry: AuditEntry | None) -> Awaitable[A]:
+            return self._leaders.ask(partition, StoreSubscriptions(partition, call, plan, entry), kind)
+
+        return await self._passed.with_entry(call, origin, ask)
+
+    async def _plan_of(self, call: SubscriptionChange | SubscriberList | MigrationStep) -> PlanRecord | None:
         if not isinstance(call, Subscribe | MigrationStep) and not call.plan:
             return None
         check_name(call.plan, "the plan code")
@@ -112,11 +140,12 @@ class SubscriptionCalls:
         Raises UnavailableError.
         """
         asked = [
-            StoreSubscriptions(partition, SubscriberCount()) for partition in range(self._partition_count)
+            StoreSubscriptions(partition, SubscriberCount())
+            for partition in range(self._leaders.partition_count)
         ]
         found: dict[str, Counter[int]] = {}
         for answer in await asyncio.gather(
-            *(self._ask_leader(one.partition, one, SubscriberCounts) for one in asked)
+            *(self._leaders.ask(one.partition, one, SubscriberCounts) for one in asked)
         ):
             for plan, versions in answer.counts.items():
                 found.setdefault(plan, Counter()).update(versions)

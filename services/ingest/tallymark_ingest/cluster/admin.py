@@ -56,6 +56,7 @@ from tallymark_runtime.coordinator.port import Coordinator, Delete, KeyValue, Op
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.recovery.records import HOW_TO_RECOVER, begin_recovery
 from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
@@ -160,6 +161,7 @@ class ClusterAdmin:
         for peer in peers:
             await peer.close()
 
+    @handles
     async def answer(self, call: ClusterCall) -> ClusterInfo | ClusterChange:
         """Carry out one call. Raises as the methods below do."""
         match call:

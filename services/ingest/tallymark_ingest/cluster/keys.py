@@ -34,10 +34,10 @@ from tallymark_protocol.messages import (
     KeyToken,
     TokenResult,
 )
-from tallymark_protocol.permissions import Permissions, Right
+from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.account_names import account_of
 from tallymark_protocol.values.keys import SECRET_BYTES, TokenClaims, sign
-from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, KeyRecord, Required, TokenSecrets
+from tallymark_runtime.auth.access import ANYBODY, KEYS, REQUIRED, SECRETS, KeyRecord, Required, TokenSecrets
 from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
 from tallymark_runtime.cluster.records import NODES, Node, decode_value
 from tallymark_runtime.coordinator import (
@@ -51,11 +51,10 @@ from tallymark_runtime.coordinator import (
     as_read,
     unchanged,
 )
+from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.randomness import secret_bytes
 
-KeyCall = KeyCreate | KeyList | KeyRevoke | KeyRequire | KeyToken | KeyRenewTokens
-KEY_CALLS: Final = (KeyCreate, KeyList, KeyRevoke, KeyRequire, KeyToken, KeyRenewTokens)
 _TOKEN_SECRETS_MAX: Final = 4  # that verify customer tokens
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 NumbersOf = Callable[[list[str]], Awaitable[list[int]]]  # registers names, and returns their numbers
@@ -90,29 +89,9 @@ class KeyAdmin:
         self._cluster_mark = cluster_mark
         self._has_admin_key = has_admin_key
 
-    async def answer(self, call: KeyCall, caller: Permissions, issuer: bytes) -> KeysResult | TokenResult:
-        """Carry out one call.
-
-        Args:
-            call: the call.
-            caller: what the caller may do; nobody passes on more.
-            issuer: the digest of the caller's key.
-        """
-        match call:
-            case KeyCreate():
-                return await self._create(call, caller)
-            case KeyList():
-                return await self._list()
-            case KeyRevoke():
-                return await self._revoke(call)
-            case KeyRequire():
-                return await self._require(call)
-            case KeyToken():
-                return await self._token(call, issuer)
-            case KeyRenewTokens():
-                return await self._renew(call)
-
-    async def _create(self, call: KeyCreate, caller: Permissions) -> KeysResult:
+    @handles
+    async def _create(self, call: KeyCreate, origin: Origin) -> KeysResult:
+        caller = origin.permissions  # nobody passes on more than these
         if (
             not call.name
             or len(call.name.encode()) > limits.KEY_NAME_BYTES_MAX
@@ -170,13 +149,15 @@ class KeyAdmin:
             record = found  # this very call was made before
         return KeysResult([_info(record)])
 
-    async def _list(self) -> KeysResult:
+    @handles
+    async def _list(self, _: KeyList) -> KeysResult:
         listed = await self._coordinator.range(KEYS)
         switch = await self._coordinator.get(REQUIRED)
         is_required = switch is not None and decode_value(Required, switch).required
         keys = [_info(decode_value(KeyRecord, item)) for item in listed.items]
         return KeysResult(keys, is_required, listed.revision)
 
+    @handles
     async def _revoke(self, call: KeyRevoke) -> KeysResult:
         key = KEYS + call.name.encode()
         for _ in range(_ATTEMPTS_MAX):
@@ -211,8 +192,9 @@ class KeyAdmin:
             "give the servers the setting admin_key_file"
         )
 
+    @handles
     async def _require(self, call: KeyRequire) -> KeysResult:
-        listed = await self._list()
+        listed = await self._list(KeyList())
         conditions: list[Compare] = []
         if call.required:
             if not self._has_admin_key():
@@ -247,6 +229,7 @@ class KeyAdmin:
         holds = not key.expires_ns or key.expires_ns > self._clock.now_ns()
         return holds and Right.ADMIN.value in key.rights and not key.accounts and not key.metrics
 
+    @handles
     async def _renew(self, call: KeyRenewTokens) -> KeysResult:
         """Sign customer tokens with a new secret from now on."""
         for _ in range(_ATTEMPTS_MAX):
@@ -259,7 +242,10 @@ class KeyAdmin:
                 return KeysResult([])
         raise UnavailableError("other calls keep changing the secret that signs customer tokens")
 
-    async def _token(self, call: KeyToken, issuer: bytes) -> TokenResult:
+    @handles
+    async def _token(self, call: KeyToken, origin: Origin) -> TokenResult:
+        caller = origin.connection.caller or ANYBODY
+        issuer = call.issuer if caller.is_node else caller.digest
         if not issuer:
             raise InvalidRequestError(
                 "a customer token is tied to the key that issues it: pass a key with the right `read` as "

@@ -74,7 +74,6 @@ from tallymark_runtime.coordinator.port import (
 from tallymark_runtime.recovery.records import take_regained
 
 FeatureCall = FeatureCreate | FeatureUpdate | FeatureDelete | FeatureList
-FEATURE_CALLS: Final = (FeatureCreate, FeatureUpdate, FeatureDelete, FeatureList)
 WHOLE_FEATURES: Final = FeatureList(knows_prices=True, knows_books=True, knows_caps=True, knows_units=True)
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 

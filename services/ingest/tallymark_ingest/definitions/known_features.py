@@ -12,8 +12,9 @@ from tallymark_ingest.definitions.metrics import MetricsAdmin
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ModelQuote, ModelQuoteGet
 from tallymark_protocol.model import Draw, Feature, MetricSchema
-from tallymark_protocol.permissions import Permissions, check_metrics
+from tallymark_protocol.permissions import check_metrics
 from tallymark_protocol.rules.model_calls import quote
+from tallymark_runtime.server.handlers import Origin, handles
 
 _KNOWN_S: Final = 1.0  # for which definitions are believed that another gateway may have changed
 
@@ -50,7 +51,8 @@ class KnownFeatures:
         self.draws = {draw.metric: (feature.code, draw) for feature in features for draw in feature.draws}
         self._known_until, self._known_revision = now + _KNOWN_S, revision
 
-    async def quote(self, call: ModelQuoteGet, permissions: Permissions) -> ModelQuote:
+    @handles
+    async def quote(self, call: ModelQuoteGet, origin: Origin) -> ModelQuote:
         """Return what a model call can cost. Only present definitions refuse a call.
 
         Raises:
@@ -58,7 +60,7 @@ class KnownFeatures:
             InvalidRequestError: the feature has no rate for the call.
             NotAllowedError: the key couldn't store the call's usage.
         """
-        found = None
+        permissions, found = origin.permissions, None
         if self.is_fresh and call.feature in self._features:
             with contextlib.suppress(InvalidRequestError):
                 found = quote(call, self._features[call.feature], self.metrics)

@@ -33,15 +33,7 @@ from tallymark_protocol.errors import (
     NotFoundError,
     UnavailableError,
 )
-from tallymark_protocol.messages import (
-    Found,
-    MetricCreate,
-    MetricDelete,
-    MetricInfo,
-    MetricList,
-    MetricsResult,
-    MetricUpdate,
-)
+from tallymark_protocol.messages import Found, MetricList
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import EventSource, MetricSchema
 from tallymark_protocol.periods.zones import data_version
@@ -83,7 +75,6 @@ _SEALED_MAX: Final = 100  # loads whose records one transaction changes
 _NEAR_MAX: Final = 3  # similar codes that an error suggests
 
 Covered = frozenset[str] | None
-MetricCall = MetricCreate | MetricUpdate | MetricDelete | MetricList
 
 
 def _stored(record: rules.MetricRecord, base: int) -> bytes:
@@ -151,7 +142,7 @@ class SourceMetric(NamedTuple):
 
 
 class MetricsAdmin:
-    """Answers the Metric calls."""
+    """Changes and lists metrics. `covered` are the only metrics that the caller's key covers; None: all."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -159,30 +150,15 @@ class MetricsAdmin:
         self.revision = 0  # of the last change made or read here
         self.sources_revision = 0  # of the last change of a metric's source made here
 
-    async def answer(self, call: MetricCall, covered: Covered = None) -> MetricsResult:
-        """Carry out one call. `covered` are the only metrics that the caller's key covers; None: all.
+    async def listed(self, call: MetricList, covered: Covered) -> list[rules.MetricRecord]:
+        """Return the metrics that a caller's release can read, without the parts of metrics.
 
-        Raises as `create`, `update`, `delete` and `list` do.
+        Raises:
+            NotAllowedError: the caller's key doesn't cover all metrics that count the call's `types`.
         """
-        zones_of: set[str] = set()
-        match call:
-            case MetricCreate():
-                records = [await self.create(call.schema, covered)]
-            case MetricUpdate():
-                records = [await self.update(call.schema, covered, call.found)]
-            case MetricDelete():
-                records = [await self.delete(call.code, call.found)]
-            case MetricList():
-                records = [record for record in await self.list() if not is_part(record.schema.code)]
-                check_types(covered, call.types, [record.schema for record in records])
-                records = [record for record in records if record.schema.agg_type < call.aggregations]
-                zones_of.update(call.zones_of)
-        return MetricsResult(
-            [
-                MetricInfo(r.uid, r.version, r.schema, r.zone if r.schema.code in zones_of else None)
-                for r in records
-            ]
-        )
+        records = [record for record in await self.list() if not is_part(record.schema.code)]
+        check_types(covered, call.types, [record.schema for record in records])
+        return [record for record in records if record.schema.agg_type < call.aggregations]
 
     async def create(self, schema: MetricSchema, covered: Covered = None) -> rules.MetricRecord:
         """Create a metric.

@@ -83,7 +83,6 @@ from tallymark_runtime.coordinator.port import (
 from tallymark_runtime.system.clock import Clock
 
 LoadCall = LoadCreate | LoadApply | LoadRevert | LoadDiscard | LoadList | VoidsOpen
-LOAD_CALLS: Final = (LoadCreate, LoadApply, LoadRevert, LoadDiscard, LoadList, VoidsOpen)
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _TOGETHER: Final = 50  # parts that one transaction changes
 _VOIDS: Final = ""  # the name of the load that has voided events

@@ -34,6 +34,7 @@ from tallymark_protocol.messages import (
     OperationRequest,
     PartitionRetention,
     QueryBills,
+    RetentionGet,
     RetentionInfo,
     SenderInfo,
     SenderList,
@@ -52,6 +53,7 @@ from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.catalogs.operations import OperationCatalog
 from tallymark_runtime.cluster.records import SENDERS, Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
@@ -229,6 +231,10 @@ class RetentionKeeper:
         )
 
     # ------------------------------------------------------------ what holds them back
+
+    @handles
+    async def _get(self, _: RetentionGet) -> RetentionInfo:
+        return await self.info()
 
     async def info(self) -> RetentionInfo:
         """Return how retention stands."""

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final, TypeVar
 
 import msgspec
 
-from tallymark_ingest.accounts.names import Ask
 from tallymark_ingest.audit.log import AuditLog
 from tallymark_ingest.audit.passed_changes import entry_for
 from tallymark_ingest.cluster.node_releases import OlderReleaseError
 from tallymark_ingest.history.loads import LoadAdmin
+from tallymark_ingest.ingestion.gateway import Gateway
+from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
@@ -26,9 +26,11 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.metric_kinds import AUDIT_CODE, is_internal
 from tallymark_protocol.rules.corrections import check_reason
-from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
+
+T = TypeVar("T")
 
 _ATTEMPTS_MAX: Final = 4  # at an event whose metrics can't take copies yet
 
@@ -38,43 +40,33 @@ class SingleChanges:
 
     Args:
         clock: stamps entries of the audit log.
-        partition_count: of the cluster.
-        ask_leader: asks a partition's leader once.
-        loads: knows the second metrics, and lets a metric have voided events.
+        leaders: make the changes.
+        core: of the gateway; it has the revision of the metrics.
+        loads: knows the derived metrics, and lets a metric have voided events.
         log: the audit log.
-        commit: waits until every partition has the metrics as of a revision.
     """
 
     def __init__(
-        self,
-        clock: Clock,
-        partition_count: int,
-        ask_leader: Ask,
-        loads: LoadAdmin,
-        log: AuditLog,
-        commit: Callable[[int], Awaitable[object]],
+        self, clock: Clock, leaders: Leaders, core: Gateway, loads: LoadAdmin, log: AuditLog
     ) -> None:
         self._clock = clock
-        self._partition_count = partition_count
-        self._ask_leader = ask_leader
+        self._leaders = leaders
+        self._core = core
         self._loads = loads
         self._log = log
-        self._commit = commit
 
-    async def set_level(self, call: LevelSet, metrics_revision: int) -> LevelResult:
-        """Set a level, by the metrics as of a revision."""
-        partition = partition_of(check_account_id(call.account_id), self._partition_count)
-        found: LevelResult = await self._ask(StoreLevel(partition, call, metrics_revision), LevelResult)
-        return found
+    @handles
+    async def _set_level(self, call: LevelSet) -> LevelResult:
+        partition = self._leaders.partition_of(call.account_id)
+        return await self._ask(StoreLevel(partition, call, self._core.metrics_revision), LevelResult)
 
     async def void(self, call: EventFind | EventVoid, actor: Actor) -> VoidResult:
         """Find, void or amend an event.
 
         The answer names only the second metrics that the caller's key covers.
         """
-        account, code = check_account_id(call.event.account_id), call.event.metric_code
-        check_metric_code(code)
-        asked = StoreVoid(partition_of(account, self._partition_count), call)
+        asked = StoreVoid(self._leaders.partition_of(call.event.account_id), call)
+        check_metric_code(call.event.metric_code)
         if isinstance(call, EventVoid):
             asked = await self._prepared(asked, call, actor)
         found = await self._carry_out(asked)
@@ -88,7 +80,7 @@ class SingleChanges:
         account, code = call.event.account_id, call.event.metric_code
         check_metric_code(code)
         _check_changeable(code)
-        partition = partition_of(check_account_id(account), self._partition_count)
+        partition = self._leaders.partition_of(account)
         try:
             return await self._carry_out(
                 StoreVoid(partition, call, [*await self._loads.second_metrics(code)])
@@ -102,13 +94,13 @@ class SingleChanges:
         """Ask the leader, and open the metrics that it needs."""
         code = asked.call.event.metric_code
         for _ in range(_ATTEMPTS_MAX):
-            found: VoidResult = await self._ask(asked, VoidResult)
+            found = await self._ask(asked, VoidResult)
             if not found.unopened:
                 return found
             revision = await self._log.open() if AUDIT_CODE in found.unopened else 0
             if found.unopened != [AUDIT_CODE]:
                 await self._loads.answer(VoidsOpen(code))
-            await self._commit(max(revision, self._loads.revision))
+            await self._leaders.commit_metrics(max(revision, self._loads.revision))
         raise UnavailableError("the metrics of this event keep changing: call again")
 
     async def _prepared(self, asked: StoreVoid, call: EventVoid, actor: Actor) -> StoreVoid:
@@ -120,9 +112,9 @@ class SingleChanges:
         entry = entry_for(call, actor, self._clock.now_ns())
         return StoreVoid(asked.partition, call, list(await self._loads.second_metrics(code)), entry)
 
-    async def _ask(self, question: StoreVoid | StoreLevel, kind: type[Any]) -> Any:
+    async def _ask(self, question: StoreVoid | StoreLevel, kind: type[T]) -> T:
         try:
-            return await self._ask_leader(question.partition, question, kind)
+            return await self._leaders.ask(question.partition, question, kind)
         except InvalidRequestError as error:
             if error.code != ErrorCode.MALFORMED:
                 raise

@@ -60,6 +60,7 @@ from tallymark_runtime.cluster.records import decode_value, feature_key, feature
 from tallymark_runtime.coordinator import Coordinator, Put, absent
 from tallymark_runtime.server.audited_changes import Actor
 from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock
 
@@ -253,6 +254,7 @@ class OperationCalls:
 
     # ------------------------------------------------------------ readers
 
+    @handles
     async def check(self, call: OperationsCheck) -> OperationsRevision:
         """Answer a reader.
 

@@ -36,6 +36,7 @@ from tallymark_query.bills.reader import BillReader, Page
 from tallymark_query.bills.reviews import Reviews
 from tallymark_query.statements import ClosedLine
 from tallymark_runtime.cluster.late_changes import changed
+from tallymark_runtime.server.handlers import Origin, handles
 
 # The number of partitions, the version of the joins, the partition, and the account after which its page
 # begins.
@@ -60,18 +61,21 @@ class BillCalls:
         await self._reviews.close()
         await self._around.close()
 
-    async def answer(self, call: BillsCall, permissions: Permissions, *, is_node: bool) -> Message:
-        """Answer a call that the caller's permissions cover. Raises TallymarkError."""
-        if call.account_id is not None:
-            check_account_id(call.account_id)
-        if isinstance(call, QueryBills):
-            return await self.bills(call, permissions)
-        if not is_node and (isinstance(call, ClosingStep) or call.operation):
-            raise NotAllowedError(ONLY_NODES)
-        if isinstance(call, ClosingStep):
-            return await self._closing.step(call)
+    @handles
+    async def _answer_bills(self, call: QueryBills, origin: Origin) -> BillsPage:
+        _check(call, origin, only_nodes=False)
+        return await self.bills(call, origin.permissions)
+
+    @handles
+    async def _answer_review(self, call: BillsReview, origin: Origin) -> BillsPage:
+        _check(call, origin, only_nodes=bool(call.operation))
         await self._review(call)
         return BillsPage([], [])
+
+    @handles
+    async def _close_month(self, call: ClosingStep, origin: Origin) -> Message:
+        _check(call, origin, only_nodes=True)
+        return await self._closing.step(call)
 
     async def _review(self, call: BillsReview) -> None:
         if call.account_id is not None:
@@ -198,3 +202,10 @@ def _for_customer(bill: BillInfo) -> BillInfo:
     """Return a bill without the names of corrections."""
     adjustments = [msgspec.structs.replace(one, correction="") for one in bill.adjustments]
     return msgspec.structs.replace(bill, adjustments=adjustments)
+
+
+def _check(call: BillsCall, origin: Origin, *, only_nodes: bool) -> None:
+    if call.account_id is not None:
+        check_account_id(call.account_id)
+    if only_nodes and origin.access is not None and not origin.access.is_open_to(origin.connection.caller):
+        raise NotAllowedError(ONLY_NODES)

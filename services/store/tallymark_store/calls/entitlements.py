@@ -12,12 +12,7 @@ from typing import Final
 
 import msgspec
 
-from tallymark_protocol.errors import (
-    ErrorCode,
-    InvalidRequestError,
-    NotFoundError,
-    UnavailableError,
-)
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     AuditEntry,
     BillingGet,
@@ -52,6 +47,7 @@ from tallymark_protocol.periods.boundaries import Period, month_of, resolve
 from tallymark_protocol.periods.names import OWN_KINDS, check_billing_day
 from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
@@ -116,6 +112,7 @@ class EntitlementCalls:
         self._changes = AuditedChanges(store, rng)
         self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections, self._changes)
 
+    @handles
     async def answer(
         self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps | StoreCustomers
     ) -> Message:

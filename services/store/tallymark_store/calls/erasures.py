@@ -19,6 +19,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.values.account_names import encode_name, plain_number
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.catalogs.erasures import ErasureCatalog, advance
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V10_ERASURES
@@ -60,6 +61,7 @@ class ErasureCalls:
         # committed.
         self._logged: dict[int, tuple[int, int]] = {}
 
+    @handles
     async def answer(self, call: StoreErasureCall) -> AccountsResult | LeftResult:
         """Answer a call. Raises TallymarkError."""
         if isinstance(call, StoreErasable):

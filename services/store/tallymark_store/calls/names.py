@@ -7,7 +7,6 @@ caches the number and sends events under it indefinitely.
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
@@ -21,14 +20,12 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.values.account_names import encode_name
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V3_ACCOUNT_NAMES
 from tallymark_store.partition.account_names import NamesChange, listed
 from tallymark_store.partition.partition import Partition
-
-NameCall = StoreNames | StoreNameList | StoreForgetName
-NAME_CALLS: Final = (StoreNames, StoreNameList, StoreForgetName)
 
 
 class NameCalls:
@@ -51,16 +48,7 @@ class NameCalls:
         self._names_max = names_max
         self._offload = offload
 
-    async def answer(self, call: NameCall) -> NamesResult | AccountsResult:
-        """Answer a call. Raises TallymarkError."""
-        match call:
-            case StoreNames():
-                return await self.numbers(call)
-            case StoreNameList():
-                return await self.list(call)
-            case StoreForgetName():
-                return await self.forget(call)
-
+    @handles
     async def numbers(self, call: StoreNames) -> NamesResult:
         """Return the numbers of names, and register those without one if the caller wants that.
 
@@ -112,6 +100,7 @@ class NameCalls:
         self._check_leads(number, generation)
         return NamesResult(numbers, refused, unregistered)
 
+    @handles
     async def list(self, call: StoreNameList) -> AccountsResult:
         """Return registered names in order. Raises UnavailableError."""
         if not 1 <= call.limit <= limits.PAGE_EVENTS_MAX:
@@ -129,6 +118,7 @@ class NameCalls:
         self._check_leads(call.partition, generation)
         return AccountsResult([AccountInfo(number, name.decode()) for name, number in found])
 
+    @handles
     async def forget(self, call: StoreForgetName) -> AccountsResult:
         """Forget a name, if it is registered. Raises as `numbers` does."""
         partition = self._store.leading(call.partition)

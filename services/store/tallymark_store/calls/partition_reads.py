@@ -54,7 +54,6 @@ from tallymark_store.wal.errors import WouldWaitError
 
 Answer = TypeVar("Answer")
 Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
-READS: Final = (StoreTotals, StoreRealtime, StoreEvents, StoreAlerts)
 _DAMAGED_MAX: Final = 3  # damaged archive files that one read may find before it fails
 _FIRST_EVENTS: Final = 20_000  # of a read's first step
 _LONG_ROWS: Final = 2_000  # an answer of more is made in a thread

@@ -24,6 +24,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import shared_task
 from tallymark_store.calls.partition_reads import PartitionReads, Read
@@ -59,6 +60,7 @@ class ReadCalls:
         self._confirmations: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._confirming: dict[int, asyncio.Lock] = {}  # by partition: one record at a time
 
+    @handles
     async def answer(self, call: Read) -> Message:
         """Answer a read. Raises TallymarkError."""
         self._store.committer.reads_in_progress += 1

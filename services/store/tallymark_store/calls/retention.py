@@ -24,6 +24,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods.bill_periods import month_name, month_number
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.retention import NOTICE_NS, Retention, horizons_by_age
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.engine.store import Store
@@ -60,6 +61,7 @@ class RetentionCalls:
         self._retention = retention
         self._ask_checkpoint = ask_checkpoint
 
+    @handles
     async def answer(self, asked: StoreRetention) -> PartitionRetention:
         """Answer a call.
 

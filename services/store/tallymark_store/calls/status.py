@@ -10,6 +10,7 @@ import msgspec
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest
 from tallymark_runtime.cluster.assignments import NO_LEADER
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.capacity.watch import CapacityWatch
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.pins import Pins
@@ -121,6 +122,7 @@ class StatusCalls:
         await self._store.wait_committed(partition, partition.log_end, generation)
         return self._partition_status(number, partition)
 
+    @handles
     async def digest(self, call: StoreDigest) -> PartitionStatus:
         """Return the digest of a copy's applied state, or that of a recount of its log up to the same offset.
 

@@ -23,6 +23,7 @@ from tallymark_protocol.chunks.payload import (
 )
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
 from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, Withdrawn
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.engine.store import Store
 from tallymark_store.partition import judge, withdrawn_takes
 from tallymark_store.partition.chunk_table import chunk_words
@@ -58,6 +59,7 @@ class WithdrawalCalls:
         self._rng = rng
         self._refused = RefusedCallers()
 
+    @handles
     async def answer(self, call: StoreWithdraw) -> Withdrawn:
         """Void the events of a chunk that are stored.
 

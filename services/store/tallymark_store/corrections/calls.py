@@ -37,6 +37,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_CODE, PLANS_UID
 from tallymark_protocol.rules.corrections import check_settlement, check_terms
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.corrections.adjustment_lists import PAGE_ADJUSTMENTS, AdjustmentLists
 from tallymark_store.corrections.work import Tools, Work
 from tallymark_store.fold.billing.correction_steps import Settle
@@ -71,6 +72,7 @@ class CorrectionCalls:
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._settling: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
+    @handles
     async def answer(self, asked: StoreCorrections) -> Message:
         """Answer a call.
 

@@ -29,6 +29,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.archive import manifest as archives
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.engine.ports import Offload
@@ -75,6 +76,7 @@ class Backups:
         self._new_token = new_token
         self._offload = offload
 
+    @handles
     async def begin(self, call: StoreBackup) -> BackupPlan:
         """Lend a partition as it is now; or list the checkpoint's files of a loan.
 
@@ -185,6 +187,7 @@ class Backups:
             return "archiving is off, and the existing archive gets no new events"
         return "it was restored without its archive"
 
+    @handles
     async def read(self, call: StoreBackupRead) -> BackupPiece:
         """Return a piece of a file, or of the log where the call names none; a length of 0 ends the loan.
 

@@ -32,6 +32,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_subjects
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.bills.shedding import BillShedding
@@ -88,6 +89,7 @@ class BillCalls:
         self._levels = levels
         self._shedding = BillShedding(store, corrections)
 
+    @handles
     async def answer(self, asked: StoreBills) -> Message:
         """Answer a call.
 

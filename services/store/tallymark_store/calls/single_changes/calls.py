@@ -12,6 +12,7 @@ from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import EventFind, LevelResult, StoreLevel, StoreVoid, VoidResult
 from tallymark_runtime.cluster.late_changes import changed
+from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.audited_changes import entry_offset
 from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.reads import ReadCalls
@@ -35,6 +36,7 @@ class SingleChanges:
         self._turns: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._latest = LatestCalls()
 
+    @handles
     async def void(self, asked: StoreVoid) -> VoidResult:
         """Find, void or amend an event. Raises as `Void.run`."""
         call, name = asked.call, asked.call.event
@@ -63,6 +65,7 @@ class SingleChanges:
                 )  # others have changed the event since
         return msgspec.structs.replace(found, until=call.until, is_new=found.is_new or made_at >= 0)
 
+    @handles
     async def set_level(self, asked: StoreLevel) -> LevelResult:
         """Set a level. Raises as `Levels.set`."""
         call = asked.call

@@ -1,0 +1,241 @@
+"""Handles the calls that change stored usage: loads, corrections, voids, refunds and operations.
+
+The handlers combine the parts of `history` with those of `operations`, which itself builds on `history`.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from tallymark import AsyncClient, internal
+from tallymark_ingest.accounts.joins import JoinAdmin
+from tallymark_ingest.accounts.names import AccountNames
+from tallymark_ingest.audit.passed_changes import PassedChanges
+from tallymark_ingest.history.corrections import pass_on
+from tallymark_ingest.history.loads import LoadAdmin
+from tallymark_ingest.history.refunds import refund
+from tallymark_ingest.history.retention import RetentionKeeper
+from tallymark_ingest.history.sealed_loads import SealedLoads
+from tallymark_ingest.history.single_changes import SingleChanges
+from tallymark_ingest.history.withdrawals import withdraw
+from tallymark_ingest.leaders import Leaders, seconds_left
+from tallymark_ingest.operations.calls import OperationCalls
+from tallymark_ingest.operations.early_backfills import answer_early, is_of_early_backfill
+from tallymark_ingest.operations.moved_credits import MovedCredits
+from tallymark_protocol.definitions.loads import LoadState
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.messages import (
+    AdjustmentList,
+    AdjustmentSettle,
+    AdjustmentsPage,
+    BillsPage,
+    BillsReview,
+    CorrectionApply,
+    CorrectionCall,
+    CorrectionList,
+    CorrectionPreview,
+    CorrectionRevert,
+    CorrectionsPage,
+    EventFind,
+    EventVoid,
+    LoadApply,
+    LoadCreate,
+    LoadDiscard,
+    LoadInfo,
+    LoadList,
+    LoadRevert,
+    LoadsResult,
+    Message,
+    OperationStatus,
+    OperationSubmit,
+    TakeRefund,
+    TakeRefunded,
+    TakeWithdraw,
+    VoidResult,
+    VoidsOpen,
+    Withdrawn,
+)
+from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_runtime.server.audited_changes import AuditedCoordinator
+from tallymark_runtime.server.handlers import Origin, handles
+
+
+class LoadCalls:
+    """Answers the calls about loads. `coordinator` has the audit log entries of earlier attempts."""
+
+    def __init__(
+        self,
+        coordinator: AuditedCoordinator,
+        rng: random.Random,
+        leaders: Leaders,
+        loads: LoadAdmin,
+        sealed_loads: SealedLoads,
+        retention: RetentionKeeper,
+        operations: OperationCalls,
+    ) -> None:
+        self._coordinator = coordinator
+        self._rng = rng
+        self._leaders = leaders
+        self._loads = loads
+        self._sealed_loads = sealed_loads
+        self._retention = retention
+        self._operations = operations
+
+    @handles
+    async def _list(self, call: LoadList) -> LoadsResult:
+        return await self._loads.answer(call)
+
+    @handles
+    async def _create(self, call: LoadCreate, origin: Origin) -> LoadsResult:
+        return await self._early_backfill(call, origin) or await self._loads.answer(call)
+
+    @handles
+    async def _apply(self, call: LoadApply, origin: Origin) -> LoadsResult:
+        return await self._committed(
+            await self._early_backfill(call, origin) or await self._switch(call, origin)
+        )
+
+    @handles
+    async def _revert(self, call: LoadRevert, origin: Origin) -> LoadsResult:
+        return await self._committed(await self._switch(call, origin))
+
+    @handles
+    async def _discard(self, call: LoadDiscard) -> LoadsResult:
+        await self._operations.wait_for_loads(call.metric_code, call.name)
+        return await self._loads.answer(call)
+
+    @handles
+    async def _open_voids(self, call: VoidsOpen) -> LoadsResult:
+        return await self._committed(await self._loads.answer(call))
+
+    @handles
+    async def _withdraw(self, call: TakeWithdraw) -> Withdrawn:
+        return await withdraw(call, self._leaders, self._loads)
+
+    async def _committed(self, answer: LoadsResult) -> LoadsResult:
+        await self._leaders.commit_metrics(self._loads.revision)
+        return answer
+
+    async def _early_backfill(self, call: LoadCreate | LoadApply, origin: Origin) -> LoadsResult | None:
+        if not is_of_early_backfill(call):
+            return None
+        return await answer_early(call, origin.actor, self._loads, self._operations, self._rng)
+
+    async def _switch(self, call: LoadApply | LoadRevert, origin: Origin) -> LoadsResult:
+        """Apply or revert a load.
+
+        A retry gets the answer of its first attempt, whatever has become of the load since.
+        """
+        try:
+            version = call.code if isinstance(call, LoadApply) else None
+            await self._retention.check_load(call.metric_code, call.name, version)
+            if isinstance(call, LoadApply):  # an operation that undoes its revert of a load must not fail
+                is_step = origin.actor.is_operation
+                await self._sealed_loads.check(call.metric_code, call.name, call.code, only_staged=is_step)
+            return await self._loads.answer(call)
+        except TallymarkError as error:
+            entry = None if error.retriable else await self._coordinator.earlier_entry()
+            if entry is None:
+                raise
+        await self._loads.note_metric(call.metric_code)
+        state, at_ns = (
+            LoadState.APPLIED if isinstance(call, LoadApply) else LoadState.REVERTED,
+            entry.requested_ns,
+        )
+        return LoadsResult([LoadInfo(call.name, call.metric_code, state.value, call.code, "", at_ns, at_ns)])
+
+
+class CorrectionCalls:
+    """Answers the calls that correct usage, and has the credits follow that moved with a join."""
+
+    def __init__(
+        self,
+        partitioning: Partitioning,
+        leaders: Leaders,
+        passed: PassedChanges,
+        loads: LoadAdmin,
+        single_changes: SingleChanges,
+        accounts: AccountNames,
+        joins: JoinAdmin,
+        moved_credits: MovedCredits,
+        operations: OperationCalls,
+        connected: Callable[[], Awaitable[AsyncClient]],
+    ) -> None:
+        self._partitioning = partitioning
+        self._leaders = leaders
+        self._passed = passed
+        self._loads = loads
+        self._single_changes = single_changes
+        self._accounts = accounts
+        self._joins = joins
+        self._moved_credits = moved_credits
+        self._operations = operations
+        self._connected = connected
+
+    @handles
+    async def _void(self, call: EventFind | EventVoid, origin: Origin) -> VoidResult:
+        voided = await self._single_changes.void(call, origin.actor)
+        if voided.is_new:
+            await self._moved_credits.follow(call.event.account_id)
+        return voided
+
+    @handles
+    async def _refund(self, call: TakeRefund) -> TakeRefunded:
+        is_found = await refund(call, self._single_changes, self._connected)
+        await self._moved_credits.follow(call.account_id)
+        return TakeRefunded(is_found)
+
+    @handles
+    async def _submit(self, call: OperationSubmit, origin: Origin) -> OperationStatus:
+        status = await self._operations.submit(call, origin.actor)
+        if status.entry.finished_ns and status.entry.kind == "join":
+            self._moved_credits.wake()
+        elif status.entry.finished_ns and status.entry.kind in {"correct", "revert", "void", "amend"}:
+            for account in status.entry.accounts:
+                await self._moved_credits.follow(account)
+        return status
+
+    @handles
+    async def _change(
+        self, call: CorrectionApply | CorrectionRevert | AdjustmentSettle, origin: Origin
+    ) -> Message:
+        return await self._pass_on(call, origin, await self._joins.current())
+
+    @handles
+    async def _preview(self, call: CorrectionPreview, origin: Origin) -> Message:
+        joins, account = await self._joins.current(), call.terms.choice.account_id
+        effect = await self._pass_on(call, origin, joins)
+        others = [] if account is None else joins.joined_into(account)
+        names = await self._accounts.names_of(others)
+        joined = [names.get(one) or str(one) for one in others]
+        return msgspec.structs.replace(effect, joined=joined) if others else effect
+
+    @handles
+    async def _list(self, call: CorrectionList, origin: Origin) -> CorrectionsPage:
+        page: CorrectionsPage = await self._pass_on(call, origin, await self._joins.current())
+        is_step = origin.actor.is_operation
+        return page if is_step else await self._operations.with_unfinished(call.metric_code, page)
+
+    @handles
+    async def _adjustments(self, call: AdjustmentList, origin: Origin) -> AdjustmentsPage:
+        """Return a page of adjustments with those that were due, and with the payers of joined accounts."""
+        joins = await self._joins.current()
+        page: AdjustmentsPage = await self._pass_on(call, origin, joins)
+        # The review flag of a joined account lies in its own partition.
+        is_joined = bool(joins.accounts) if call.account_id is None else call.account_id in joins.accounts
+        if not call.cursor and (page.is_due or is_joined):
+            review, left_s = BillsReview(call.account_id, -1 if is_joined else call.partition), seconds_left()
+            await internal.query(await self._connected(), review, BillsPage, left_s)
+            page = await self._pass_on(call, origin, joins)
+        return await self._joins.with_payers(page, joins) if is_joined and call.account_id is None else page
+
+    async def _pass_on(self, call: CorrectionCall, origin: Origin, joins: Joins) -> Any:
+        covered = origin.permissions.metrics
+        ask = partial(pass_on, call, self._partitioning, self._leaders.ask, self._loads, covered, joins)
+        return await self._passed.with_entry(call, origin, lambda _: ask())
