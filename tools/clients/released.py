@@ -1,4 +1,4 @@
-"""The documents that the clients have types for, and how the released types depart from the generators' rules.
+"""The documents that the clients have types for, and how released types depart from the generators' rules.
 
 Programs depend on each name, type, tag and order here. A list of fields is one text of their names in JSON.
 """

@@ -1,1 +1,1 @@
-"""Generates the reference pages that follow from the code (`make docs`), and builds the site (`make site`)."""
+"""Generates the reference pages from the code (`make docs`), and builds the site (`make site`)."""

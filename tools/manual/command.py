@@ -12,7 +12,8 @@ from tools.manual.markdown import table
 _HEAD = """\
 # Command
 
-`tallymark` runs servers and talks to them. It reads a [key](access.md) from `TALLYMARK_KEY`, and a certificate authority from `TALLYMARK_CA`.
+`tallymark` runs servers and talks to them. It reads a [key](access.md) from `TALLYMARK_KEY`, and a \
+certificate authority from `TALLYMARK_CA`.
 
 | exit status | meaning |
 |---|---|
@@ -22,10 +23,12 @@ _HEAD = """\
 | 3 | no server answers |
 | 4 | a backup or an erasure is incomplete |
 
-With `--json`, a command prints JSON documents with all rows. If `--limit` leaves rows out, standard error gets `{"more": true, …}`. Numbers that can
+With `--json`, a command prints JSON documents with all rows. If `--limit` leaves rows out, standard error \
+gets `{"more": true, …}`. Numbers that can
 exceed 2^53 also come as text, such as `total_text` beside `total`.
 
-For tab completion, add `eval "$(tallymark --completion bash)"` to your shell's startup file; `zsh` and `fish` work, too.
+For tab completion, add `eval "$(tallymark --completion bash)"` to your shell's startup file; `zsh` and \
+`fish` work, too.
 
 These options may stand before or after the name of any command:"""
 

@@ -37,7 +37,10 @@ def page() -> Iterator[str]:
     """Yield the page's blocks."""
     document = describe(ROUTES, "")
     yield "# HTTP routes"
-    yield "All routes and their JSON documents. [HTTP](http.md) explains retries, periods, numbers and errors. Fields and parameters in **bold** are required."
+    yield (
+        "All routes and their JSON documents. [HTTP](http.md) explains retries, periods, numbers and "
+        "errors. Fields and parameters in **bold** are required."
+    )
     yield "## Routes"
     for route in ROUTES:
         operation = document["paths"][route.path][route.method.lower()]

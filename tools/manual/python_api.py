@@ -15,9 +15,11 @@ from tools.manual.markdown import fields_of, table
 _HEAD = """\
 # Python API
 
-Everything that `from tallymark import …` provides, and `Server` from `tallymark.testing`. [Python](python.md) explains clients, units and retries.
+Everything that `from tallymark import …` provides, and `Server` from `tallymark.testing`. \
+[Python](python.md) explains clients, units and retries.
 
-`Client` has the methods of `AsyncClient` without `await`. So do its parts, such as `client.metrics`. These classes are the blocking
+`Client` has the methods of `AsyncClient` without `await`. So do its parts, such as `client.metrics`. These \
+classes are the blocking
 counterparts of the asynchronous ones below:"""
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:    .*\n?|\n)*)", re.MULTILINE)
 
@@ -37,7 +39,8 @@ def _signature(function: Any) -> str:
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     node.args.args = [one for one in node.args.args if one.arg not in {"self", "cls"}]
     returns = f" -> {ast.unparse(node.returns)}" if node.returns else ""
-    line = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}def {node.name}({ast.unparse(node.args)}){returns}"
+    keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
+    line = f"{keyword} {node.name}({ast.unparse(node.args)}){returns}"
     return "```text\n" + textwrap.fill(line, 110, subsequent_indent="    ", break_on_hyphens=False) + "\n```"
 
 

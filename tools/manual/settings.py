@@ -9,8 +9,10 @@ from tools.manual.markdown import fields_of, table
 _HEAD = """\
 # Settings
 
-A server reads its settings from the TOML file of `--config`, and then from environment variables, which win. A variable's name is `TALLYMARK_`
-and the setting's name in capitals, such as `TALLYMARK_NODE_ID`. `tallymark dev` also has options for some settings. Sizes are in bytes.
+A server reads its settings from the TOML file of `--config`, and then from environment variables, which \
+win. A variable's name is `TALLYMARK_`
+and the setting's name in capitals, such as `TALLYMARK_NODE_ID`. `tallymark dev` also has options for some \
+settings. Sizes are in bytes.
 
 ```toml
 node_id = "store-a"

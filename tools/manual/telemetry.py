@@ -30,7 +30,10 @@ def _name(family: Family) -> str:
 def page() -> Iterator[str]:
     """Yield the page's blocks."""
     yield "# Telemetry"
-    yield "All Prometheus series of `/metrics`, with their labels. [Monitoring](monitoring.md) says which to watch."
+    yield (
+        "All Prometheus series of `/metrics`, with their labels. [Monitoring](monitoring.md) says which to "
+        "watch."
+    )
     for subject, group in groupby(sorted(families(), key=_subject), _subject):
         yield f"## {subject}"
         yield table(("name", "kind", "meaning"), [(_name(one), one.kind, one.documentation) for one in group])

@@ -71,7 +71,7 @@ def from_headers(headers: Mapping[str, str], body: bytes) -> CloudEvent | None:
 
 
 def _attribute(name: str, text: str) -> str:
-    """Return an attribute as a header has it: perhaps quoted, and with its characters beyond ASCII as `%C3%A9`.
+    """Return an attribute from its header, which may be quoted and has non-ASCII characters as `%C3%A9`.
 
     Section 3.1.3.2 of the HTTP binding has these rules. Bytes that are no UTF-8 are refused: replaced by one
     and the same character, they would make one account of two.

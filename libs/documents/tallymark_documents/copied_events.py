@@ -25,7 +25,7 @@ async def copies_among(
     *,
     timeout: float | None = None,
 ) -> dict[tuple[int, int], str]:
-    """Return by place the copies among a page of an account's events, each with the metric whose event it copies.
+    """Return the copies in a page of an account's events: by place, the metric of the copied event.
 
     A copy has no id, and an equal event of the metric's source was stored with it. Where that one can't be
     read, the missing id decides.

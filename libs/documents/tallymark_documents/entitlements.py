@@ -1,4 +1,4 @@
-"""The JSON documents for an account's use of a feature: its entitlement, billing months, takes and refusals."""
+"""The JSON documents for an account's use of a feature: entitlement, billing months, takes and refusals."""
 
 from __future__ import annotations
 

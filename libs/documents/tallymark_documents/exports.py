@@ -1,4 +1,4 @@
-"""Converts the lines of a period's bills into export rows, for the `tallymark` command and for `GET /v1/export`."""
+"""Converts the lines of a period's bills into export rows, for the command and for `GET /v1/export`."""
 
 from __future__ import annotations
 
@@ -244,7 +244,10 @@ class Rows:
                 yield self._feature_adjustment([name, number, source.code], one, source.decimals or 0)
 
     async def of_run(self, schemas: Sequence[MetricSchema], features: Sequence[str], invoice: str) -> Lines:
-        """Settle the open adjustments by the invoices of a run, and yield all that the run has settled, each under the account that pays."""
+        """Settle the open adjustments by a run's invoices.
+
+        Yield all adjustments that the run has settled, each under the account that pays.
+        """
         client = self._client
         codes = [*(schema.code for schema in schemas), *map(overage_metric, features)]
         settlement = await settle_run(client, codes, invoice)
@@ -273,7 +276,7 @@ class Rows:
         return [key for key in self._by if key in {item.key for item in schema.filters}]
 
     def _values(self, group: Mapping[str, str | Other | None], keys: Sequence[str]) -> list[str]:
-        """Return the cells of the dimensions: nothing for a missing property, and `(all)` in a row whose groups aren't known."""
+        """Return the dimensions' cells: empty for a missing property, and `(all)` for unknown groups."""
         values = (group.get(key, "(all)") if key in keys else None for key in self._by)
         return ["(other)" if value is OTHER else str(value or "") for value in values]
 
@@ -319,7 +322,10 @@ def _payer(one: AdjustmentLine) -> tuple[str, int]:
 def _differences(
     one: AdjustmentLine, keys: Sequence[str]
 ) -> dict[tuple[tuple[str, str | Other | None], ...], tuple[int, int]]:
-    """Return the differences of an adjustment's total and events by some keys; as one entry without keys where these aren't known."""
+    """Return the differences of an adjustment's total and events, grouped by some keys.
+
+    If the groups are unknown, there is one entry without keys.
+    """
     details = one.details
     # The largest value of a coarser group doesn't follow from the differences of finer ones.
     if (

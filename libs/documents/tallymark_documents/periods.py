@@ -1,4 +1,4 @@
-"""Parses the query parameters that select a period on every route: `period`, `from`, `to` and `billing_day`."""
+"""Parses the query parameters that select a period: `period`, `from`, `to` and `billing_day`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Converts the plan lines of a period's bills into export rows: with their seats, or with their usage of features."""
+"""Converts the plan lines of a period's bills into export rows, with seats or with usage of features."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP error responses: `application/problem+json` with a code, a message and the positions of any rejected events."""
+"""HTTP error responses: `application/problem+json` with a code, a message and any rejected events."""
 
 from __future__ import annotations
 

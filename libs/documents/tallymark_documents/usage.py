@@ -71,7 +71,7 @@ UniqueName = Literal["uint64", "int64", "string"]
 
 
 class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Additional events that count: CloudEvents or OpenTelemetry data points of a `type`, or all events of another `metric`.
+    """More events that count: CloudEvents or OpenTelemetry points of a `type`, or those of another `metric`.
 
     `value` and `dimensions` are paths into a CloudEvent's data, such as `$.usage.tokens`.
     """

@@ -87,7 +87,7 @@ def number_of(given: int | Decimal | str, decimals: int | None) -> int:
 
 
 def _is_whole_but_for_noise(given: Decimal) -> bool:
-    """Return whether a number is whole, or off by no more than the errors of floats, as 0.1 added up thirty times is."""
+    """Return whether a number is whole apart from floating-point error, as 0.1 added up thirty times is."""
     whole = given.to_integral_value()
     return given == whole or (bool(whole) and abs(given - whole) <= min(abs(whole) * _NOISE, _NOISE_MAX))
 

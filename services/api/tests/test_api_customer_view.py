@@ -86,7 +86,9 @@ async def test_any_site_may_load_the_script_and_learn_why_it_is_refused(world):
 
 @pytest.mark.long
 async def test_the_months_leave_no_gap_and_count_each_event_once(world):
-    """acme's billing day starts on February 10. kiwi has none, so each metric has the months of its own zone."""
+    """acme's billing day starts on February 10. kiwi has none, so each metric has the months of its own
+    zone.
+    """
     client, _, view = world
     await client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM, time_zone="Pacific/Auckland"))
     edge = dt.datetime(2027, 2, 28, 12, tzinfo=dt.UTC)  # March in Auckland

@@ -95,7 +95,8 @@ async def test_a_key_that_stores_nothing_is_refused_before_its_file_comes(node, 
     reader, writer = await asyncio.open_connection(*api.address.rsplit(":", 1))
     try:
         writer.write(
-            f"POST /v1/files HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {key}\r\nContent-Length: 9999\r\n\r\n".encode()
+            f"POST /v1/files HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {key}\r\nContent-Length: "
+            "9999\r\n\r\n".encode()
         )
         async with asyncio.timeout(SECONDS):
             assert b" 403 " in await reader.readline()

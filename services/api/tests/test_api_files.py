@@ -139,7 +139,9 @@ def test_corrected_rows_come_into_the_version_that_lacks_them(api):
 
 
 def test_a_load_is_discarded_with_what_others_have_stored(api):
-    """The server makes all requests as one client, and none of them means the version that it has begun last."""
+    """The server makes all requests as one client, and none of them means the version that it has begun
+    last.
+    """
     assert api("POST", "/v1/metrics", {"code": "dropped", "aggregation": "sum"})[0] == 201
     assert api("POST", "/v1/metrics/dropped/loads", {"name": "aws"})[0] == 200
     body = b"customer,at,cost\nacme,2026-11-01,5\n"

@@ -186,7 +186,9 @@ def test_a_subject_has_nothing_that_its_bill_needs(api, settings, advice):
 
 
 def counted(api, kind, *meters):
-    """Create meters of a type, and send events: one in October, two in November, of which one lacks tokens."""
+    """Create meters of a type, and send events: one in October, two in November, of which one lacks
+    tokens.
+    """
     for slug, aggregation in meters:
         assert create(api, slug, kind, aggregation, groupBy={"model": "$.model"})[0] == 201
     sent = [

@@ -77,7 +77,9 @@ def test_lines_stay_whole():
 
 @pytest.mark.parametrize("form", ["array", "lines"])
 def test_a_long_request_is_answered_as_a_short_one(api, form):
-    """Refused events are named by their positions in the whole request, and a key counts equal events each."""
+    """Refused events are named by their positions in the whole request, and a key counts equal events
+    each.
+    """
     assert api("POST", "/v1/metrics", {"code": f"long_{form}"})[0] == 201
     event = {"account": "acme", "metric": f"long_{form}", "time": "2026-01-02T03:04:05Z"}
     events = [{**event, **({"metric": "none"} if n % 5_000 == 7 else {})} for n in range(12_000)]

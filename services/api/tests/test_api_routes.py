@@ -42,7 +42,9 @@ def total(api, account, metric="gb", **params):
 
 @pytest.mark.ci
 def test_events_are_stored_and_totals_read_in_units(api, gigabytes):
-    """A JSON number, text and rounded floats count by name; groups, series and rankings agree with the total."""
+    """A JSON number, text and rounded floats count by name; groups, series and rankings agree with the
+    total.
+    """
     for body in (
         {"account": "acme", "metric": "gb", "value": 1.5, "properties": {"region": "eu"}},
         [
@@ -328,7 +330,9 @@ def test_wrong_requests_are_refused_with_their_cause(api, gigabytes):
 
 
 def test_a_page_of_another_site_reaches_nothing(api, gigabytes):
-    """A foreign name for this address and a foreign origin are refused, before anything is read or written."""
+    """A foreign name for this address and a foreign origin are refused, before anything is read or
+    written.
+    """
     event = json.dumps({"account": "csrf", "metric": "gb", "value": 1})
     for headers in (
         *({"Host": "evil.example"}, {"Host": "[::1"}),

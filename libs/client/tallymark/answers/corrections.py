@@ -144,7 +144,7 @@ def effect_of(
 
 
 def correction_of(infos: Sequence[messages.CorrectionInfo], partitions: int) -> Correction:
-    """Return a correction, given what partitions have of it, and how many of those that were asked should have it."""
+    """Join the partitions' records of a correction. `partitions` is how many should have a record."""
     terms, reverted = infos[0].terms, [info.reverted_ns for info in infos if info.reverted_ns]
     is_complete = (
         len(infos) >= partitions

@@ -224,9 +224,12 @@ def _unknown_of(feature: str, kind: GapKind, cap: str, count: int) -> WhatIfUnkn
     known = f" Refusals are on record for {accounts}." if count else ""
     message = {
         "refused": f"Usage that was refused isn't stored, so the demand may have been higher.{known}",
-        "cap": f"The cap {cap} isn't replayed for {accounts}: the kept totals are by day and dimension, and the cap is finer.",
-        "months": f"Earlier months of {accounts} aren't replayed: they are deleted, or older than the server's upgrade.",
+        "cap": f"The cap {cap} isn't replayed for {accounts}: the kept totals are by day and dimension, and "
+        "the cap is finer.",
+        "months": f"Earlier months of {accounts} aren't replayed: they are deleted, or older than the "
+        "server's upgrade.",
         "events": f"The replay leaves out {accounts}: the new windows need raw events that were dropped.",
-        "window": f"For {accounts}, the new allowance lasts longer than the replayed months, so it may run out later.",
+        "window": f"For {accounts}, the new allowance lasts longer than the replayed months, so it may run "
+        "out later.",
     }[kind]
     return WhatIfUnknown(kind=kind, feature=feature, cap=cap or None, accounts=count, message=message)

@@ -1,1 +1,1 @@
-"""Compatibility routes that implement the HTTP APIs of OpenMeter and Lago, so that those products' clients work unchanged."""
+"""Routes that implement the HTTP APIs of OpenMeter and Lago, so that their clients work unchanged."""

@@ -46,7 +46,7 @@ def source_of(schema: MetricSchema, counted: MetricSchema | None) -> EventSource
 
 
 async def with_history(context: ApiContext, schema: MetricSchema) -> MetricSchema:
-    """Return the schema with which a new metric of a type counts the type's earlier events as well, once `fill` has run.
+    """Return the schema with which a new metric also counts its type's earlier events, once `fill` has run.
 
     Raises:
         InvalidRequestError: there are such events, without what the metric needs of them.

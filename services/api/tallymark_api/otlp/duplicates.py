@@ -33,7 +33,7 @@ class Twins:
         self._seen: OrderedDict[bytes, tuple[int, list[Connection]]] = OrderedDict()
 
     def number_of(self, identity: bytes, connection: Connection, now_ns: int) -> int:
-        """Return how many other processes have sent an equal point before this one; 0 also if that can't be told."""
+        """Return how many other processes have sent an equal point earlier; 0 also if that is unknown."""
         seen = self._seen
         while seen and (len(seen) >= _POINTS_MAX or next(iter(seen.values()))[0] < now_ns - _TOGETHER_NS):
             seen.popitem(last=False)

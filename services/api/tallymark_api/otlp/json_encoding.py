@@ -110,7 +110,8 @@ def _struct(descriptor: Any, made: dict[Any, Any]) -> Any:
     for name, field in spellings.items():
         if field.message_type is not None:
             inner = _struct(field.message_type, made)
-            struct.__annotations__[name] = (list[inner] if field.is_repeated else inner) | None  # type: ignore[valid-type]
+            hint: Any = list[inner] if field.is_repeated else inner  # type: ignore[valid-type]
+            struct.__annotations__[name] = hint | None
     return struct
 
 

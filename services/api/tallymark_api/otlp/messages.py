@@ -84,7 +84,7 @@ TRACES: Final = Signal("Trace", "rejected_spans")
 
 
 def status_of(found: Problem, headers: Mapping[str, str]) -> tuple[str, bytes]:
-    """Return the media type and the body of an error as OTLP has it: a `google.rpc.Status` in the request's encoding."""
+    """Return the media type and body of an OTLP error: a `google.rpc.Status` in the request's encoding."""
     code = _CODES.get(found.status, _INVALID_ARGUMENT)
     if media_of(headers) == JSON:
         return JSON, msgspec.json.encode({"code": code, "message": found.detail})

@@ -65,7 +65,10 @@ class Span(NamedTuple):
         return self.points if source.value in {"$.value", "$.count"} else [self.whole]
 
     def _points_by_price(self) -> list[Point]:
-        """Return a point for each type of token, in which the input excludes what was read from a cache or written to it."""
+        """Return a point for each type of token.
+
+        The input excludes tokens read from or written to a cache.
+        """
         own = self.whole.fields
         counts = {point.fields["gen_ai.token.type"]: point.fields["value"] for point in self.points}
         for kind, names in _CACHED.items():
@@ -93,7 +96,7 @@ class Span(NamedTuple):
 
 
 def span_of(span: Any, origin: Origin, wanted: Container[str]) -> Span | None:
-    """Return a span with the `wanted` attributes, among which are `ATTRIBUTES`; None if it is no span of GenAI."""
+    """Return a span with the `wanted` attributes, which include `ATTRIBUTES`; None unless it is GenAI's."""
     own = fields_of(span.attributes, wanted)
     points = [
         Point(

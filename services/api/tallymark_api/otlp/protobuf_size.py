@@ -11,7 +11,7 @@ _PROTOBUF_FIELDS: Final = 32  # as in the core's api/uploads.h
 
 
 def protobuf_messages(body: bytes, descriptor: Any) -> int | None:
-    """Return the number of messages in one of a type, itself included; None if the bytes are no such message."""
+    """Count the messages within a message of a type, itself included; None if the bytes aren't one."""
     count = core.protobuf_messages(body, len(body), _field_types(descriptor))
     return None if count < 0 else count
 

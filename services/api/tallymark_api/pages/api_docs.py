@@ -6,7 +6,10 @@ import json
 from html import escape
 from typing import Any, Final
 
-SECURITY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
+SECURITY: Final = (
+    "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'; base-uri 'none'; form-action "
+    "'none'"
+)
 _STYLE: Final = """
 :root { color-scheme: light dark; --line: #8884; --soft: #8882; }
 body { font: 16px/1.5 system-ui, sans-serif; max-width: 60rem; margin: 2rem auto; padding: 0 1rem; }
@@ -14,7 +17,8 @@ code, pre { font: 14px/1.5 ui-monospace, monospace; }
 pre { background: var(--soft); padding: .75rem; overflow-x: auto; border-radius: 6px; }
 section { border-top: 1px solid var(--line); padding: 1rem 0; }
 h2 code { font-size: 1.1rem; } h2 b { display: inline-block; min-width: 5rem; }
-table { border-collapse: collapse; width: 100%; } td { border-top: 1px solid var(--line); padding: .3rem .6rem .3rem 0; vertical-align: top; }
+table { border-collapse: collapse; width: 100%; }
+td { border-top: 1px solid var(--line); padding: .3rem .6rem .3rem 0; vertical-align: top; }
 """
 
 
@@ -54,7 +58,8 @@ def _operation(method: str, path: str, operation: dict[str, Any]) -> str:
     return (
         f"<section><h2><b>{method.upper()}</b> "
         f"<code>{escape(path)}</code></h2><p>{escape(operation['summary'])}. "
-        f"{escape(operation.get('description', ''))}</p>{f'<table>{rows}</table>' if rows else ''}{links}</section>"
+        f"{escape(operation.get('description', ''))}</p>"
+        f"{f'<table>{rows}</table>' if rows else ''}{links}</section>"
     )
 
 

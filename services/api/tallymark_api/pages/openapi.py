@@ -84,7 +84,7 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
 
 
 def _describe_default(field: dict[str, Any]) -> None:
-    """Move a field's default into its description: generators take a field with a default for a required one."""
+    """Move a field's default into its description: generators treat a field with a default as required."""
     default = field.pop("default", None)
     if default not in (None, "", [], {}):
         said = f"Default: {msgspec.json.encode(default).decode()}."

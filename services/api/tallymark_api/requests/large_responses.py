@@ -1,4 +1,4 @@
-"""Builds responses with many rows, row by row and only a few at a time, and limits the total memory held for slow readers.
+"""Builds large responses row by row, a few at a time, and limits the memory held for slow readers.
 
 Requests with short responses never wait for large ones.
 """

@@ -1,4 +1,4 @@
-"""Caches the coordinator's metrics, features and plans, which are needed to convert values to units and to show names."""
+"""Caches the coordinator's metrics, features and plans, for converting values to units and showing names."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ class MetricCache:
         return self._features.drawn_on_by(metric)
 
     async def feature_of(self, metric: str) -> Feature | None:
-        """Return the feature on which a metric draws; None where there is none, also after the coordinator was asked. Raises as `lookup`."""
+        """Return the feature on which a metric draws; None if the coordinator knows none either.
+
+        Raises as `lookup`.
+        """
         if self._features.drawn_on_by(metric) is None:
             await self._features.catch_up()
         return self._features.drawn_on_by(metric)

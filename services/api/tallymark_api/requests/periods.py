@@ -61,7 +61,7 @@ async def billed_period(
 async def listed_range(
     client: AsyncClient, params: PeriodParams, metric: str | None, account: int | str | None
 ) -> Period | None:
-    """Return the instants between which a list of events or alerts lies; None where no parameter limits the list.
+    """Return the time range of a list of events or alerts; None if no parameter limits the list.
 
     Raises:
         InvalidRequestError: as `billed_period`, or only a metric could tell the instants.

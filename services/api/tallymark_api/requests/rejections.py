@@ -1,4 +1,4 @@
-"""Remembers the latest requests and events that this instance refused before they reached the log, which has no record of them."""
+"""Remembers the latest requests and events that this instance refused before they reached the log."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ Handler = Callable[[ApiContext, Call], Awaitable[Answer]]
 
 
 class Need(NamedTuple):
-    """What a request needs of its caller's key: one of some rights, for all accounts and metrics that the request concerns."""
+    """What a request needs of its key: one of some rights, for all accounts and metrics that it concerns."""
 
     rights: tuple[Right, ...]
     accounts: Iterable[int | str] | None = None  # None: all
@@ -213,7 +213,7 @@ class Route(NamedTuple):
         return self.repeats or (Repeats.HARMLESS if self.method == "GET" else Repeats.KEPT)
 
     def is_audited(self, call: Call) -> bool:
-        """Return whether the cluster has to know the caller's key: for an entry of the audit log, or to choose the entries that it may see."""
+        """Return whether the cluster needs the caller's key, to write or to filter audit entries."""
         may_change = call.permissions.sets_caps or not call.permissions.rights <= {Right.READ, Right.INGEST}
         return (
             bool(call.key_digest)

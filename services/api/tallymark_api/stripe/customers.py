@@ -217,7 +217,10 @@ class Customers:
     def _conflicts(
         self, replacements: Replacements, account: int, target: Target, ours: Ours
     ) -> list[Mismatch]:
-        text = "the checkout's plan {!r} gives less than a subscription that isn't from Stripe: cancel one of them"
+        text = (
+            "the checkout's plan {!r} gives less than a subscription that isn't from Stripe: cancel one of "
+            "them"
+        )
         return [
             Mismatch("plan_conflict", text.format(terms.plan), terms.subscription.customer, account)
             for terms in target.terms.values()

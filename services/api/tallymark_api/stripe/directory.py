@@ -94,7 +94,7 @@ class Directory:
         self.plans = former | self._named
 
     async def accounts_of(self, customer: str) -> list[int]:
-        """Return the accounts that are mapped to a customer, or else the account that has its id as its name."""
+        """Return the accounts that are mapped to a customer, or else the account named by its id."""
         if mapped := self._accounts.get(customer):
             return list(mapped)
         try:

@@ -122,7 +122,7 @@ class Feed:
             self._unreadable[news.unreadable] = news.subjects[0].id, news.created
 
     def changes_of(self, customer: str) -> list[Change]:
-        """Return a customer's recent changes, except those of a subscription with an event that can't be read."""
+        """Return a customer's recent changes, except those of subscriptions with an unreadable event."""
         return [one for one in self._changes.get(customer, ()) if one.after.id not in self._unreadable]
 
     def is_unfollowed(self, change: Change) -> bool:

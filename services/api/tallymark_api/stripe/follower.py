@@ -1,4 +1,4 @@
-"""An instance's part in following Stripe: it stores the signals that it receives, and becomes the owner if there is none.
+"""An instance's part in following Stripe: it stores received signals, and becomes the owner if there is none.
 
 A signal is in the coordinator before Stripe gets its response, so it outlasts a crash, and any instance may
 receive it.

@@ -82,7 +82,7 @@ class StripeReader:
             ) from None
 
     async def subscriptions(self, customer: str | None = None) -> list[Subscription]:
-        """Return all subscriptions of a customer; without one, those of all customers that aren't cancelled."""
+        """Return all subscriptions of a customer; without a customer, everyone's that aren't cancelled."""
         params: SubscriptionListParams = {} if customer is None else {"customer": customer, "status": "all"}
         found = await self._list("/v1/subscriptions", Page[Subscription], params)
         for index, one in enumerate(found):

@@ -1,4 +1,4 @@
-"""The work of the one instance that talks to Stripe: it follows signals and events, and compares everything periodically.
+"""The one instance that talks to Stripe: it follows signals and events, and periodically compares everything.
 
 Each subject has a lock, which is held from its fetch to its last write. Two fetches are therefore never
 applied out of order.
@@ -214,7 +214,7 @@ class Owner:
     # ------------------------------------------------------------ signals and events
 
     async def _follow_signals(self) -> None:
-        """Follow the waiting signals and the new events, and then wait for a signal or the next read of events."""
+        """Follow the waiting signals and new events, then wait for a signal or the next read of events."""
         self._signals.signalled.clear()
         await self._signals.renew()  # without the signals that were just removed
         waiting = [one for one in self._signals.items() if one.key != COMPARISON]
@@ -255,7 +255,7 @@ class Owner:
             await feed.store()
 
     async def _review(self) -> None:
-        """Do the periodic work that reads nothing from Stripe, and find the mismatches that a person may have resolved."""
+        """Do the periodic work that needs no Stripe, and find mismatches that a person may have resolved."""
         await self._directory.refresh()
         await self._links.forget_erased()
         await self._notices.prune()
@@ -358,7 +358,7 @@ class Owner:
         return progress
 
     async def _compare_customers(self) -> None:
-        """Compare the customers with a subscription at Stripe, and those of the accounts with a plan from Stripe."""
+        """Compare the customers that have a Stripe subscription, or whose account has a plan from Stripe."""
         listed: defaultdict[str, list[Subscription]] = defaultdict(list)
         for subscription in await self._reader.subscriptions():
             listed[subscription.customer].append(subscription)
@@ -375,7 +375,10 @@ class Owner:
             if customer := directory.customers.get(account, name if name.startswith("cus_") else ""):
                 listed.setdefault(customer, [])
             elif account not in directory.erased:
-                text = f"the account has the plan {plan!r} from Stripe, but no customer: map it, or cancel the plan"
+                text = (
+                    f"the account has the plan {plan!r} from Stripe, but no customer: map it, or cancel the "
+                    "plan"
+                )
                 self._note(Subject(_ACCOUNT, str(account)), [Mismatch("no_customer", text, "", account)])
         await self._in_batches(list(listed), partial(self._compare_customer, listed))
 

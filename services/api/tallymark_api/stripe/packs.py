@@ -112,7 +112,10 @@ class Packs:
 
     def _ungranted(self, items: list[LineItem], purchase: Purchase) -> list[Mismatch]:
         prices = {item.price.id for item in items if item.price} - {one.price for one in purchase.credits}
-        text = "no pack had the price {} when the checkout's other packs were granted: grant it by hand if it is one"
+        text = (
+            "no pack had the price {} when the checkout's other packs were granted: grant it by hand if it "
+            "is one"
+        )
         return [
             Mismatch("unknown_price", text.format(one), "", purchase.account_id) for one in sorted(prices)
         ]

@@ -1,4 +1,4 @@
-"""Decides which account a subscription or a checkout belongs to, and stores the links between accounts and customers.
+"""Decides which account a subscription or a checkout belongs to, and stores links of accounts to customers.
 
 A subscription is linked once, and stays with its account. Its account is, in this order:
 
@@ -208,7 +208,7 @@ class Links:
         )
 
     def _awaits_checkout(self, subscription: Subscription, checkouts: Sequence[Checkout]) -> bool:
-        """Return whether an open checkout may be the subscription's: Stripe creates the subscription first."""
+        """Return whether an open checkout may belong to the subscription, which Stripe creates first."""
         prices = {item.price.id for item in subscription.items.data}
         return self._now_s() - subscription.created < _COMPLETION_S and any(
             one.status == "open" and any(price.id in prices for price in one.prices) for one in checkouts
@@ -275,7 +275,7 @@ class Links:
 
 
 def reference_of(subscription: Subscription, checkouts: Sequence[Checkout]) -> str | None:
-    """Return the reference of a subscription's checkout, given the customer's checkouts with the newest first.
+    """Return the reference of a subscription's checkout, given the customer's checkouts, newest first.
 
     That is the checkout that began the subscription. Otherwise it is the last one before the subscription
     that took no payment and began nothing: an application that only collects a card creates the subscription

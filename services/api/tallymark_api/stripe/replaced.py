@@ -55,7 +55,7 @@ class Replacements:
     # ------------------------------------------------------------ deciding
 
     def is_outranked(self, terms: Terms, ours: Ours) -> bool:
-        """Return whether terms that only a checkout's reference brought would lower a subscription from another source."""
+        """Return whether terms from only a checkout's reference would lower another source's subscription."""
         held = ours.get(self._group_of(terms.plan))
         if held is None or not self._is_protected(held, terms):
             return False
@@ -209,7 +209,7 @@ class Replacements:
 
 
 def stranded(replaced: Sequence[Replaced], ours: Ours, plans: Mapping[str, Plan]) -> list[str]:
-    """Return the groups in which a subscription from another source waits, though no plan from Stripe holds."""
+    """Return the groups in which another source's subscription waits, though no Stripe plan holds."""
     groups = {group_of(plans[one.plan]) for one in replaced if one.source != SOURCE and one.plan in plans}
     return sorted(
         one for one in groups if one not in ours or (ours[one].source, ours[one].state) == (SOURCE, "paused")

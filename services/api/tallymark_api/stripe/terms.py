@@ -63,7 +63,7 @@ class Target(NamedTuple):
     mismatches: list[Mismatch]
 
     def keeps(self, plan: str) -> bool:
-        """Return whether a plan that is not in the target stays, because an unknown price may be its successor."""
+        """Return whether a plan outside the target stays, because an unknown price may be its successor."""
         return self.has_unknown_price and plan not in self.ended
 
 
@@ -127,7 +127,10 @@ def target_of(subscriptions: Sequence[Subscription], time_s: int, rules: Rules) 
     for subscription in sorted(subscriptions, key=precedence, reverse=True):
         state, customer = state_of(subscription, time_s, rules), subscription.customer
         if state == "live" and subscription.pause_collection is not None:
-            text = f"{subscription.id} gives its plan though its payments are paused: resume or cancel it at Stripe"
+            text = (
+                f"{subscription.id} gives its plan though its payments are paused: resume or cancel it at "
+                "Stripe"
+            )
             others.append(Mismatch("paused_collection", text, customer))
         for item in subscription.items.data:
             plan = plan_of(item.price, rules.plans)
@@ -143,7 +146,10 @@ def target_of(subscriptions: Sequence[Subscription], time_s: int, rules: Rules) 
                 if first is not terms and _add_up(first, terms):
                     chosen[group_of(plan)] = _sum_of(first, terms)
                 elif first is not terms and state == "live":
-                    text = f"{subscription.id} has the plan {plan.code!r}, and {first.plan!r} of the same group holds"
+                    text = (
+                        f"{subscription.id} has the plan {plan.code!r}, and {first.plan!r} of the same "
+                        "group holds"
+                    )
                     others.append(
                         Mismatch("plan_conflict", f"{text}: cancel one of them at Stripe", customer)
                     )

@@ -63,7 +63,7 @@ class LagoStored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def is_of_lago(call: Call) -> bool:
-    """Return whether the body of a request to the address that two APIs share is Lago's: an object with `event`."""
+    """Return whether a request to the path that both APIs have is Lago's: its body has the key `event`."""
     return call.body.lstrip()[:1] == b"{" and b'"event"' in call.body and _body(call).get("event") is not None
 
 
@@ -112,7 +112,7 @@ async def _store(context: ApiContext, call: Call) -> list[LagoStored]:
 
 
 async def _read(context: ApiContext, call: Call, given: list[Any]) -> Reading:
-    """Read events as CloudEvents: the code is their type, and a metric's `source` finds the value among the properties."""
+    """Read events as CloudEvents whose type is the code. A metric's `source` selects the value's property."""
     try:
         events = msgspec.convert(given, list[LagoEvent])
     except msgspec.ValidationError as error:

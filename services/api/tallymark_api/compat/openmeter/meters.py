@@ -88,7 +88,7 @@ class Meter(msgspec.Struct, frozen=True, rename="camel", kw_only=True):
 
 
 def meter_of(schema: MetricSchema, counted: MetricSchema | None = None) -> Meter | None:
-    """Return a metric as a meter; None for one that counts no CloudEvents, or whose aggregation OpenMeter lacks.
+    """Return a metric as a meter; None if it counts no CloudEvents, or OpenMeter lacks its aggregation.
 
     Args:
         schema: the metric's.

@@ -101,7 +101,7 @@ def question_of(query: Iterable[tuple[str, str]]) -> Question:
 
 
 def _object_in(name: str, text: str) -> dict[str, Any]:
-    """Return the object of a parameter: JSON, or what OpenMeter's Python client makes of a dict, which is Python."""
+    """Parse a parameter's object: JSON, or the Python literal that OpenMeter's Python client sends."""
     try:
         return msgspec.json.decode(_TEXT.sub(_in_json, text), type=dict[str, Any])
     except msgspec.DecodeError:

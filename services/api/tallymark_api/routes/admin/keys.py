@@ -1,4 +1,4 @@
-"""`/v1/keys`, `/v1/tokens` and `/v1/rights`: manages keys, issues customer tokens, and tells a caller its rights."""
+"""`/v1/keys`, `/v1/tokens` and `/v1/rights`: keys, customer tokens, and the caller's own rights."""
 
 from __future__ import annotations
 

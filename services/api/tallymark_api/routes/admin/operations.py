@@ -73,6 +73,7 @@ ROUTES = [
         Permit((Right.MANAGE, Right.ADMIN), _accounts, nothing),
         params=OperationParams,
         is_short=always,
-        description="Shows who changed what, when and why. A key sees only changes within its scope; seeing changes to keys needs `admin`.",
+        description="Shows who changed what, when and why. A key sees only changes within its scope; "
+        "seeing changes to keys needs `admin`.",
     )
 ]

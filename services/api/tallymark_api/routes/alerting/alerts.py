@@ -58,7 +58,7 @@ ROUTES = [
         READING,
         params=AlertParams,
         is_short=is_short_page,
-        description="Returns the alerts raised in the period (default: all time). Each account's alerts are in the order they were "
-        "raised. A page may be empty and still have `more`.",
+        description="Returns the alerts raised in the period (default: all time). Each account's alerts "
+        "are in the order they were raised. A page may be empty and still have `more`.",
     ),
 ]

@@ -105,7 +105,8 @@ ROUTES = [
         {200: Latest},
         READING,
         params=LatestParams,
-        description=f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each partition are searched.",
+        description=f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each "
+        "partition are searched.",
     ),
     Route(
         "GET",

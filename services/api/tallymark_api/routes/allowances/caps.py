@@ -122,7 +122,10 @@ _CHANGING = Permit(
     for_customers=True,
     also=check_sets_caps,
 )
-_WHO = "Needs the right `credit`, or a customer token that may set caps. Without the right `read`, the response lists no caps."
+_WHO = (
+    "Needs the right `credit`, or a customer token that may set caps. Without the right `read`, the "
+    "response lists no caps."
+)
 ROUTES = [
     Route(
         "GET",

@@ -372,6 +372,7 @@ ROUTES = [
         {200: CustomerView},
         Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
         ViewParams,
-        description="For the usage component. It leaves out the features that the account doesn't have, unless they are named.",
+        description="For the usage component. It leaves out the features that the account doesn't have, "
+        "unless they are named.",
     )
 ]

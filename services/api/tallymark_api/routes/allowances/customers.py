@@ -157,6 +157,7 @@ ROUTES = [
         {200: LeastLeft},
         _READING,
         params=LeastParams,
-        description="Considers only accounts that used the feature in their current or previous billing month.",
+        description="Considers only accounts that used the feature in their current or previous billing "
+        "month.",
     ),
 ]

@@ -1,4 +1,4 @@
-"""`/v1/feature-usage` and `/v1/refusals`: an account's usage of a feature per billing month, and its latest refusals."""
+"""`/v1/feature-usage` and `/v1/refusals`: an account's monthly usage of a feature, and latest refusals."""
 
 from __future__ import annotations
 

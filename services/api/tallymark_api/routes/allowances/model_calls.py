@@ -1,4 +1,4 @@
-"""`/v1/model-calls/quote`: what a call of a language model can cost, for a client that then reserves and settles it."""
+"""`/v1/model-calls/quote`: what a call of a language model can cost, which the client then reserves."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ class ModelCall(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     most: Annotated[
         dict[str, Annotated[int, Meta(ge=0, le=VALUE_MAX)]],
         Meta(
-            description=f"The most that the call can use, by kind: {', '.join(KINDS)}. The first is all its input."
+            description=f"The most that the call can use, by kind: {', '.join(KINDS)}. The first is all its "
+            "input."
         ),
     ]
     tier: str = ""  # The tier of service, such as `priority`.

@@ -117,8 +117,8 @@ ROUTES = [
         body=NewShare,
         finishes=True,
         repeats=Repeats.BY_IDS,
-        description="The server chooses the size. Store the events that you take from the share with `/v1/events`, then release "
-        "the share with `/v1/reservations/settle`.",
+        description="The server chooses the size. Store the events that you take from the share with "
+        "`/v1/events`, then release the share with `/v1/reservations/settle`.",
     ),
     Route(
         "POST",

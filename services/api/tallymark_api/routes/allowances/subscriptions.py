@@ -218,7 +218,8 @@ ROUTES = [
         {200: SubscriptionDocument},
         _CHANGING,
         body=SubscribeRequest,
-        description="The plan replaces other plans of its group. An upgrade takes effect immediately, and a downgrade at the term's end.",
+        description="The plan replaces other plans of its group. An upgrade takes effect immediately, and "
+        "a downgrade at the term's end.",
     ),
     Route(
         "POST",

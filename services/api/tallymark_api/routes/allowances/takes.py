@@ -1,4 +1,4 @@
-"""`/v1/take` and `/v1/reservations`: store usage, or reserve an amount, only if the account has enough left."""
+"""`/v1/take` and `/v1/reservations`: store usage, or reserve an amount, only if enough is left."""
 
 from __future__ import annotations
 
@@ -217,7 +217,8 @@ ROUTES = [
         body=Refund,
         finishes=True,
         repeats=Repeats.BY_IDS,
-        description="Voids one event, whose id its client has made of a secret. If the event arrives later, it doesn't count either.",
+        description="Voids one event, whose id its client has made of a secret. If the event arrives "
+        "later, it doesn't count either.",
     ),
     Route(
         "POST",
@@ -245,7 +246,7 @@ ROUTES = [
         body=Settlement,
         finishes=True,
         repeats=Repeats.BY_IDS,
-        description="Stores the usage and ends the reservation. The usage counts even if it exceeds the reserved amount, or the "
-        "reservation was released. A retry stores nothing more.",
+        description="Stores the usage and ends the reservation. The usage counts even if it exceeds the "
+        "reserved amount, or the reservation was released. A retry stores nothing more.",
     ),
 ]

@@ -116,6 +116,7 @@ ROUTES = [
         Permit((Right.MANAGE,), _closed_accounts),
         body=MonthToClose,
         finishes=True,
-        description="A closed bill never changes: later changes become adjustments on a later bill. Running bills stay open.",
+        description="A closed bill never changes: later changes become adjustments on a later bill. "
+        "Running bills stay open.",
     ),
 ]

@@ -232,7 +232,8 @@ ROUTES = [
         _BY_DOCUMENT,
         body=EventChoice,
         repeats=Repeats.HARMLESS,
-        description="Returns the events that the correction would cover and the totals that would change. Changes nothing.",
+        description="Returns the events that the correction would cover and the totals that would change. "
+        "Changes nothing.",
     ),
     Route(
         "POST",
@@ -243,8 +244,8 @@ ROUTES = [
         _BY_DOCUMENT._replace(accounts=_corrected_accounts),
         body=NewCorrection,
         finishes=True,
-        description="Voids or amends the selected events. This is an operation: it continues after a timeout, and a retry waits for "
-        "it to finish.",
+        description="Voids or amends the selected events. This is an operation: it continues after a "
+        "timeout, and a retry waits for it to finish.",
     ),
     Route(
         "GET",
@@ -274,7 +275,8 @@ ROUTES = [
         {200: AdjustmentsOut},
         _LISTING,
         params=AdjustmentParams,
-        description="Returns the changes to closed lines that aren't on a closed bill, credit note or invoice yet.",
+        description="Returns the changes to closed lines that aren't on a closed bill, credit note or "
+        "invoice yet.",
     ),
     Route(
         "POST",
@@ -285,6 +287,7 @@ ROUTES = [
         _BY_DOCUMENT,
         body=Settling,
         finishes=True,
-        description="An adjustment is settled only once: settling it with another credit note or invoice is refused.",
+        description="An adjustment is settled only once: settling it with another credit note or invoice "
+        "is refused.",
     ),
 ]

@@ -106,7 +106,7 @@ ROUTES = [
         Permit((Right.READ,), metrics=_metrics),
         params=ExportParams,
         answer_media="text/csv",
-        description="Returns the same CSV file as `tallymark bills export`: one row for each line of the period's bills, and one for "
-        "each adjustment on a closed bill.",
+        description="Returns the same CSV file as `tallymark bills export`: one row for each line of the "
+        "period's bills, and one for each adjustment on a closed bill.",
     )
 ]

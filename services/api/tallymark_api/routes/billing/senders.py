@@ -172,8 +172,8 @@ ROUTES = [
         {200: SenderOut},
         MANAGING,
         body=ReportSettlement,
-        description="A report marked as missing is sent again, even if the destination had accepted it. It counts twice if the "
-        "destination does have it.",
+        description="A report marked as missing is sent again, even if the destination had accepted it. It "
+        "counts twice if the destination does have it.",
     ),
     Route(
         "PUT",

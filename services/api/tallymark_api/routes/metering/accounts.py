@@ -133,7 +133,8 @@ ROUTES = [
         Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)], lambda _: None),
         body=NewBilling,
         finishes=True,
-        description="The first billing day takes effect immediately. A change takes effect when the current billing month ends.",
+        description="The first billing day takes effect immediately. A change takes effect when the "
+        "current billing month ends.",
     ),
     Route(
         "GET",

@@ -115,6 +115,7 @@ ROUTES = [
         {200: Changes},
         Permit((Right.READ,), metrics=lambda call: [call.params.metric]),
         params=ChangeParams,
-        description=f"The comparison is exact and covers all accounts. At most {ACCOUNTS_MAX:,} accounts may have usage in a range.",
+        description=f"The comparison is exact and covers all accounts. At most {ACCOUNTS_MAX:,} accounts "
+        "may have usage in a range.",
     )
 ]

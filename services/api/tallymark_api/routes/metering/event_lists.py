@@ -107,7 +107,7 @@ ROUTES = [
         _FINDING,
         params=EventParams,
         is_short=is_short_page,
-        description="Returns the events whose time lies in the period (default: all time), in the order they were stored. For the "
-        "next page, pass the page's `cursor` with the same other parameters.",
+        description="Returns the events whose time lies in the period (default: all time), in the order "
+        "they were stored. For the next page, pass the page's `cursor` with the same other parameters.",
     ),
 ]

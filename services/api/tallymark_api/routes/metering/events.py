@@ -340,7 +340,10 @@ def _answer(stored: int, duplicates: int, refused: list[RefusedEvent], counted: 
     if not refused:
         if not counted:
             return Answer(200, Stored(stored, duplicates))
-        note = f"{counted} counts events and ignores their values: to add values up, use a metric with the aggregation sum"
+        note = (
+            f"{counted} counts events and ignores their values: to add values up, use a metric with the "
+            "aggregation sum"
+        )
         return Answer(200, Stored(stored, duplicates, note))
     refused.sort(key=lambda item: item.index)
     raise ProblemError(
@@ -357,7 +360,7 @@ def _answer(stored: int, duplicates: int, refused: list[RefusedEvent], counted: 
 
 
 def _open(error: IngestError, *, repeats_safely: bool, is_begun: bool) -> Problem:
-    """Return the problem of a request whose events are not all known to be stored; `is_begun`: earlier ones of it are.
+    """Return the problem of a request whose events may not all be stored. `is_begun`: its earlier ones are.
 
     Only 429 and 503 leave open what is stored, so a request of which anything may be stored gets no other
     status.
@@ -371,7 +374,8 @@ def _open(error: IngestError, *, repeats_safely: bool, is_begun: bool) -> Proble
     advice = (
         "retry the whole request: no event counts twice"
         if repeats_safely
-        else "some events may be stored: only events with an id, or a request with an Idempotency-Key, can be retried safely"
+        else "some events may be stored: only events with an id, or a request with an Idempotency-Key, can "
+        "be retried safely"
     )
     return Problem(title=TITLES[status], status=status, code=found.code, detail=f"{found.detail}; {advice}")
 
@@ -416,6 +420,7 @@ ROUTES = [
         handler=store_cloud_events,
         body=list[CloudEvent],
         media=BATCH,
-        description="An alias of `POST /v1/events`. `subject` is the account, and each metric's `source` selects the events that it counts.",
+        description="An alias of `POST /v1/events`. `subject` is the account, and each metric's `source` "
+        "selects the events that it counts.",
     ),
 ]

@@ -121,13 +121,16 @@ async def _store(reader: FileReader, order: FileToLoad) -> FileStored:
     try:
         stored: FileStored = await reader.ask(order, seconds=limits.FILE_LOAD_SECONDS)
     except ProblemError as error:
-        detail = f"{error.problem.detail}; a part of the file may be stored, and counts once if you send the file again"
+        detail = (
+            f"{error.problem.detail}; a part of the file may be stored, and counts once if you send the "
+            "file again"
+        )
         raise ProblemError(msgspec.structs.replace(error.problem, detail=detail)) from error
     return stored
 
 
 def _mark(call: Call) -> str:
-    """Return the mark of the versions that a file begins in place of others, the same for a repeated request; "": random."""
+    """Return the code suffix of a file's replacing versions, the same for a repeated request; "": random."""
     if not call.seed or call.params.replace != "true":
         return ""
     return (FILE_MARK + call.seed.hex())[:MARK_DIGITS]

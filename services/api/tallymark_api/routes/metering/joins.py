@@ -88,8 +88,8 @@ ROUTES = [
         _JOINING,
         body=NewJoin,
         finishes=True,
-        description="The account's usage counts for the other account in all periods that aren't sealed. The key needs the rights "
-        "`manage`, `read` and `credit`.",
+        description="The account's usage counts for the other account in all periods that aren't sealed. "
+        "The key needs the rights `manage`, `read` and `credit`.",
     ),
     Route(
         "POST",

@@ -68,7 +68,7 @@ ROUTES = [
         Permit((Right.INGEST,), reads=_needs),
         body=Level,
         finishes=True,
-        description="The amount applies until the next level; other changes are added to it. The request is safe to retry. The key "
-        "also needs the right `read`.",
+        description="The amount applies until the next level; other changes are added to it. The request "
+        "is safe to retry. The key also needs the right `read`.",
     ),
 ]

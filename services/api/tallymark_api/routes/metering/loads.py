@@ -203,7 +203,8 @@ ROUTES = [
         {200: RepeatsOut},
         _READING,
         params=RepeatsParams,
-        description="Returns the load's events whose ids the metric also received outside the load, within 35 days.",
+        description="Returns the load's events whose ids the metric also received outside the load, within "
+        "35 days.",
     ),
     Route(
         "POST",
@@ -212,7 +213,8 @@ ROUTES = [
         revert_load,
         {200: LoadOut},
         _MANAGING,
-        description="Removes the load from all totals except those of sealed periods. The load can be applied again.",
+        description="Removes the load from all totals except those of sealed periods. The load can be "
+        "applied again.",
     ),
     Route(
         "DELETE",

@@ -85,7 +85,7 @@ async def delete_metric(context: ApiContext, call: Call) -> Answer:
 
 
 def _read_by(call: Call) -> list[str]:
-    """Return the metrics whose events a metric counts: its own, and perhaps its source's; and the metric that the path names."""
+    """Return the metrics whose events a metric counts (itself, and any source), and the path's metric."""
     metric: Metric = call.document
     source = metric.source
     codes = [metric.code] if source is None or not source.metric else [metric.code, source.metric]

@@ -137,7 +137,7 @@ def asked_accounts(call: Call) -> list[int | str] | None:
 
 
 def _latest(now_ns: int, unit: str | None) -> dt.date:
-    """Return a date behind all events, with which a minute, hour, day or month ends by the clocks of any time zone."""
+    """Return a date after all events, on which a minute, hour, day or month ends in every time zone."""
     day = (from_ns(now_ns) + _AHEAD).date()
     return day if unit != "month" else (day.replace(day=1) + dt.timedelta(days=31)).replace(day=1)
 

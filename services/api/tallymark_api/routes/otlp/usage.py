@@ -24,7 +24,10 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 
 _AT_ONCE: Final = 500  # events that are read in one step
 _MILLISECOND_NS: Final = 10**6
-_CUMULATIVE: Final = "its values are cumulative, and only deltas count: export with OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=delta"
+_CUMULATIVE: Final = (
+    "its values are cumulative, and only deltas count: export with "
+    "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=delta"
+)
 _UNNAMED: Final = "no metric's source has this type"
 _NO_CALL: Final = "spans of agents and tools don't count, because they repeat the tokens of model calls"
 _REPEATS_CHILDREN: Final = (
@@ -32,7 +35,10 @@ _REPEATS_CHILDREN: Final = (
     "report the same calls, "
     "choose one with the source's `where` and $.otel.scope.name"
 )
-_NO_TOKENS: Final = "these model calls report no tokens: they failed, or are streams, which need stream_options with include_usage"
+_NO_TOKENS: Final = (
+    "these model calls report no tokens: they failed, or are streams, which need stream_options with "
+    "include_usage"
+)
 _NO_INTERVAL: Final = (
     "these points count, but cover no time. An observable counter reports its whole value like this after "
     "each start of its process: "
@@ -226,7 +232,7 @@ class UsageReader:
 
 
 def warning_of_repeats(usage: Usage) -> str:
-    """Note that an export has had repeats, and return the warning for its answer; "" if its points can't be another process's."""
+    """Note that an export had repeats, and return its warning; "" if no other process can have sent them."""
     if usage.anonymous is None:
         return ""
     usage.notes.add(*usage.anonymous, _NO_INSTANCE)
