@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 import msgspec
 
 from tallymark_protocol.arithmetic.aggregations import Aggregation
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -208,6 +210,11 @@ def number(value: int | str | None, decimals: int = 0) -> str:
     return f"{sign}{int(whole.lstrip('-')):,}{point}{fraction}"
 
 
+def many(count: int, noun: str) -> str:
+    """Return a number with its noun: `1 event`, `1,200 events`."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
 def plain(value: int | str | None, decimals: int = 0) -> int | str | None:
     """Return a value for JSON: a number, or with decimals the value in units as text."""
     return decimal(value, decimals) if decimals and isinstance(value, int) else value
@@ -264,17 +271,11 @@ def utc_offset(time_ns: int, zone: ZoneTable | None = None) -> str:
 
 def iso(time_ns: int | None) -> str | None:
     """Return an instant for JSON: RFC 3339 in UTC, with up to nine decimals."""
-    if time_ns is None:
-        return None
-    seconds, fraction = divmod(time_ns, 10**9)
-    text = f"{_local(seconds, None):%Y-%m-%dT%H:%M:%S}"
-    return text + (f".{fraction:09d}".rstrip("0") if fraction else "") + "Z"
+    return None if time_ns is None else rfc3339(time_ns)
 
 
 def span(start_ns: int, end_ns: int, zone: ZoneTable | None = None) -> str:
     """Return a half-open interval for people, with its zone. November is `2026-11-01 to 2026-11-30 (UTC)`."""
-    from tallymark_protocol.periods.zones import TIME_END_NS
-
     if start_ns <= 0 and end_ns >= TIME_END_NS:
         return "all time"
     start, end = span_ends(start_ns, end_ns, zone)
@@ -283,8 +284,6 @@ def span(start_ns: int, end_ns: int, zone: ZoneTable | None = None) -> str:
 
 def span_ends(start_ns: int, end_ns: int, zone: ZoneTable | None = None) -> tuple[str, str]:
     """Return the first and the last day of a half-open interval. An end within a day is an exact instant."""
-    from tallymark_protocol.periods.zones import TIME_END_NS
-
     start, end = moment(start_ns, zone), moment(end_ns, zone)
     if end_ns >= TIME_END_NS:
         end = "the end of time"

@@ -8,22 +8,36 @@ standard error. Exit statuses: 0 success, 1 partial success or refused by the se
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import logging
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.operation_progress import OperationProgress
+from tallymark_protocol.errors import (
+    BackpressureError,
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    OutcomeUnknownError,
+    TallymarkError,
+    UnavailableError,
+)
+from tallymark_protocol.metric_kinds import OF_FEATURES, kind_of
 
 if TYPE_CHECKING:
-    from tallymark import AsyncClient, MetricSchema, TallymarkError
+    from tallymark import AsyncClient, MetricSchema
     from tallymark_protocol.periods.zones import ZoneTable
 
 DEFAULT_SERVER = "localhost:7001"
@@ -38,6 +52,7 @@ STATUS_UNAVAILABLE = 3
 STATUS_INCOMPLETE = 4
 STATUS_STOPPED = 130
 
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -66,52 +81,54 @@ class Failure(click.ClickException):
 
     def show(self, file: Any = None) -> None:
         """Print the message to standard error; for `--json` as a document."""
-        from tallymark_node.output import document, printable
-
         if self._as_json:
-            document({"error": {"code": self._code, "message": self.message}}, stderr=True)
+            output.document({"error": {"code": self._code, "message": self.message}}, stderr=True)
         else:
-            text = "\n".join(printable(part) for part in self.message.split("\n"))
+            text = "\n".join(output.printable(part) for part in self.message.split("\n"))
             click.echo(f"error: {text}", err=True, file=file)
 
 
-def global_options(*, at_group: bool) -> Callable[[F], F]:
-    """Add the global options. They are allowed on both sides of a command's name."""
+def stacked(*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that stands for several, in the order in which they would be written."""
 
     def decorate(function: F) -> F:
-        decorators = [
-            click.option(
-                "--server",
-                metavar="HOST:PORT",
-                envvar="TALLYMARK_SERVER" if at_group else None,
-                default=DEFAULT_SERVER if at_group else None,
-                hidden=not at_group,
-                show_default=at_group,
-                help="Gateway address, or several separated by commas. [env: TALLYMARK_SERVER]",
-            ),
-            click.option(
-                "--json",
-                "as_json",
-                is_flag=True,
-                default=False,
-                hidden=not at_group,
-                help="Print JSON instead of text.",
-            ),
-            click.option(
-                "--timeout",
-                type=click.FloatRange(min=0.1, max=86_400),
-                default=DEFAULT_TIMEOUT if at_group else None,
-                hidden=not at_group,
-                metavar="SECONDS",
-                show_default=at_group,
-                help="Timeout for each request, including retries.",
-            ),
-        ]
         for decorator in reversed(decorators):
             function = decorator(function)
         return function
 
     return decorate
+
+
+def global_options(*, at_group: bool) -> Callable[[F], F]:
+    """Add the global options. They are allowed on both sides of a command's name."""
+    return stacked(
+        click.option(
+            "--server",
+            metavar="HOST:PORT",
+            envvar="TALLYMARK_SERVER" if at_group else None,
+            default=DEFAULT_SERVER if at_group else None,
+            hidden=not at_group,
+            show_default=at_group,
+            help="Gateway address, or several separated by commas. [env: TALLYMARK_SERVER]",
+        ),
+        click.option(
+            "--json",
+            "as_json",
+            is_flag=True,
+            default=False,
+            hidden=not at_group,
+            help="Print JSON instead of text.",
+        ),
+        click.option(
+            "--timeout",
+            type=click.FloatRange(min=0.1, max=86_400),
+            default=DEFAULT_TIMEOUT if at_group else None,
+            hidden=not at_group,
+            metavar="SECONDS",
+            show_default=at_group,
+            help="Timeout for each request, including retries.",
+        ),
+    )
 
 
 def current_options(server: str | None, as_json: bool, timeout: float | None) -> Options:
@@ -145,10 +162,6 @@ def execute(options: Options, make: Callable[[], Coroutine[Any, Any, int | None]
     Raises:
         Failure: for errors of the project's tree, and for a file that can't be read or written.
     """
-    import asyncio
-
-    from tallymark_protocol.errors import TallymarkError
-
     with ignore_unread():
         try:
             return asyncio.run(_introduced(options, make))
@@ -168,8 +181,6 @@ def execute(options: Options, make: Callable[[], Coroutine[Any, Any, int | None]
 
 async def _introduced(options: Options, make: Callable[[], Coroutine[Any, Any, int | None]]) -> int | None:
     """Show what the environment has to nodes that a command calls: the cluster's secret or certificate, or a key."""
-    import asyncio
-
     from tallymark.connections.credentials import identity_for
     from tallymark_framing.identity import introduce
 
@@ -187,9 +198,6 @@ async def _introduced(options: Options, make: Callable[[], Coroutine[Any, Any, i
 @contextmanager
 def interruptible() -> Iterator[None]:
     """Let Ctrl-C and SIGTERM cancel the current task. Only a process's main thread gets signals."""
-    import asyncio
-    import threading
-
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -234,8 +242,6 @@ def answerable() -> Iterator[None]:
 
     The loop's own handler cancels the task, which goes on only after the answer.
     """
-    import threading
-
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -244,6 +250,14 @@ def answerable() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGINT, before)
+
+
+def report(options: Options, document: object, text: str) -> None:
+    """Print a command's result: the document with --json, otherwise the text."""
+    if options.as_json:
+        output.document(document)
+    else:
+        output.line(text)
 
 
 def tell(text: str) -> None:
@@ -265,14 +279,6 @@ def failure(error: TallymarkError, *, as_json: bool = False, text: str = "", mor
 
     `text` replaces its words, and `more` has further lines.
     """
-    from tallymark_protocol.errors import (
-        BackpressureError,
-        ErrorCode,
-        InvalidRequestError,
-        OutcomeUnknownError,
-        UnavailableError,
-    )
-
     status = STATUS_REFUSED
     if isinstance(error, InvalidRequestError):
         status = STATUS_USAGE
@@ -294,8 +300,6 @@ async def connected(options: Options) -> AsyncIterator[AsyncClient]:
         Failure: no server answers; raised at once, whatever the timeout.
         UnavailableError: a server answers, but not as Tallymark does.
     """
-    import logging
-
     from tallymark import AsyncClient, internal
 
     # Commands report errors in their own words, so the SDK's log messages are dropped.
@@ -315,9 +319,6 @@ async def connected(options: Options) -> AsyncIterator[AsyncClient]:
 async def probe(options: Options) -> None:
     """Check whether a server answers. Raises as `connected` does, except for UnavailableError."""
     # The SDK retries until its timeout, for applications. A person at a terminal wants the error at once.
-    import asyncio
-
-    from tallymark_protocol.errors import InvalidRequestError
 
     if not options.addresses:
         raise InvalidRequestError("--server is empty: write HOST:PORT")
@@ -349,14 +350,24 @@ async def metric(client: AsyncClient, code: str) -> MetricSchema:
     Raises:
         NotFoundError: no metric has this code; the message suggests similar codes.
     """
-    from tallymark_protocol.errors import ErrorCode, NotFoundError
-
     schemas = await client.metrics.list()
     for schema in schemas:
         if schema.code == code:
             return schema
     hint = parse.closest(code, [schema.code for schema in schemas])
     raise NotFoundError(f"no metric has the code {code!r:.80}{hint}", code=ErrorCode.UNKNOWN_METRIC)
+
+
+async def unless_unknown(call: Awaitable[T]) -> T | None:
+    """Return the result of a call, or None if the server's release doesn't know the call."""
+    from tallymark.answers.feature_usage import is_unknown_call
+
+    try:
+        return await call
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return None
+        raise
 
 
 class Units:
@@ -381,8 +392,6 @@ class Units:
 
     def name_of(self, code: str) -> str | None:
         """Return the name of the unit of a metric that holds a feature's amounts."""
-        from tallymark_protocol.metric_kinds import OF_FEATURES, kind_of
-
         kind = kind_of(code)
         return self._names.get(kind.name_in(code)) if kind in OF_FEATURES else None
 
@@ -409,8 +418,6 @@ class Account(click.ParamType[int | str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
         """Read it."""
-        from tallymark_protocol.errors import InvalidRequestError
-
         if isinstance(value, int):
             return value
         try:
@@ -429,8 +436,6 @@ class Instant(click.ParamType[int]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         """Read it."""
-        from tallymark_protocol.errors import InvalidRequestError
-
         if isinstance(value, int):
             return value
         try:
@@ -442,3 +447,7 @@ class Instant(click.ParamType[int]):
 ACCOUNT = Account()
 INSTANT = Instant()
 LOCAL_INSTANT = Instant(parse.LOCAL_HELP)
+YES = click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+SCALED = click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)

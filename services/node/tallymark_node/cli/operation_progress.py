@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node.output import console, printable
+
 if TYPE_CHECKING:
     from tallymark_protocol.messages import AuditEntry
 
@@ -21,8 +23,6 @@ class OperationProgress:
 
     def show(self, entry: AuditEntry) -> None:
         """Show the answer to a poll. An operation that ends within the first poll shows nothing."""
-        from tallymark_node.output import printable
-
         self._name = "" if entry.finished_ns else entry.name
         if entry.finished_ns:
             self.stop()
@@ -54,8 +54,6 @@ class OperationProgress:
 
 def _started_bar() -> Any:
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
-
-    from tallymark_node.output import console
 
     columns = (
         BarColumn(),

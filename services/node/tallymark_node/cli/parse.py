@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from tallymark_protocol.errors import InvalidRequestError
-    from tallymark_protocol.model import AlertThreshold, DimensionFilter
+from tallymark_node import output
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.model import AlertThreshold, DimensionFilter
+from tallymark_protocol.periods.boundaries import to_ns
 
 INSTANT_HELP = (
     "an ISO 8601 date or time, such as 2026-01-31 or 2026-01-31T10:00+01:00; without a zone it is UTC"
@@ -29,12 +29,6 @@ _INTEGER = re.compile(r"[+-]?\d{1,40}", re.ASCII)
 _GROUPED = re.compile(r"[+-]?\d{1,40}(?:_\d{1,40}){0,12}", re.ASCII)
 _DURATION = re.compile(r"(\d{1,12})\s*([a-z]*)", re.ASCII)
 _UNIT_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}
-
-
-def _invalid(message: str) -> InvalidRequestError:
-    from tallymark_protocol.errors import InvalidRequestError
-
-    return InvalidRequestError(message)
 
 
 class Zoneless(int):
@@ -57,12 +51,9 @@ def instant_ns(text: str, advice: str = INSTANT_HELP) -> int:
         InvalidRequestError: the text is no date, the day doesn't exist, or it lies outside 1970-01-01 to
             2262-04-11.
     """
-    from tallymark_protocol.errors import InvalidRequestError
-    from tallymark_protocol.periods.boundaries import to_ns
-
     match = _INSTANT.fullmatch(text.strip())
     if match is None:
-        raise _invalid(f"{text!r:.60} is not a date: write {advice}")
+        raise InvalidRequestError(f"{text!r:.60} is not a date: write {advice}")
     zone = (match["zone"] or "Z").upper()
     if zone in {"Z", "UTC"}:
         zone = "Z"
@@ -76,9 +67,11 @@ def instant_ns(text: str, advice: str = INSTANT_HELP) -> int:
     except InvalidRequestError as error:
         if error.message.endswith("is outside 1970-01-01 to 2262-04-11"):
             side = "before 1970 (UTC)" if match["date"] < "1971" else "after 2262-04-11"
-            raise _invalid(f"{text!r:.60} is {side}: times range from 1970-01-01 to 2262-04-11") from None
+            raise InvalidRequestError(
+                f"{text!r:.60} is {side}: times range from 1970-01-01 to 2262-04-11"
+            ) from None
         reason = error.message.rpartition(": ")[2] if ": " in error.message else error.message
-        raise _invalid(f"{text!r:.60} is not a date: {reason}; write {advice}") from None
+        raise InvalidRequestError(f"{text!r:.60} is not a date: {reason}; write {advice}") from None
     return found if match["zone"] else Zoneless(found)
 
 
@@ -94,9 +87,9 @@ def check_range(start_ns: int, end_ns: int, clocks: str = "both UTC") -> None:
         InvalidRequestError: the end lies before the start; the message gives both as dates.
     """
     if end_ns < start_ns:
-        from tallymark_node import output
-
-        raise _invalid(f"--to {output.moment(end_ns)} is before --from {output.moment(start_ns)} ({clocks})")
+        raise InvalidRequestError(
+            f"--to {output.moment(end_ns)} is before --from {output.moment(start_ns)} ({clocks})"
+        )
 
 
 def whole(text: str) -> int:
@@ -107,7 +100,7 @@ def whole(text: str) -> int:
     """
     text = text.strip()
     if not _INTEGER.fullmatch(text):
-        raise _invalid(f"{text!r:.60} is not a whole number")
+        raise InvalidRequestError(f"{text!r:.60} is not a whole number")
     return int(text)
 
 
@@ -124,7 +117,7 @@ def account(text: str) -> int | str:
         return text
     number = whole(text)
     if not 0 <= number < 2**64:
-        raise _invalid(f"{text!r:.60} is not an account number: the range is 0 to 2^64-1")
+        raise InvalidRequestError(f"{text!r:.60} is not an account number: the range is 0 to 2^64-1")
     return number
 
 
@@ -145,7 +138,7 @@ def amount(text: str, decimals: int = 0) -> int:
             if re.fullmatch(r"[+-]?\d*\.\d+", text, re.ASCII)
             else ""
         )
-        raise _invalid(f"{text!r:.60} is not a whole number{hint}")
+        raise InvalidRequestError(f"{text!r:.60} is not a whole number{hint}")
     return int(text)
 
 
@@ -159,7 +152,7 @@ def duration_seconds(text: str) -> int:
     if match is not None and not int(match[1]):
         return 0
     if match is None or match[2] not in _UNIT_SECONDS:
-        raise _invalid(
+        raise InvalidRequestError(
             f"{text!r:.60} is not a duration: write a number and its unit, as in 45s, 90m, 36h, 3d or 2w"
         )
     return int(match[1]) * _UNIT_SECONDS[match[2]]
@@ -175,7 +168,7 @@ def pairs(items: Iterable[str], *, example: str) -> list[tuple[str, str]]:
     for item in items:
         key, equals, value = item.partition("=")
         if not equals or not key:
-            raise _invalid(f"{item!r:.80} must be of the form {example}")
+            raise InvalidRequestError(f"{item!r:.80} must be of the form {example}")
         found.append((key, value))
     return found
 
@@ -202,16 +195,16 @@ def dimensions(items: Iterable[str]) -> list[DimensionFilter]:
     Raises:
         InvalidRequestError: a list has an empty entry, or a key is given with and without values.
     """
-    from tallymark_protocol.model import DimensionFilter
-
     found: dict[str, list[str]] = {}
     for item in items:
         key, equals, text = item.partition("=")
         values = text.split(",") if equals else []
         if not key or "" in values:
-            raise _invalid(f"{item!r:.80} is not a dimension: write region (any value) or provider=aws,gcp")
+            raise InvalidRequestError(
+                f"{item!r:.80} is not a dimension: write region (any value) or provider=aws,gcp"
+            )
         if key in found and (not values or not found[key]):
-            raise _invalid(f"dimension {key!r:.80} is given twice")
+            raise InvalidRequestError(f"dimension {key!r:.80} is given twice")
         found.setdefault(key, []).extend(values)
     return [DimensionFilter(key=key, values=values) for key, values in found.items()]
 
@@ -226,7 +219,7 @@ def added_dimension_values(items: Iterable[str]) -> dict[str, list[str]]:
     for key, text in pairs(items, example="provider=+azure"):
         values = text.split(",")
         if not all(value.startswith("+") and len(value) > 1 for value in values):
-            raise _invalid(f"{key}={text!r:.80}: values can only be added: write {key}=+NAME")
+            raise InvalidRequestError(f"{key}={text!r:.80}: values can only be added: write {key}=+NAME")
         found.setdefault(key, []).extend(value[1:] for value in values)
     return found
 
@@ -237,16 +230,14 @@ def thresholds(items: Iterable[str], decimals: int = 0) -> list[AlertThreshold]:
     Raises:
         InvalidRequestError: an item isn't of that form, or its value isn't positive.
     """
-    from tallymark_protocol.model import AlertThreshold
-
     found = []
     for code, text in pairs(items, example="free_tier=10000 or every_1000=1000:recurring"):
         number, colon, word = text.partition(":")
         if colon and word != "recurring":
-            raise _invalid(f"{code}={text!r:.80}: only `recurring` may follow the colon")
+            raise InvalidRequestError(f"{code}={text!r:.80}: only `recurring` may follow the colon")
         value = amount(number, decimals)
         if value <= 0:
-            raise _invalid(f"{code}={text!r:.80}: a threshold's value must be positive")
+            raise InvalidRequestError(f"{code}={text!r:.80}: a threshold's value must be positive")
         found.append(AlertThreshold(code=code, value=value, recurring=bool(colon)))
     return found
 

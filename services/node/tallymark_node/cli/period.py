@@ -8,18 +8,24 @@ differ.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from tallymark_node.cli import parse
+from tallymark_node.cli.common import LOCAL_INSTANT, stacked
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.model import PeriodType
+from tallymark_protocol.periods.boundaries import resolve
+from tallymark_protocol.periods.names import PeriodKind, PeriodSpec
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Period
-    from tallymark_protocol.periods.names import PeriodSpec
 
 PERIODS = ("current", "last", "month", "last-month", "all")
-PERIODS_SHOWN: Final = f"[{'|'.join(PERIODS)}|2026-11]"
+_PERIODS_SHOWN: Final = f"[{'|'.join(PERIODS)}|2026-11]"
 _MONTH: Final = re.compile(r"[0-9]{4}-[0-9]{2}")
 _YEAR_NS = 366 * 86_400 * 10**9
 
@@ -44,6 +50,27 @@ class PeriodName(click.Choice[str]):
             )
 
 
+def period_options(
+    default: str = "current", periods: str = "Billing period, calendar month, or all time"
+) -> Callable[[Any], Any]:
+    """Return the options --period, --from and --to. `periods` is the help of --period."""
+    return stacked(
+        click.option(
+            "--period", type=PeriodName(), metavar=_PERIODS_SHOWN, help=f"{periods}. [default: {default}]"
+        ),
+        click.option(
+            "--from",
+            "start_ns",
+            type=LOCAL_INSTANT,
+            metavar="WHEN",
+            help=f"Start of the time range: {parse.LOCAL_HELP}.",
+        ),
+        click.option(
+            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive)."
+        ),
+    )
+
+
 def choose_period(
     period: str | None, start_ns: int | None, end_ns: int | None, *, with_units: bool, zone: str | None = None
 ) -> Period | PeriodSpec:
@@ -60,15 +87,7 @@ def choose_period(
     Raises:
         InvalidRequestError: both a period and a range are given, or the range ends before it starts.
     """
-    from tallymark import (
-        InvalidRequestError,
-        Period,
-        current_month,
-        current_period,
-        last_billing_period,
-        last_month,
-    )
-    from tallymark_protocol.periods.zones import TIME_END_NS
+    from tallymark import Period, current_month, current_period, last_billing_period, last_month
 
     if start_ns is None and end_ns is None and period != "all":
         if period is not None and _MONTH.fullmatch(period):
@@ -102,10 +121,6 @@ def choose_period(
 
 async def instant_by_clocks(client: AsyncClient, code: str, time_ns: int | None) -> int | None:
     """Return an instant that may have been given as a reading of a metric's clocks (`Zoneless`)."""
-    from tallymark_protocol.model import PeriodType
-    from tallymark_protocol.periods.boundaries import resolve
-    from tallymark_protocol.periods.zones import TIME_END_NS
-
     if not isinstance(time_ns, parse.Zoneless):
         return time_ns
     zones = await client.metrics.zones([code])
@@ -115,8 +130,6 @@ async def instant_by_clocks(client: AsyncClient, code: str, time_ns: int | None)
 
 def _local_period(start_ns: int, end_ns: int) -> PeriodSpec:
     """Return the range between two bounds, each an instant or (`Zoneless`) a reading of the metric's clocks."""
-    from tallymark_protocol.periods.names import PeriodKind, PeriodSpec
-
     starts_by_clock, ends_by_clock = isinstance(start_ns, parse.Zoneless), isinstance(end_ns, parse.Zoneless)
     return PeriodSpec(
         PeriodKind.LOCAL_RANGE,

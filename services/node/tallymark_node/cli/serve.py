@@ -7,6 +7,9 @@ it prints one line on standard output: `ready`, followed by its addresses as `na
 
 from __future__ import annotations
 
+import asyncio
+import importlib
+import logging
 import os
 import sys
 from collections.abc import Callable
@@ -18,11 +21,11 @@ import click
 from tallymark_node.cli.common import current_options, failure, global_options
 from tallymark_node.cli.definitions.commands import apply_at_start, read_file
 from tallymark_node.cli.launcher import print_progress, run_server, until
+from tallymark_node.data_folder import store_count
+from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.limits import PARTITIONS_MAX
 
 if TYPE_CHECKING:
-    import asyncio
-
     from tallymark_node.cli.definitions.file import DefinitionsFile
     from tallymark_node.config import Settings
     from tallymark_runtime.cluster.move_switch import MoveCatalog, Switch
@@ -81,8 +84,6 @@ def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
     Prints a line that starts with `ready` once it serves all partitions, except damaged ones. SIGTERM or
     Ctrl-C stops the server. The data stays in the data directory for the next start.
     """
-    from tallymark_protocol.errors import TallymarkError
-
     settings = _settings(config, given)
     try:
         file = None if definitions is None else read_file(definitions)
@@ -170,7 +171,6 @@ def demo(
     from tallymark_node.cli.demo import git_history as history_demo
     from tallymark_node.cli.demo import service
     from tallymark_node.cli.demo.server import ServerOptions
-    from tallymark_protocol.errors import TallymarkError
 
     stay = sys.stdin.isatty() and sys.stdout.isatty()
     serving = ServerOptions(
@@ -190,8 +190,6 @@ def demo(
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def bench(arguments: tuple[str, ...]) -> None:
     """Measure throughput and latency on this machine. See `tallymark bench --help`."""
-    import importlib
-
     try:
         measuring = importlib.import_module("tallymark_bench")
     except ModuleNotFoundError as error:
@@ -207,7 +205,6 @@ def bench(arguments: tuple[str, ...]) -> None:
 
 def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
     from tallymark_node.config import load, unknown_variables
-    from tallymark_protocol.errors import TallymarkError
 
     try:
         settings = load(config, os.environ, overrides)
@@ -220,7 +217,6 @@ def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
 
 async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None, stop: asyncio.Event) -> int:
     from tallymark_node import dev as node_module
-    from tallymark_node.data_folder import store_count
     from tallymark_node.served_partitions import wait_served
     from tallymark_runtime.system.process import settle
 
@@ -258,7 +254,6 @@ async def _apply(settings: Settings, address: str, file: DefinitionsFile | None)
 
 
 async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:
-    import logging
 
     from tallymark_node import run as role_module
     from tallymark_runtime.system import logs
@@ -295,8 +290,6 @@ def _end_once_moved(moving: MoveCatalog, report: Callable[[str], object], after_
     The end is as sudden as a kill: nothing is left to save, and an orderly stop would wait for calls that
     nobody answers any more.
     """
-    import asyncio
-
     from tallymark_node.moved_away import farewell
 
     def end(switch: Switch) -> None:

@@ -12,19 +12,22 @@ The end of the input stops the server, deletes its data, and ends the process.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
+import socket
 import sys
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+import msgspec
 
 from tallymark_node.cli.definitions.commands import apply_at_start, read_file
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 
 if TYPE_CHECKING:
-    import socket
-
     from tallymark_node.config import Settings
 
 # Tests run beside each other on few cores, and their webhooks and senders have endpoints on loopback.
@@ -38,12 +41,8 @@ _FIXED: Final = (
 @click.command(name="servers-for-tests", hidden=True)
 def servers_for_tests() -> None:
     """Run servers for `tallymark.testing`."""
-    import socket
-    import tempfile
-
     from tallymark_framing.system_calls import skip_syncs
     from tallymark_node import dev  # noqa: F401 - a missing package fails the request `prepare`
-    from tallymark_protocol.errors import TallymarkError
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.system import loops, process
 
@@ -80,7 +79,6 @@ def _answer(answer: dict[str, str]) -> None:
 
 def _settings(request: dict[str, Any], folder: str) -> Settings:
     from tallymark_node.config import load
-    from tallymark_protocol.errors import InvalidRequestError
 
     given = request["settings"]
     if fixed := [name for name in _FIXED if name in given]:
@@ -92,10 +90,6 @@ def _settings(request: dict[str, Any], folder: str) -> Settings:
 
 async def _serve(request: dict[str, Any], folder: str, gateway: socket.socket, api: socket.socket) -> None:
     """Run a server until the next request."""
-    import asyncio
-
-    import msgspec
-
     from tallymark import AsyncClient
     from tallymark_node import dev
     from tallymark_node.protection import new_secret

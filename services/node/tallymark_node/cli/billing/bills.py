@@ -7,9 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, ask, client_command, connected
-from tallymark_node.cli.correcting.effects import many
+from tallymark_node.cli.correcting.effects import cause_of
 from tallymark_node.cli.text.amounts import amount_text, measure_of, unit_names
+from tallymark_node.output import many
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.periods.zones import transitions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,10 +35,7 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
     A month selects the account's billing periods that end in that month. That is usually one period, but can
     be none or two after a change of the billing day.
     """
-    from tallymark import InvalidRequestError
     from tallymark_documents.bills import bill_document
-    from tallymark_node import output
-    from tallymark_protocol.periods.zones import transitions
 
     async with connected(options) as client:
         found = [one async for one in client.bills(period, account=account, group_by=by)]
@@ -65,7 +66,6 @@ async def list_bills(options: Options, period: str) -> None:
     PERIOD is a month such as 2026-11, last-month, last or current.
     """
     from tallymark_documents.bills import bill_document
-    from tallymark_node import output
 
     rows = []
     async with connected(options) as client:
@@ -95,8 +95,6 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
 
     Exit status: 1 if some bills can't be computed.
     """
-    from tallymark_node import output
-
     if not yes and sys.stdin.isatty():
         ask(
             f"Close {'the bills' if account is None else f'the bill of {account}'} of {month}? This can't be "
@@ -120,7 +118,6 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
 
 
 def _span(period: Period, zone: ZoneTable | None = None) -> str:
-    from tallymark_node import output
 
     return output.span(period.start_ns, period.end_ns, zone)
 
@@ -130,7 +127,6 @@ def _state(found: Bill) -> str:
 
 
 def _show(found: Bill, units: Mapping[str, str], zone: ZoneTable | None) -> None:
-    from tallymark_node import output
 
     output.line(
         output.printable(f"{found.account}, {found.month}: {_span(found.period, zone)}, {_state(found)}")
@@ -214,7 +210,6 @@ def _feature_rows(
 
 
 def _adjustment_rows(one: AdjustmentLine, unit: str | None, zone: ZoneTable | None) -> list[tuple[str, ...]]:
-    from tallymark_node.cli.correcting.effects import cause_of
 
     period, cause = _span(one.change.period, zone), cause_of(one)
     if one.plans and not one.feature:

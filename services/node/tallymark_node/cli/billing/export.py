@@ -14,6 +14,8 @@ from typing import Any, Final
 import click
 
 from tallymark_node.cli.common import Options, client_command, connected, metric, tell
+from tallymark_node.output import many
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.limits import DECIMALS_MAX
 
 _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
@@ -105,7 +107,6 @@ async def export(
     )
     from tallymark_documents.periods import RangeParams, period_of
     from tallymark_documents.plan_exports import PlanRows
-    from tallymark_protocol.definitions.features import grants_metric
 
     wanted = period_of(RangeParams(period=period))
     if features and (codes or by):
@@ -155,7 +156,7 @@ async def export(
             "adjustments for them"
         )
     if output is not None:
-        tell(f"{output} has {written.lines:,} line{'s' * (written.lines != 1)}")
+        tell(f"{output} has {many(written.lines, 'line')}")
     if written.running and len(written.ends) > 1:
         tell(
             f"{written.running:,} of the lines are for billing months that haven't ended: the last one ends "

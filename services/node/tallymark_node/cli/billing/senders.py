@@ -7,10 +7,22 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import ACCOUNT, LOCAL_INSTANT, Options, client_command, confirm, connected
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    LOCAL_INSTANT,
+    YES,
+    Options,
+    client_command,
+    confirm,
+    connected,
+    report,
+)
 from tallymark_node.cli.period import instant_by_clocks
+from tallymark_node.output import many
 from tallymark_protocol.definitions.senders import KINDS, REPORT_TIMES, reported_metric
+from tallymark_protocol.errors import InvalidRequestError
 
 if TYPE_CHECKING:
     from tallymark import Backlog, Sender
@@ -79,12 +91,11 @@ async def create(
     report_time: str | None,
     in_units: bool,
     name: str,
-) -> int | None:
+) -> None:
     """Create a sender that reports the usage of METRIC per hour, each unit exactly once.
 
     METRIC must be a count or a sum.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -102,31 +113,29 @@ async def create(
         )
     if options.as_json:
         output.document(json_output.sender(made))
-        return None
+        return
     output.line(f"created sender {made.id}")
     output.facts(
         [("to", made.url), ("event name", made.event_name), ("from", f"{made.start:%Y-%m-%d %H:%M} UTC")]
     )
     for note in made.notes:
         output.line(output.printable(note))
-    return None
 
 
 @senders.command(name="list")
 @client_command
-async def list_senders(options: Options) -> int | None:
+async def list_senders(options: Options) -> None:
     """List all senders and their backlogs."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.senders.list()
     if options.as_json:
         output.document([json_output.sender(sender) for sender in found])
-        return None
+        return
     if not found:
         output.line("there are no senders yet; create one with `tallymark senders create METRIC`")
-        return None
+        return
     output.table(
         ("sender", "metric", "to", "behind", "accounts", "state"),
         [
@@ -142,22 +151,20 @@ async def list_senders(options: Options) -> int | None:
         ],
         numbers={3, 4},
     )
-    return None
 
 
 @senders.command(short_help="Show a sender's unreported usage and how to resolve it.")
 @click.argument("sender_id", metavar="SENDER")
 @client_command
-async def show(options: Options, sender_id: str) -> int | None:
+async def show(options: Options, sender_id: str) -> None:
     """Show the state of SENDER, the usage that it hasn't reported, and how to resolve any problems."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         sender = await client.senders.get(sender_id)
     if options.as_json:
         output.document(json_output.sender(sender))
-        return None
+        return
     checked = "not yet" if sender.checked_at is None else f"{sender.checked_at:%Y-%m-%d %H:%M} UTC"
     output.facts(
         [
@@ -219,17 +226,15 @@ async def show(options: Options, sender_id: str) -> int | None:
     for note in sender.notes:
         output.line()
         output.line(output.printable(note))
-    return None
 
 
 @senders.command(short_help="Pause a sender.")
 @click.argument("sender_id", metavar="SENDER")
 @client_command
-async def pause(options: Options, sender_id: str) -> int | None:
+async def pause(options: Options, sender_id: str) -> None:
     """Pause SENDER. Its usage accumulates, and is reported when you resume the sender."""
     async with connected(options) as client:
         _say(options, await client.senders.pause(sender_id))
-    return None
 
 
 @senders.command(short_help="Resume a paused sender.")
@@ -238,13 +243,12 @@ async def pause(options: Options, sender_id: str) -> int | None:
     "--start", type=LOCAL_INSTANT, metavar="WHEN", help="Skip usage before this time. [default: unchanged]"
 )
 @client_command
-async def resume(options: Options, sender_id: str, start: int | None) -> int | None:
+async def resume(options: Options, sender_id: str, start: int | None) -> None:
     """Resume SENDER, and retry its refused accounts immediately."""
     async with connected(options) as client:
         code = (await client.senders.get(sender_id)).metric_code
         start = await instant_by_clocks(client, reported_metric(code), start)
         _say(options, await client.senders.resume(sender_id, start=start))
-    return None
 
 
 @senders.command(short_help="Record whether a report reached its destination.")
@@ -252,7 +256,7 @@ async def resume(options: Options, sender_id: str, start: int | None) -> int | N
 @click.argument("identifier")
 @click.option("--taken/--missing", default=None, help="Whether the destination has the report.")
 @client_command
-async def settle(options: Options, sender_id: str, identifier: str, taken: bool | None) -> int | None:
+async def settle(options: Options, sender_id: str, identifier: str, taken: bool | None) -> None:
     """Record whether the report IDENTIFIER of SENDER reached its destination. A missing report is sent again.
 
     Check the destination first: if you mark a report as missing although it arrived, its usage counts twice.
@@ -262,58 +266,47 @@ async def settle(options: Options, sender_id: str, identifier: str, taken: bool 
         raise click.UsageError("give --taken or --missing")
     async with connected(options) as client:
         _say(options, await client.senders.settle(sender_id, identifier, taken=taken))
-    return None
 
 
 @senders.command(short_help="Delete a sender.")
 @click.argument("sender_id", metavar="SENDER")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
-async def delete(options: Options, sender_id: str, yes: bool) -> int | None:
+async def delete(options: Options, sender_id: str, yes: bool) -> None:
     """Delete SENDER.
 
     Its report log is kept, so if you create the same sender again, it continues where it stopped.
     """
-    from tallymark_node import output
-
     async with connected(options) as client:
         sender = await client.senders.get(sender_id)
         if not yes:
             waiting = f", with {_backlog(sender.behind)} to report" if sender.behind.accounts else ""
             confirm(f"Delete the sender to {sender.url}{waiting}?")
         await client.senders.delete(sender_id)
-    if options.as_json:
-        output.document({"deleted": sender_id})
-    else:
-        output.line(f"deleted sender {sender_id}")
-    return None
+    report(options, {"deleted": sender_id}, f"deleted sender {sender_id}")
 
 
 @senders.command(short_help="Map accounts to Stripe customers from a CSV file.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @client_command
-async def customers(options: Options, file: Path) -> int | None:
+async def customers(options: Options, file: Path) -> None:
     """Map accounts to Stripe customers. FILE is a CSV file with the columns account and customer.
 
     An empty customer removes the account's mapping. Accounts whose names start with cus_ need no mapping.
     """
-    from tallymark_node import output
-
     listed = _read_customers(file)
     async with connected(options) as client:
         count = await client.senders.set_customers(listed)
-    if options.as_json:
-        output.document({"loaded": len(listed), "customers": count})
-    else:
-        output.line(f"loaded {len(listed):,} lines: {count:,} accounts have a customer")
-    return None
+    report(
+        options,
+        {"loaded": len(listed), "customers": count},
+        f"loaded {len(listed):,} lines: {count:,} accounts have a customer",
+    )
 
 
 def _read_customers(file: Path) -> dict[int | str, str]:
     """Return the customers in a file, by account. Raises click.UsageError."""
     import csv
-
-    from tallymark_protocol.errors import InvalidRequestError
 
     listed: dict[int | str, str] = {}
     try:
@@ -339,7 +332,6 @@ def _read_customers(file: Path) -> dict[int | str, str]:
 
 
 def _say(options: Options, sender: Sender) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     if options.as_json:
@@ -349,7 +341,7 @@ def _say(options: Options, sender: Sender) -> None:
 
 
 def _backlog(backlog: Backlog) -> str:
-    accounts = f"{backlog.accounts:,} account{'s' * (backlog.accounts != 1)}"
+    accounts = f"{many(backlog.accounts, 'account')}"
     return f"{backlog.amount:,} from {accounts}" if backlog.accounts else "nothing"
 
 

@@ -7,13 +7,13 @@ groups.
 from __future__ import annotations
 
 import asyncio
-import functools
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import (
     ACCOUNT,
     STATUS_REFUSED,
@@ -21,11 +21,12 @@ from tallymark_node.cli.common import (
     client_command,
     connected,
     metric,
+    report,
     tell,
 )
-from tallymark_node.cli.correcting.corrections import period_options
 from tallymark_node.cli.correcting.effects import EffectShown
-from tallymark_node.cli.period import choose_period
+from tallymark_node.cli.period import choose_period, period_options
+from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError
 from tallymark_protocol.metric_kinds import PLANS_CODE, MetricKind, kind_of
 
 if TYPE_CHECKING:
@@ -61,7 +62,6 @@ async def difference(options: Options, account: int | str | None, code: str | No
     Each appears on the next open bill, unless a credit note settles it.
     """
     from tallymark_documents.exports import countable
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -93,8 +93,6 @@ async def _of_plans(
 
     Unless the user has named them, a key or a server without plans has none.
     """
-    from tallymark import NotAllowedError, NotFoundError
-
     try:
         return await client.adjustments.list(PLANS_CODE, account=account, settled=settled)
     except (NotAllowedError, NotFoundError):
@@ -130,7 +128,6 @@ async def settle(
     omit settled adjustments. The METRIC of a feature is tallymark.overage.FEATURE, and that of plans and
     seats is tallymark.plans.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     if not ids and account is None:
@@ -163,7 +160,7 @@ async def settle(
 @statement.command(short_help="Write a statement of an account's final total.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
-@functools.partial(period_options, default="last")
+@period_options("last")
 @click.option("--output", "path", metavar="FILE", help="File to write. [default: standard output]")
 @client_command
 async def create(
@@ -212,9 +209,7 @@ async def verify(options: Options, file: str, archive: Path | None, corrected: P
 
     Exit status: 1 if they differ.
     """
-    from tallymark import InvalidRequestError
     from tallymark.history.statements import read
-    from tallymark_node import output
 
     if corrected is not None and archive is None:
         raise click.UsageError("--corrected requires --archive")
@@ -241,10 +236,11 @@ async def verify(options: Options, file: str, archive: Path | None, corrected: P
             text += ". The total matches; erasing the account replaces dimension values in lines"
         if differences == ["metric"] or "metric_uid" in differences:
             text = "the statement's metric was deleted, along with its totals"
-    if options.as_json:
-        output.document({"file": file, "differences": differences})
-    else:
-        output.line(text if differences else f"the statement matches {source}, SHA-256 {found.digest}")
+    report(
+        options,
+        {"file": file, "differences": differences},
+        text if differences else f"the statement matches {source}, SHA-256 {found.digest}",
+    )
     return STATUS_REFUSED if differences else None
 
 

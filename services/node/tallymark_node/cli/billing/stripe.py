@@ -5,10 +5,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import json
+import os
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_UNAVAILABLE, Failure, Options, client_command
 
 _POLL_S: Final = 0.2
@@ -31,10 +37,6 @@ async def check_stripe(options: Options, compare: bool, api: str) -> int | None:
 
     Exit status: 1 if something differs, or if the server can't read from Stripe.
     """
-    import asyncio
-
-    from tallymark_node import output
-
     if compare:
         await _request(options, api, "POST", "/v1/stripe/compare")
     while True:
@@ -52,7 +54,6 @@ async def check_stripe(options: Options, compare: bool, api: str) -> int | None:
 
 
 def _show(found: dict[str, Any]) -> None:
-    from tallymark_node import output
 
     compared = found["compared_at"]
     output.facts(
@@ -76,9 +77,6 @@ def _show(found: dict[str, Any]) -> None:
 
 async def _request(options: Options, api: str, method: str, path: str) -> Any:
     """Return the document of a response, with the key and the authority that the SDK would use."""
-    import json
-    from urllib.parse import urlsplit
-
     import aiohttp
 
     from tallymark.connections.credentials import identity_for
@@ -125,10 +123,6 @@ async def _request(options: Options, api: str, method: str, path: str) -> Any:
 @_api_option
 def stripe_stand_in(port: int, api: str) -> None:
     """Run a stand-in for Stripe on this machine, to try subscriptions and credit packs without a Stripe account."""
-    import asyncio
-    import contextlib
-    import os
-
     from tallymark_node.stand_in.server import serve
 
     with contextlib.suppress(KeyboardInterrupt):

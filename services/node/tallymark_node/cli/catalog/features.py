@@ -6,15 +6,26 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import Options, client_command, confirm, connected
+from tallymark_node.cli.common import (
+    YES,
+    Options,
+    client_command,
+    confirm,
+    connected,
+    report,
+    stacked,
+    unless_unknown,
+)
 from tallymark_node.cli.text import cap_text, rate_text
 from tallymark_node.cli.text.allowances import EVERY, allowance_text, feature_measures, limit_terms
 from tallymark_node.cli.text.amounts import Measure, amount_text, measure_of, parse_amount
+from tallymark_protocol.definitions.features import amount_decimals
+from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError
+from tallymark_protocol.limits import DECIMALS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from tallymark import AsyncClient, Draw, Feature, Plan, Unit
 
 _PACE: Final = "pace"  # the value of --alert for `alert_on_pace`
@@ -25,7 +36,8 @@ def features() -> None:
     """Define the features that accounts may use, and the metrics that draw on them."""
 
 
-_DEFINITION = (
+# The arguments of `_defined`.
+_DEFINITION = stacked(
     click.argument("code"),
     click.option(
         "--draw",
@@ -84,13 +96,6 @@ _DEFINITION = (
 )
 
 
-def _with_definition(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command the arguments of `_defined`."""
-    for parameter in reversed(_DEFINITION):
-        command = parameter(command)
-    return command
-
-
 async def _defined(
     client: AsyncClient,
     code: str,
@@ -109,7 +114,6 @@ async def _defined(
 ) -> Feature:
     """Return the feature that the arguments define. By default it has the name, unit and caps of `before`."""
     from tallymark import Allowance, Feature
-    from tallymark_protocol.definitions.features import amount_decimals
 
     drawn = _draws(draws, prices)
     named = {draw.metric for draw in drawn}
@@ -145,7 +149,6 @@ async def _defined(
 def _unit(text: str | None, old: Unit | None) -> Unit | None:
     """Return the unit that --unit means. A name alone keeps the decimals of the old unit."""
     from tallymark import Unit
-    from tallymark_protocol.limits import DECIMALS_MAX
 
     if text is None:
         return old
@@ -159,7 +162,6 @@ def _unit(text: str | None, old: Unit | None) -> Unit | None:
 
 
 def _report(options: Options, feature: Feature, text: str) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     if options.as_json:
@@ -169,15 +171,13 @@ def _report(options: Options, feature: Feature, text: str) -> None:
 
 
 @features.command()
-@_with_definition
+@_DEFINITION
 @client_command
 async def create(options: Options, **definition: Any) -> None:
     """Create the feature CODE.
 
     Without --draw, the feature is a plain on/off entitlement, such as single sign-on.
     """
-    from tallymark import AlreadyExistsError
-
     async with connected(options) as client:
         feature = await _defined(client, **definition)
         text = f"created feature {feature.code}"
@@ -191,7 +191,7 @@ async def create(options: Options, **definition: Any) -> None:
 
 
 @features.command(short_help="Replace a feature's definition.")
-@_with_definition
+@_DEFINITION
 @click.option(
     "--remove-cap", "removed_caps", multiple=True, metavar="CODE", help="Remove this cap; repeatable."
 )
@@ -217,7 +217,6 @@ async def update(options: Options, **definition: Any) -> None:
 @client_command
 async def list_(options: Options, shows_rates: bool) -> None:
     """List all features."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -254,8 +253,6 @@ async def list_(options: Options, shows_rates: bool) -> None:
 
 def _show_rates(found: list[Feature], *, shows_all: bool) -> None:
     """Show a table of all rates, or a line for each draw of the features that have a unit."""
-    from tallymark_node import output
-
     draws = [(feature, draw) for feature in found for draw in feature.draws]
     if shows_all and draws:
         rows = [
@@ -273,12 +270,10 @@ def _show_rates(found: list[Feature], *, shows_all: bool) -> None:
 
 @features.command()
 @click.argument("code")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
 async def delete(options: Options, code: str, yes: bool) -> None:
     """Delete the feature CODE and all its grants."""
-    from tallymark_node import output
-
     async with connected(options) as client:
         await client.features.get(code)
         if not yes:
@@ -286,10 +281,7 @@ async def delete(options: Options, code: str, yes: bool) -> None:
                 f"Delete feature {code}? This also deletes its grants, its overage and its recorded usage."
             )
         await client.features.delete(code)
-    if options.as_json:
-        output.document({"deleted": code})
-    else:
-        output.line(f"deleted feature {code}")
+    report(options, {"deleted": code}, f"deleted feature {code}")
 
 
 def _draws(draws: tuple[str, ...], prices: tuple[str, ...]) -> list[Draw]:
@@ -324,7 +316,6 @@ def _draws(draws: tuple[str, ...], prices: tuple[str, ...]) -> list[Draw]:
 
 
 def _rate(text: str, option: str) -> int:
-    from tallymark import InvalidRequestError
 
     try:
         return parse.whole(text)
@@ -334,15 +325,7 @@ def _rate(text: str, option: str) -> int:
 
 async def _default_plan(client: AsyncClient) -> Plan | None:
     """Return the default plan; None also if the server's release has no plans."""
-    from tallymark import InvalidRequestError
-    from tallymark.answers.feature_usage import is_unknown_call
-
-    try:
-        return next((plan for plan in await client.plans.list() if plan.default), None)
-    except InvalidRequestError as error:
-        if is_unknown_call(error):
-            return None
-        raise
+    return next((plan for plan in await unless_unknown(client.plans.list()) or () if plan.default), None)
 
 
 def _default(feature: Feature, plan: Plan | None, measure: Measure) -> str:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
+from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
     SCALED_DECIMALS,
+    YES,
     Options,
     Units,
     client_command,
@@ -16,8 +19,11 @@ from tallymark_node.cli.common import (
     connected,
     counts_what,
     metric,
+    report,
 )
+from tallymark_node.output import number
 from tallymark_protocol.arithmetic.aggregations import AGGREGATION_NAMES
+from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError
 from tallymark_protocol.limits import DECIMALS_MAX
 from tallymark_protocol.model import TIME_UNITS, TimeUnit
 
@@ -157,15 +163,13 @@ async def create(
     name: str,
     description: str,
     scaled: bool,
-) -> int | None:
+) -> None:
     """Create the metric CODE.
 
     If the metric already exists with the same schema, the command does nothing. If it exists with a different
     schema, the command fails.
     """
-    import msgspec
-
-    from tallymark import AggType, AlreadyExistsError, EventSource, MetricSchema, PeriodType, UniqueType
+    from tallymark import AggType, EventSource, MetricSchema, PeriodType, UniqueType
 
     if also is not None and counted is not None:
         raise click.UsageError("--backfill-from also counts the metric's later events: omit --also")
@@ -207,7 +211,6 @@ async def create(
             if first != schema:
                 made = await client.metrics.update(schema)
     _report(options, made, text)
-    return None
 
 
 @metrics.command(short_help="Backfill a derived metric from its source metric.")
@@ -231,9 +234,8 @@ def _backfilled(found: Backfilled, source: str) -> str:
     "--scaled", is_flag=True, help="Show thresholds with six decimals. [default: the metric's decimals]"
 )
 @client_command
-async def list_metrics(options: Options, scaled: bool) -> int | None:
+async def list_metrics(options: Options, scaled: bool) -> None:
     """List all metrics."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -241,10 +243,10 @@ async def list_metrics(options: Options, scaled: bool) -> int | None:
     units = Units(schemas, scaled=scaled)
     if options.as_json:
         output.document([json_output.metric(schema) for schema in schemas])
-        return None
+        return
     if not schemas:
         output.line("there are no metrics yet; create one with `tallymark metrics create CODE`")
-        return None
+        return
     output.table(
         ("metric", "name", "counts", "period", "dimensions", "thresholds", "description"),
         [
@@ -261,7 +263,6 @@ async def list_metrics(options: Options, scaled: bool) -> int | None:
         ],
         optional={1},
     )
-    return None
 
 
 @metrics.command(short_help="Change a metric's thresholds, dimensions or settings.")
@@ -324,10 +325,6 @@ async def update(
     You can add thresholds and dimension values, retire thresholds, and set the name, description, retention,
     decimals and grace period. Nothing else about a metric can change. Existing additions are ignored.
     """
-    import msgspec
-
-    from tallymark import InvalidRequestError
-
     additions = parse.added_dimension_values(dimension)
     values = (name, description, retain_raw_days, decimals, grace)
     if not additions and not threshold and not retire and values == (None,) * len(values):
@@ -369,7 +366,7 @@ def _with_values(schema: MetricSchema, additions: dict[str, list[str]]) -> list[
 
     Raises InvalidRequestError where a dimension takes none.
     """
-    from tallymark import DimensionFilter, InvalidRequestError
+    from tallymark import DimensionFilter
 
     declared = [item.key for item in schema.filters]
     for key in additions:
@@ -389,29 +386,22 @@ def _with_values(schema: MetricSchema, additions: dict[str, list[str]]) -> list[
 
 @metrics.command()
 @click.argument("code")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
-async def delete(options: Options, code: str, yes: bool) -> int | None:
+async def delete(options: Options, code: str, yes: bool) -> None:
     """Delete the metric CODE.
 
     New events for the metric are rejected, and its totals can't be queried any more.
     """
-    from tallymark_node import output
-
     async with connected(options) as client:
         await metric(client, code)
         if not yes:
             confirm(f"Delete metric {code}? Its totals can't be queried after that.")
         await client.metrics.delete(code)
-    if options.as_json:
-        output.document({"deleted": code})
-    else:
-        output.line(f"deleted metric {code}")
-    return None
+    report(options, {"deleted": code}, f"deleted metric {code}")
 
 
 def _report(options: Options, schema: MetricSchema, text: str) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     if options.as_json:
@@ -460,10 +450,6 @@ def _dimension(key: str, values: list[str]) -> str:
 
 def _retired(schema: MetricSchema, codes: tuple[str, ...]) -> list[Any]:
     """Return a metric's thresholds, with the named ones retired. Raises InvalidRequestError."""
-    import msgspec
-
-    from tallymark import InvalidRequestError
-
     for code in codes:
         if all(item.code != code for item in schema.thresholds):
             raise InvalidRequestError(f"--retire: the metric has no threshold {code!r:.80}")
@@ -474,7 +460,6 @@ def _retired(schema: MetricSchema, codes: tuple[str, ...]) -> list[Any]:
 
 
 def _threshold(item: Any, decimals: int) -> str:
-    from tallymark_node.output import number
 
     every = "every " if item.recurring else ""
     return f"{item.code}: {every}{number(item.value, decimals)}{' (retired)' * item.retired}"

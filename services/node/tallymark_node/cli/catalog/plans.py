@@ -5,16 +5,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
+from msgspec.structs import replace
 
-from tallymark_node.cli.common import Options, client_command, confirm, connected
-from tallymark_node.cli.correcting.effects import many, migration_advice
+from tallymark_node import output
+from tallymark_node.cli.common import YES, Options, client_command, confirm, connected, report, stacked
+from tallymark_node.cli.correcting.effects import migration_advice
 from tallymark_node.cli.customers.subscriptions import show_subscriptions
 from tallymark_node.cli.text import allowances, cap_text
 from tallymark_node.cli.text.allowances import allowance_text, allowances_text, feature_measures
 from tallymark_node.cli.text.amounts import Measures, decimals_by_feature
+from tallymark_node.output import many
+from tallymark_protocol.errors import AlreadyExistsError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
     from tallymark import Allowance, Migration, Plan
 
@@ -24,7 +29,8 @@ def plans() -> None:
     """Define plans: named sets of allowances to which accounts subscribe."""
 
 
-_DEFINITION = (
+# The arguments of `_defined`.
+_DEFINITION = stacked(
     click.argument("code"),
     click.option(
         "--feature",
@@ -73,13 +79,6 @@ _DEFINITION = (
 )
 
 
-def _with_definition(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command the arguments of `_defined`."""
-    for parameter in reversed(_DEFINITION):
-        command = parameter(command)
-    return command
-
-
 def _defined(
     measures: Measures,
     before: Mapping[str, Allowance],
@@ -93,8 +92,6 @@ def _defined(
 
     It keeps the caps of `before` that they don't name.
     """
-    from msgspec.structs import replace
-
     from tallymark import Plan
 
     included = allowances.parse_allowances(features, measures)
@@ -125,7 +122,6 @@ def _by_feature(option: str, items: tuple[str, ...]) -> dict[str, list[str]]:
 
 
 def _json(plan: Plan, measures: Measures) -> Any:
-    import msgspec
 
     from tallymark_documents.plans import plan_document
 
@@ -133,7 +129,6 @@ def _json(plan: Plan, measures: Measures) -> Any:
 
 
 def _report(options: Options, plan: Plan, measures: Measures, text: str) -> None:
-    from tallymark_node import output
 
     if options.as_json:
         output.document(_json(plan, measures))
@@ -142,12 +137,10 @@ def _report(options: Options, plan: Plan, measures: Measures, text: str) -> None
 
 
 @plans.command()
-@_with_definition
+@_DEFINITION
 @client_command
 async def create(options: Options, term: str | None, **definition: Any) -> None:
     """Create the plan CODE."""
-    from tallymark import AlreadyExistsError
-
     async with connected(options) as client:
         measures = await feature_measures(client)
         plan = _defined(measures, {}, term=term or "month", **definition)
@@ -162,7 +155,7 @@ async def create(options: Options, term: str | None, **definition: Any) -> None:
 
 
 @plans.command(short_help="Replace a plan's definition with a new version.")
-@_with_definition
+@_DEFINITION
 @click.option(
     "--remove-cap", "removed_caps", multiple=True, metavar="FEATURE/CODE", help="Remove this cap; repeatable."
 )
@@ -202,8 +195,6 @@ def _kind(plan: Plan) -> str:
 @client_command
 async def list_(options: Options) -> None:
     """List the current version of every plan."""
-    from tallymark_node import output
-
     async with connected(options) as client:
         found, measures = await client.plans.list(), await feature_measures(client)
         counts = await client.plans.subscriber_counts()
@@ -233,8 +224,6 @@ async def list_(options: Options) -> None:
 @client_command
 async def show(options: Options, code: str, version: int | None) -> None:
     """Show the plan CODE, and the number of subscribers of each of its versions."""
-    from tallymark_node import output
-
     async with connected(options) as client:
         plan, measures = await client.plans.get(code, version=version), await feature_measures(client)
         versions = await client.plans.versions(code)
@@ -265,22 +254,17 @@ async def show(options: Options, code: str, version: int | None) -> None:
 
 @plans.command(short_help="Delete a plan that has no subscribers.")
 @click.argument("code")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
 async def delete(options: Options, code: str, yes: bool) -> None:
     """Delete the plan CODE, which must have no subscribers. Earlier bills still name it."""
-    from tallymark_node import output
-
     async with connected(options) as client:
         plan = await client.plans.get(code)
         if not yes:
             loss = " Accounts without a subscription lose its allowances." * plan.default
             confirm(f"Delete plan {code}?{loss}")
         await client.plans.delete(code)
-    if options.as_json:
-        output.document({"deleted": code})
-    else:
-        output.line(f"deleted plan {code}")
+    report(options, {"deleted": code}, f"deleted plan {code}")
 
 
 @plans.command(short_help="List the subscribers of a plan.")
@@ -295,7 +279,6 @@ async def delete(options: Options, code: str, yes: bool) -> None:
 async def subscribers(options: Options, code: str | None, limit: int | None) -> None:
     """List the current and scheduled subscriptions to the plan CODE, or to all plans."""
     from tallymark_documents.plans import subscription_document
-    from tallymark_node import output
 
     limit = limit or (None if options.as_json else 100)
     rows, listed, count = [], output.LongList(), 0
@@ -338,7 +321,7 @@ async def subscribers(options: Options, code: str | None, limit: int | None) -> 
     help="When the change takes effect. [default: now, but a smaller allowance waits for the end of each account's term]",
 )
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
 async def migrate(
     options: Options, code: str, version: int | None, dry_run: bool, yes: bool, **scope: Any
@@ -348,10 +331,7 @@ async def migrate(
     They keep their usage, rollover, quantity and overrides. The preview replays their last three months under
     that version.
     """
-    import msgspec
-
     from tallymark_documents.plans import migration_document
-    from tallymark_node import output
     from tallymark_node.cli.catalog.what_if import Preview, preview_of
 
     async with connected(options) as client:
@@ -385,7 +365,6 @@ async def migrate(
 
 
 def _show_preview(found: Migration, measures: Measures) -> None:
-    from tallymark_node import output
 
     if not found.accounts:
         output.line(f"no subscriber of {found.plan} has to be migrated to version {found.version}")

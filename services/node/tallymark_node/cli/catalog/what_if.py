@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from tallymark_node.cli.correcting.effects import many
+import msgspec
+
 from tallymark_node.cli.text.amounts import Measure, Measures, amount_text, decimals_by_feature
+from tallymark_node.output import many
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotAllowedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,11 +31,7 @@ async def preview_of(client: AsyncClient, plan: Plan, measures: Measures, **scop
 
     A key that may not read usage, or an older server, gets a line that says so.
     """
-    import msgspec
-
-    from tallymark import InvalidRequestError, NotAllowedError
     from tallymark_documents.what_if import what_if_document
-    from tallymark_protocol.errors import ErrorCode
 
     try:
         found = await client.plans.what_if(plan, **scope)

@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected, metric
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.periods.boundaries import DAY_NS, month_of
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.periods.zones import UTC
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
@@ -73,8 +78,6 @@ async def compare(options: Options, file: str, code: str, listed_only: bool) -> 
 
     Exit status: 1 if there are differences.
     """
-    from tallymark_node import output
-
     wanted = _read(file)
     if not listed_only:
         for gap in _gaps(wanted):
@@ -140,7 +143,6 @@ def _gaps(windows: _Totals) -> list[_Window]:
 
 
 def _show(different: list[_Difference], code: str, compared: int) -> None:
-    from tallymark_node import output
 
     if different:
         output.table(
@@ -166,7 +168,6 @@ def _read(name: str) -> _Totals:
     """Return the totals of a file. Rows of the same account and time are added up."""
     from tallymark_files.formats.detection import Form, open_table
     from tallymark_node.input_files import input_file
-    from tallymark_protocol.errors import InvalidRequestError
 
     table = open_table(input_file(name), Form())
     columns = {
@@ -212,10 +213,6 @@ def _window(start: str, end: str | None) -> _Window:
 
     An end such as 23:59:59 means the second after it; without an end, it is a day or a month.
     """
-    from tallymark_protocol.periods.boundaries import DAY_NS, month_of
-    from tallymark_protocol.periods.instants import to_ns
-    from tallymark_protocol.periods.zones import UTC
-
     start_ns = to_ns(
         f"{start}T00:00:00Z" if len(start) == 10 else f"{start}-01T00:00:00Z" if len(start) == 7 else start
     )

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from tallymark_node.cli import parse
+from tallymark_node import output
 from tallymark_node.cli.common import (
     ACCOUNT,
-    LOCAL_INSTANT,
+    SCALED,
     STATUS_REFUSED,
     Options,
     Units,
@@ -19,7 +19,8 @@ from tallymark_node.cli.common import (
     connected,
     metric,
 )
-from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
+from tallymark_node.cli.period import choose_period, period_options
+from tallymark_node.cli.querying.events import event_row
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.arithmetic.quotients import NOTHING_HELD
 from tallymark_protocol.periods.timelines import (
@@ -192,24 +193,9 @@ _COUNTS = frozenset({"count", "unique"})  # fields without a unit
 @click.command(short_help="Recount one total from raw events and compare.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
-@click.option(
-    "--period",
-    type=PeriodName(),
-    metavar=PERIODS_SHOWN,
-    help="Billing period, calendar month or all time, as in `tallymark usage`. [default: current]",
-)
-@click.option(
-    "--from",
-    "start_ns",
-    type=LOCAL_INSTANT,
-    metavar="WHEN",
-    help=f"Start of the time range: {parse.LOCAL_HELP}.",
-)
-@click.option("--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive).")
+@period_options(periods="Billing period, calendar month or all time, as in `tallymark usage`")
 @click.option("--events", "with_events", is_flag=True, help="List the events that were counted.")
-@click.option(
-    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
-)
+@SCALED
 @client_command
 async def recount(
     options: Options,
@@ -229,9 +215,7 @@ async def recount(
 
     Exit status: 0 if the totals match; 1 if they differ.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
-    from tallymark_node.cli.querying.events import event_row
 
     choose_period(period, start_ns, end_ns, with_units=False)  # as in `usage`
     async with connected(options) as client:
@@ -335,8 +319,6 @@ def _both_facts(
 
 def _told(refused: Refused) -> str:
     """Return in a sentence the events that were sent for the period and aren't in the total."""
-    from tallymark_node import output
-
     parts = [f"duplicates: {output.number(refused.duplicates)}"]
     parts += [f"{reason.name}: {output.number(count)}" for reason, count in refused.rejected.items()]
     if not refused.rejected:
@@ -348,6 +330,5 @@ def _told(refused: Refused) -> str:
 
 
 def _plain(facts: dict[str, int | None], decimals: Mapping[str, int]) -> dict[str, Any]:
-    from tallymark_node import output
 
     return output.exact(**{name: output.plain(value, decimals[name]) for name, value in facts.items()})

@@ -9,9 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
+from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, current_options, global_options
 from tallymark_node.data_folder import holds_store, store_count, store_folder
+from tallymark_protocol.errors import RemoteProtocolError, UnavailableError
+from tallymark_protocol.limits import DEDUP_WINDOW_NS
 
 if TYPE_CHECKING:
     from tallymark_runtime.cluster.records import Cluster
@@ -61,7 +65,6 @@ def verify(
     Exit status: 0 if there are no findings; 1 if there are findings; 2 if a store's folder is missing.
     """
     options = current_options(server, as_json, timeout)
-    from tallymark_protocol.errors import UnavailableError
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.system.system_calls import allow_most_open_files
 
@@ -103,8 +106,6 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
         UnavailableError: a server has the folder open.
         DiskError, OSError: the folder can't be read.
     """
-    from tallymark_protocol.errors import UnavailableError
-    from tallymark_protocol.limits import DEDUP_WINDOW_NS
     from tallymark_runtime.disk import DiskError, RealDisk
     from tallymark_runtime.disk.read_only import ReadOnlyDisk
     from tallymark_store import memory_budget
@@ -157,7 +158,6 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
 
 def _coordinator(folder: Path, report: Report) -> Cluster | None:
     """Return the cluster's constants from the embedded coordinator's state; None if there is none."""
-    from tallymark_protocol.errors import RemoteProtocolError
     from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
     from tallymark_runtime.coordinator.local import DamagedStateError, read_image
     from tallymark_store.verify import advice
@@ -187,11 +187,8 @@ def _coordinator(folder: Path, report: Report) -> Cluster | None:
 
 
 def _show(report: Report, *, as_json: bool) -> None:
-    from tallymark_node import output
 
     if as_json:
-        import msgspec
-
         output.document(
             {
                 "ok": report.count == 0,

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import (
     ACCOUNT,
-    LOCAL_INSTANT,
     Options,
     Units,
     client_command,
     clocks,
     connected,
     metric,
+    unless_unknown,
 )
-from tallymark_node.cli.correcting.effects import EffectShown, many
-from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
+from tallymark_node.cli.correcting.effects import EffectShown
+from tallymark_node.cli.period import choose_period, period_options
+from tallymark_node.cli.querying.events import event_row
 from tallymark_node.cli.text.feature_usage import show_refusals
+from tallymark_node.output import many
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Correction, Period
@@ -26,30 +30,10 @@ if TYPE_CHECKING:
 _STATES = {"in_force": "in force", "reverted": "reverted", "incomplete": "incomplete"}
 
 
-def period_options(function: Any, default: str = "current") -> Any:
-    """Add the options for a period."""
-    for decorator in (
-        click.option(
-            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive)."
-        ),
-        click.option(
-            "--from", "start_ns", type=LOCAL_INSTANT, metavar="WHEN", help="Start of the time range."
-        ),
-        click.option(
-            "--period",
-            type=PeriodName(),
-            metavar=PERIODS_SHOWN,
-            help=f"Billing period, calendar month, or all time. [default: {default}]",
-        ),
-    ):
-        function = decorator(function)
-    return function
-
-
 @click.command(short_help="Show what an account's total is made of.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
-@period_options
+@period_options()
 @client_command
 async def explain(
     options: Options,
@@ -60,7 +44,6 @@ async def explain(
     end_ns: int | None,
 ) -> None:
     """Break ACCOUNT's total of METRIC down into events, loads and voided events, and show what was refused."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -115,9 +98,7 @@ async def explain(
 @client_command
 async def voided(options: Options, account: int | str, code: str) -> None:
     """List ACCOUNT's voided events of METRIC, with the reasons. The list includes amended events."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
-    from tallymark_node.cli.querying.events import event_row
 
     async with connected(options) as client:
         units = Units([await metric(client, code)], scaled=False)
@@ -146,8 +127,6 @@ def corrections() -> None:
 async def list_(options: Options, code: str, account: int | str | None) -> None:
     """List the corrections of METRIC, oldest first."""
     from tallymark_documents.corrections import correction_out
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         zone = (await clocks(client, [await metric(client, code)])).get(code)
@@ -190,8 +169,6 @@ async def revert(options: Options, code: str, name: str, account: int | str | No
 
     The events of the correction NAME count for METRIC again, unless other corrections cover them.
     """
-    from tallymark_node import output
-
     async with connected(options) as client:
         await metric(client, code)
         shown = await EffectShown.of(client)
@@ -217,15 +194,7 @@ async def _corrections_in(
     client: AsyncClient, account: int | str, code: str, period: Period
 ) -> list[Correction]:
     """Return an account's corrections that concern a period, except the reverted ones."""
-    from tallymark import InvalidRequestError
-    from tallymark.answers.feature_usage import is_unknown_call
-
-    try:
-        found = await client.corrections.list(code, account=account)
-    except InvalidRequestError as error:
-        if is_unknown_call(error):
-            return []
-        raise
+    found = await unless_unknown(client.corrections.list(code, account=account)) or ()
     return [one for one in found if one.state != "reverted" and _overlap(one.period, period)]
 
 

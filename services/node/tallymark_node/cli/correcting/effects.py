@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tallymark_node import output
 from tallymark_node.cli.common import Units, clocks
+from tallymark_node.cli.querying.events import event_row
 from tallymark_node.cli.text.amounts import amount_text, measure_of, unit_names
+from tallymark_node.output import many
 from tallymark_protocol.metric_kinds import PLANS_CODE
 
 if TYPE_CHECKING:
@@ -15,11 +18,6 @@ if TYPE_CHECKING:
 
 _CHANGES: Final = 20  # in a table
 _EXAMPLES: Final = 5
-
-
-def many(count: int, noun: str) -> str:
-    """Return a number with its noun."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
 def migration_advice(code: str, subscribers: int) -> str:
@@ -56,9 +54,6 @@ class EffectShown(NamedTuple):
 
     def preview(self, effect: CorrectionEffect) -> None:
         """Print which events a correction would cover, and which totals would change."""
-        from tallymark_node import output
-        from tallymark_node.cli.querying.events import event_row
-
         done = "voided" if effect.terms.amendment is None else "amended"
         again = (
             f"; other corrections already cover {effect.out_already:,} of them" if effect.out_already else ""
@@ -92,8 +87,6 @@ class EffectShown(NamedTuple):
 
     def changes(self, effect: CorrectionEffect) -> None:
         """Print the totals that change."""
-        from tallymark_node import output
-
         if not effect.change_count:
             output.line("no total changes")
             return
@@ -116,8 +109,6 @@ class EffectShown(NamedTuple):
 
     def adjustments(self, found: Sequence[Adjustment]) -> None:
         """Print adjustments."""
-        from tallymark_node import output
-
         rows = [
             (
                 one.id,
@@ -146,8 +137,6 @@ class EffectShown(NamedTuple):
 
     def _adjustment_cells(self, one: Adjustment) -> list[tuple[str, ...]]:
         """Return the cells of an adjustment's rows: one row, or one for each plan line whose quantity it changes."""
-        from tallymark_node import output
-
         if one.change.metric_code != PLANS_CODE or not one.plans:
             return [self._cells(one.change)]
         return [
@@ -163,7 +152,6 @@ class EffectShown(NamedTuple):
         ]
 
     def _cells(self, change: TotalChange) -> tuple[str, ...]:
-        from tallymark_node import output
 
         code = change.metric_code
         measure = measure_of(self.totals.get(code, 0), self.units.name_of(code))

@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from tallymark_node.cli.common import Options, client_command, confirm, connected
+from tallymark_node import output
+from tallymark_node.cli.common import YES, Options, client_command, confirm, connected
 from tallymark_node.cli.recording.staged_loads import confirm_repeats
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import Load
@@ -25,10 +28,7 @@ def loads() -> None:
 async def list_(options: Options, metric: str) -> None:
     """List the loads of METRIC with their totals."""
     from tallymark.reading.kept_time import unless_deleted
-    from tallymark_node import output
     from tallymark_node.cli import json_output
-    from tallymark_protocol.periods.boundaries import ALL_TIME
-    from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         found = await client.loads.list(metric)
@@ -79,8 +79,6 @@ async def apply(options: Options, metric: str, name: str, yes: bool) -> None:
     If the metric already has some of the load's events from another source, the command reports them and asks
     for confirmation.
     """
-    from tallymark_protocol.periods.boundaries import ALL_TIME
-
     async with connected(options) as client:
         version = await client.loads.get(metric, name)
         if not yes:
@@ -113,12 +111,10 @@ async def revert(options: Options, metric: str, name: str) -> None:
 @loads.command(short_help="Discard a load that isn't applied.")
 @click.argument("metric")
 @click.argument("name")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
 async def discard(options: Options, metric: str, name: str, yes: bool) -> None:
     """Discard the load NAME of METRIC. If the load is applied, only its staged versions are discarded."""
-    from tallymark_node import output
-
     if not yes:
         confirm(f"discard the load {name} of {metric}?")
     async with connected(options) as client:
@@ -151,7 +147,6 @@ def _versions(load: Load) -> list[_Version]:
 
 
 def _tell(options: Options, load: Load, what: str) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     if options.as_json:

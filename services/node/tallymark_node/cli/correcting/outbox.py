@@ -14,7 +14,10 @@ from typing import Final
 
 import click
 
-from tallymark_node.cli.common import STATUS_REFUSED, Failure, Options, client_command, connected
+from tallymark_node import output
+from tallymark_node.cli.common import STATUS_REFUSED, Failure, Options, client_command, connected, report
+from tallymark_node.output import many
+from tallymark_protocol.errors import NotFoundError
 
 _FOLDER: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 _ANY_CLUSTER: Final = "any cluster"
@@ -30,8 +33,6 @@ def outbox() -> None:
 @client_command
 async def show(options: Options, folder: Path) -> None:
     """Show what an outbox holds, and for which clusters. The command needs no server."""
-    from tallymark_node import output
-
     with _usable(folder, options):
         rows = _contents(folder)
     if options.as_json:
@@ -73,7 +74,6 @@ async def resend(options: Options, folder: Path) -> None:
     """
     from tallymark.tracking import resending
     from tallymark_documents.kept_lines import entry_in
-    from tallymark_node import output
 
     async with connected(options) as client:
         schemas = {schema.code: schema for schema in await client.metrics.list()}
@@ -91,18 +91,14 @@ async def resend(options: Options, folder: Path) -> None:
         ]
         output.document({"stored": found.stored, "kept": kept, "for_other_clusters": dict(found.of_others)})
     else:
-        output.line(f"stored: {_events(found.stored)}")
+        output.line(f"stored: {many(found.stored, 'event')}")
         for (_, message), count in found.kept.most_common():
-            output.line(f"refused again: {_events(count)}: {output.printable(message)}")
-        unsent = [f"{_events(count)} for {label}" for label, count in found.of_others.items()]
+            output.line(f"refused again: {many(count, 'event')}: {output.printable(message)}")
+        unsent = [f"{many(count, 'event')} for {label}" for label, count in found.of_others.items()]
         for events in [*unsent, *(f"waiting events for {label}" for label in others)]:
             output.line(f"not sent: {events}; `tallymark outbox reassign` gives them to this cluster")
     if found.kept or found.of_others:
         click.get_current_context().exit(STATUS_REFUSED)
-
-
-def _events(count: int) -> str:
-    return f"{count:,} event{'' if count == 1 else 's'}"
 
 
 @outbox.command(short_help="Give an outbox's files for another cluster to this one.")
@@ -122,8 +118,6 @@ async def reassign(options: Options, folder: Path, label: str) -> None:
     ones.
     """
     from tallymark.tracking import resending
-    from tallymark_node import output
-    from tallymark_protocol.errors import NotFoundError
 
     async with connected(options) as client:
         own = (await resending.labels_of(client))[0]
@@ -131,10 +125,7 @@ async def reassign(options: Options, folder: Path, label: str) -> None:
         count = _relabel(folder, label, own)
     if not count:
         raise NotFoundError(f"{folder} has no file for {label!r:.130}: see `tallymark outbox show`")
-    if options.as_json:
-        output.document({"files": count, "for": own})
-    else:
-        output.line(f"files reassigned to {own}: {count:,}")
+    report(options, {"files": count, "for": own}, f"files reassigned to {own}: {count:,}")
 
 
 def _relabel(folder: Path, label: str, new_label: str) -> int:

@@ -9,19 +9,23 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import (
     ACCOUNT,
     INSTANT,
     STATUS_REFUSED,
+    YES,
     Options,
     client_command,
     confirm,
     connected,
     metric,
+    stacked,
 )
-from tallymark_node.cli.correcting.corrections import period_options
-from tallymark_node.cli.correcting.effects import EffectShown, many
-from tallymark_node.cli.period import choose_period
+from tallymark_node.cli.correcting.effects import EffectShown
+from tallymark_node.cli.period import choose_period, period_options
+from tallymark_node.output import many
+from tallymark_protocol.errors import NotFoundError
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, CorrectionEffect, MetricSchema, Voided
@@ -100,44 +104,38 @@ class _Request:
         return {"id": self.event_id, "place": None if self.place is None else (int(partition), int(offset))}
 
 
-def _request_options(function: Any) -> Any:
-    decorators = (
-        click.argument("names", nargs=-1, required=True, metavar="[ACCOUNT] METRIC"),
-        click.option("--id", "event_id", metavar="ID", help="Select one event by its id."),
-        click.option(
-            "--place",
-            metavar="PARTITION:OFFSET",
-            help="Select one event by its place in the log, as shown by `tallymark events`.",
-        ),
-        lambda inner: period_options(inner, "none"),
-        click.option("--all-accounts", is_flag=True, help="Select events of all accounts; omit ACCOUNT."),
-        click.option(
-            "--where", multiple=True, metavar="KEY=VALUE", help="Only events with this property; repeatable."
-        ),
-        click.option(
-            "--id-prefix", default="", metavar="TEXT", help="Only events whose id starts with TEXT."
-        ),
-        click.option(
-            "--load", metavar="NAME", help="Only events of this load; '' for events that belong to no load."
-        ),
-        click.option(
-            "--repeats",
-            is_flag=True,
-            help="Only events with the same time, value and properties as an earlier event.",
-        ),
-        click.option("--name", help="Name of the correction, which you need in order to revert it."),
-        click.option("--reason", default="", help="Reason to record in the account's history."),
-        click.option("--author", help="Person responsible for the correction. [default: your user name]"),
-        click.option("--dry-run", is_flag=True, help="Show what would change, and change nothing."),
-        click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation."),
-    )
-    for decorator in reversed(decorators):
-        function = decorator(function)
-    return function
+_REQUEST = stacked(
+    click.argument("names", nargs=-1, required=True, metavar="[ACCOUNT] METRIC"),
+    click.option("--id", "event_id", metavar="ID", help="Select one event by its id."),
+    click.option(
+        "--place",
+        metavar="PARTITION:OFFSET",
+        help="Select one event by its place in the log, as shown by `tallymark events`.",
+    ),
+    period_options("none"),
+    click.option("--all-accounts", is_flag=True, help="Select events of all accounts; omit ACCOUNT."),
+    click.option(
+        "--where", multiple=True, metavar="KEY=VALUE", help="Only events with this property; repeatable."
+    ),
+    click.option("--id-prefix", default="", metavar="TEXT", help="Only events whose id starts with TEXT."),
+    click.option(
+        "--load", metavar="NAME", help="Only events of this load; '' for events that belong to no load."
+    ),
+    click.option(
+        "--repeats",
+        is_flag=True,
+        help="Only events with the same time, value and properties as an earlier event.",
+    ),
+    click.option("--name", help="Name of the correction, which you need in order to revert it."),
+    click.option("--reason", default="", help="Reason to record in the account's history."),
+    click.option("--author", help="Person responsible for the correction. [default: your user name]"),
+    click.option("--dry-run", is_flag=True, help="Show what would change, and change nothing."),
+    YES,
+)
 
 
 @click.command(short_help="Remove events from all totals.")
-@_request_options
+@_REQUEST
 @click.option(
     "--with-load", default="", metavar="NAME", help="Apply this staged load to replace the voided events."
 )
@@ -165,7 +163,7 @@ async def void(options: Options, with_load: str, **given: Any) -> int | None:
 
 
 @click.command(short_help="Replace events with corrected events.")
-@_request_options
+@_REQUEST
 @click.option("--value", help="Corrected value.")
 @click.option(
     "--factor",
@@ -241,9 +239,6 @@ async def _correct(
     with_load: str,
 ) -> int | None:
     """Show what a correction would change, ask, and apply it."""
-    from tallymark import NotFoundError
-    from tallymark_node import output
-
     shown, preview = await EffectShown.of(client), await _preview(client, schema, request, amendment)
     is_known = False  # the same command has run before
     with suppress(NotFoundError):
@@ -316,7 +311,6 @@ def _user() -> str:
 def _tell(
     options: Options, found: Voided, schema: MetricSchema, what: str, *, right: str | None = None
 ) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     if options.as_json:

@@ -6,8 +6,10 @@ import datetime as dt
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 from tallymark_node.cli.customers import erasures, joins
+from tallymark_protocol.periods.zones import transitions
 
 LIMIT = 100  # accounts in a table
 
@@ -27,7 +29,6 @@ def accounts() -> None:
 @client_command
 async def list_(options: Options, prefix: str, limit: int | None) -> None:
     """List named accounts and their numbers."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     limit = limit if limit is not None or options.as_json else LIMIT
@@ -75,8 +76,6 @@ async def billing(
     of day that a subscription's anchor has set.
     """
     from tallymark_documents.accounts import billing_document
-    from tallymark_node import output
-    from tallymark_protocol.periods.zones import transitions
 
     if (day is None or zone is None) and (day, zone, since) != (None, None, None):
         raise click.UsageError("give both --day and --zone")

@@ -6,10 +6,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected
+from tallymark_node import output
+from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected, unless_unknown
 from tallymark_node.cli.text.allowances import feature_measures, measure_in
 from tallymark_node.cli.text.amounts import Measure, Measures, amount_text, decimals_of
 from tallymark_node.cli.text.cap_text import METAVAR, TERMS, cap_text, parse_cap
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -111,7 +113,6 @@ def _report(
     *,
     is_one_value: bool = False,
 ) -> None:
-    from tallymark_node import output
 
     if options.as_json:
         output.document(caps_json(found, measures))
@@ -123,15 +124,7 @@ def _report(
 
 async def known_caps(client: AsyncClient, account: int | str, feature: str | None) -> list[CapState]:
     """Return an account's caps, each with its first few values; none where the server's release has no caps."""
-    from tallymark import InvalidRequestError
-    from tallymark.answers.feature_usage import is_unknown_call
-
-    try:
-        return await client.caps.list(account, feature, limit=_VALUES_IN_SUMMARY)
-    except InvalidRequestError as error:
-        if is_unknown_call(error):
-            return []
-        raise
+    return await unless_unknown(client.caps.list(account, feature, limit=_VALUES_IN_SUMMARY)) or []
 
 
 def caps_json(found: Sequence[CapState], measures: Measures) -> list[Any]:
@@ -143,8 +136,6 @@ def caps_json(found: Sequence[CapState], measures: Measures) -> list[Any]:
 
 def show_caps(found: Sequence[CapState], measures: Measures, *, is_one_value: bool = False) -> None:
     """Show the terms of each cap, and then a table with a row for each count."""
-    from tallymark_node import output
-
     if not found:
         return
     rows = []
@@ -173,7 +164,5 @@ def _cells(usage: CapUsage, measure: Measure) -> list[str]:
 
 
 def _moment(instant: dt.datetime) -> str:
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
 
     return output.moment(to_ns(instant))

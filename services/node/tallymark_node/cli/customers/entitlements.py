@@ -6,13 +6,16 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
-from tallymark_node.cli.correcting.effects import many
+from tallymark_node import output
+from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected, unless_unknown
 from tallymark_node.cli.customers.caps import caps_json, known_caps, show_caps
 from tallymark_node.cli.customers.subscriptions import show_subscriptions, subscriptions_json
 from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measure, amount_text, decimals_of
-from tallymark_node.cli.text.feature_usage import known_refusals, show_months, show_refusals
+from tallymark_node.cli.text.feature_usage import show_months, show_refusals
+from tallymark_node.output import many
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.periods.zones import transitions
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Estimate
@@ -40,9 +43,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
 
     Exit status: 1 if the account may not use FEATURE.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
-    from tallymark_protocol.periods.instants import to_ns
 
     if feature is None:
         if period is not None:
@@ -61,7 +62,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
             return 0
         found = await client.entitlement(account, feature)
         grants = await client.grants(account, feature)
-        refusals = await known_refusals(client, account, feature)
+        refusals = await unless_unknown(client.refusals(account, feature))
         caps = await known_caps(client, account, feature)
         zone = None if found.estimate is None else await _zone(client, account, feature)
     resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
@@ -112,16 +113,12 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
 
 async def _zone(client: AsyncClient, account: int | str, feature: str) -> ZoneTable:
     """Return the time zone of an account's billing months."""
-    from tallymark_protocol.periods.zones import transitions
-
     return transitions(
         (await client.accounts.billing(account) or await client.features.get(feature)).time_zone
     )
 
 
 def _estimate_facts(estimate: Estimate, measure: Measure, zone: ZoneTable | None) -> list[tuple[str, str]]:
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
 
     per_day = amount_text(round(estimate.per_day), measure)
     if estimate.per_day < _ROUNDED_FROM and not decimals_of(measure):
@@ -139,9 +136,7 @@ def _estimate_facts(estimate: Estimate, measure: Measure, zone: ZoneTable | None
 
 
 async def _show_all(options: Options, account: int | str) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
-    from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         measures = await feature_measures(client)

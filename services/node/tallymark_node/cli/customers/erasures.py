@@ -6,8 +6,17 @@ from typing import Final
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import ACCOUNT, STATUS_INCOMPLETE, Options, client_command, confirm, connected
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    STATUS_INCOMPLETE,
+    YES,
+    Options,
+    client_command,
+    confirm,
+    connected,
+)
 
 _FINISHED: Final = (
     "nothing is left in the cluster except the account's totals; existing backups are unchanged"
@@ -23,7 +32,7 @@ _FINISHED: Final = (
     metavar="DURATION",
     help="How long to wait for the erasure to finish; 0s returns immediately.",
 )
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @click.option(
     "--name-only",
     is_flag=True,
@@ -38,7 +47,6 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
 
     Exit status: 4 if some data remains; run the command again to see where.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     if name_only:
@@ -72,7 +80,6 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
 @client_command
 async def erasures(options: Options) -> None:
     """List erased accounts and any data that remains."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -106,7 +113,6 @@ async def forget(options: Options, name: str) -> None:
 
 
 async def _forget(options: Options, name: str) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:

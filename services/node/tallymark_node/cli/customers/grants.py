@@ -5,8 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
-from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected
+from tallymark_node import output
+from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected, report
+from tallymark_protocol.errors import NotFoundError
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, GrantState
@@ -51,8 +55,6 @@ async def grant(
 
     AMOUNT is a number, such as 1000 or '$5' in quotes, or `unlimited`.
     """
-    from tallymark_node import output
-
     async with connected(options) as client:
         measure = (await feature_measures(client)).get(feature)
         stored = parse_amount(amount, measure)
@@ -80,7 +82,6 @@ async def grant(
 async def list_grants(options: Options, account: int | str, feature: str | None) -> None:
     """List the grants of ACCOUNT with their remaining amounts, for FEATURE or for all features."""
     from tallymark_documents.grants import grant_document
-    from tallymark_node import output
 
     async with connected(options) as client:
         measures = await feature_measures(client)
@@ -90,8 +91,6 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
             for one in await client.grants(account, code)
         ]
     if options.as_json:
-        import msgspec
-
         output.document([{"feature": code, **msgspec.to_builtins(one)} for code, _, one in found])
     elif not found:
         output.line("the account has no grants; create one with `tallymark grants create`")
@@ -175,7 +174,6 @@ async def end(options: Options, account: int | str, feature: str, grant_id: str)
     Its remaining amount is forfeited, and the usage that it covered stays covered.
     """
     from tallymark import internal
-    from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         found_id, found = await _find(client, account, feature, grant_id)
@@ -189,8 +187,6 @@ async def _find(
     client: AsyncClient, account: int | str, feature: str, shown_id: str
 ) -> tuple[EventId, GrantState]:
     """Return the grant that `grants list` shows under an id, with the id itself: that may be a number, a UUID or bytes."""
-    from tallymark import NotFoundError
-
     grants = await client.grants(account, feature)
     found = [(one.id, one) for one in grants if one.id is not None and str(one.id) == shown_id]
     if not found:
@@ -201,9 +197,5 @@ async def _find(
 
 
 def _report(options: Options, what: str, grant_id: str) -> None:
-    from tallymark_node import output
 
-    if options.as_json:
-        output.document({what: grant_id})
-    else:
-        output.line(f"{what} the grant {output.printable(grant_id)}")
+    report(options, {what: grant_id}, f"{what} the grant {output.printable(grant_id)}")

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measures, amount_text
@@ -47,7 +48,6 @@ async def separate(options: Options, account: int | str, leave_credits: bool) ->
 @client_command
 async def joins(options: Options) -> None:
     """List joined accounts."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -66,7 +66,6 @@ async def joins(options: Options) -> None:
 
 
 async def _show(options: Options, client: AsyncClient, found: Join) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     measures = await feature_measures(client) if found.credits else {}

@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Instant, Options, client_command, connected
 from tallymark_node.cli.text import allowances
 from tallymark_node.cli.text.allowances import allowances_text, feature_measures
 from tallymark_node.cli.text.amounts import Measures, decimals_by_feature
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -247,7 +249,6 @@ def _check_overrides(overrides: tuple[str, ...], *, no_overrides: bool) -> None:
 
 
 def _report_one(options: Options, found: Subscription | None, measures: Measures) -> None:
-    from tallymark_node import output
 
     if options.as_json:
         output.document(found and subscriptions_json([found], measures)[0])
@@ -266,7 +267,6 @@ def _report_one(options: Options, found: Subscription | None, measures: Measures
 
 
 def _report(options: Options, found: Sequence[Subscription], measures: Measures) -> None:
-    from tallymark_node import output
 
     if options.as_json:
         output.document(subscriptions_json(found, measures))
@@ -287,8 +287,6 @@ def show_subscriptions(
     found: Sequence[Subscription], measures: Measures, *, with_accounts: bool = False
 ) -> None:
     """Draw a table of subscriptions, without the columns that are empty."""
-    from tallymark_node import output
-
     columns: dict[str, list[str]] = {
         "account": [one.account * with_accounts for one in found],
         "plan": [one.plan for one in found],
@@ -327,7 +325,5 @@ def _next(found: Subscription) -> str:
 
 
 def _moment(instant: dt.datetime) -> str:
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
 
     return f"{output.moment(to_ns(instant.replace(second=0, microsecond=0)))} UTC"

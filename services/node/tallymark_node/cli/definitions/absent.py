@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from tallymark import Feature, Plan
-from tallymark_node.cli.correcting.effects import many
 from tallymark_node.cli.definitions.entries import Definitions, FileDocument, Present, Section
+from tallymark_node.output import many
 from tallymark_protocol.definitions.features import grants_metric, own_metrics
 from tallymark_protocol.definitions.senders import reported_metric
 

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from tallymark import Feature, MetricSchema, Plan
-from tallymark_node.cli.correcting.effects import many, migration_advice
+from tallymark_node.cli.correcting.effects import migration_advice
 from tallymark_node.cli.definitions import refusals
 from tallymark_node.cli.definitions.absent import Reasons, Usage, metrics_of, source_of
 from tallymark_node.cli.definitions.entries import (
@@ -25,6 +25,7 @@ from tallymark_node.cli.definitions.entries import (
 )
 from tallymark_node.cli.definitions.file import keys_of, tables_of
 from tallymark_node.cli.definitions.toml_text import path_text, value_text
+from tallymark_node.output import many
 from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.definitions.plans import is_same_definition
 

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import datetime as dt
+import json
 import os
 import re
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import (
     STATUS_REFUSED,
+    YES,
     Options,
     client_command,
     confirm,
@@ -18,7 +23,8 @@ from tallymark_node.cli.common import (
     failure,
     tell,
 )
-from tallymark_node.cli.correcting.effects import many
+from tallymark_node.output import many, printable
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -99,7 +105,7 @@ async def pull(options: Options, path: Path, force: bool) -> None:
 @click.option(
     "--check", is_flag=True, help="Change nothing, and exit with status 1 if there are changes to make."
 )
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @click.option(
     "--instead-of",
     "pairs",
@@ -115,7 +121,6 @@ async def apply(options: Options, path: Path, check: bool, yes: bool, pairs: tup
     with usage or subscribers stays, and so do senders and webhooks. The preview replays the last three months
     of a changed plan's accounts under that plan, except with --yes.
     """
-    from tallymark_node import output
     from tallymark_node.cli.definitions.replays import replays_of
     from tallymark_node.cli.definitions.server import find_changes, read_secrets
 
@@ -196,12 +201,8 @@ async def rates(
     do; NAME=MODEL gives NAME, such as a deployment, the prices of MODEL. The file's other models, lines and
     comments stay.
     """
-    import datetime as dt
-    from decimal import Decimal
-
     from genai_prices.update_prices import DEFAULT_UPDATE_URL
 
-    from tallymark_node import output
     from tallymark_node.cli.definitions.model_prices import price_table, rates_of
     from tallymark_node.cli.definitions.model_rates import markup_in, price_text, with_rates
     from tallymark_protocol.rules.model_calls import CACHE_READ, CACHE_WRITE, INPUT, OUTPUT
@@ -275,7 +276,6 @@ async def apply_at_start(client: AsyncClient, file: DefinitionsFile, report: Cal
 
 def read_file(path: Path) -> DefinitionsFile:
     """Read a definitions file. Raises InvalidRequestError."""
-    from tallymark import InvalidRequestError
     from tallymark_node.cli.definitions.file import FILE_BYTES_MAX, DefinitionsFile
 
     try:
@@ -296,7 +296,6 @@ async def _make_all(
     *,
     as_json: bool = False,
 ) -> None:
-    from tallymark import TallymarkError
     from tallymark_node.cli.definitions.entries import EntryError
     from tallymark_node.cli.definitions.server import make
 
@@ -312,7 +311,6 @@ async def _make_all(
 
 
 def _lines(changes: Sequence[Change], replays: Mapping[str, Preview]) -> Iterator[str]:
-    from tallymark_node.output import printable
 
     for change in changes:
         name = f"{_SIGNS[change.action]} {change.action} {change.section.removesuffix('s')} {change.key}"
@@ -332,7 +330,6 @@ def _outcome(file: DefinitionsFile, steps: Sequence[Change]) -> str:
 
 
 def _write_new(path: Path, text: str, advice: str, *, replaces: bool = False) -> None:
-    from tallymark import InvalidRequestError
 
     try:
         with path.open("w" if replaces else "x", encoding="utf-8", newline="") as stream:
@@ -343,8 +340,6 @@ def _write_new(path: Path, text: str, advice: str, *, replaces: bool = False) ->
 
 def _write_schema(beside: Path, *, replaces: bool = False) -> list[Path]:
     """Write the JSON Schema beside a definitions file, and return its path if it was written."""
-    import json
-
     from tallymark_node.cli.definitions.file import SCHEMA_NAME
     from tallymark_node.cli.definitions.spelling import json_schema
 
@@ -356,7 +351,6 @@ def _write_schema(beside: Path, *, replaces: bool = False) -> list[Path]:
 
 
 def _report_written(options: Options, paths: Sequence[Path], advice: str = "") -> None:
-    from tallymark_node import output
 
     if options.as_json:
         output.document({"written": [*map(str, paths)]})

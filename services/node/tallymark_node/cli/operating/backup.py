@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
+from tallymark_node.cli.checking.verify import Progress
 from tallymark_node.cli.common import (
     STATUS_INCOMPLETE,
     STATUS_REFUSED,
@@ -23,6 +25,15 @@ from tallymark_node.cli.common import (
     interruptible,
     probe,
     tell,
+)
+from tallymark_node.output import iso, printable
+from tallymark_protocol.errors import (
+    InvalidRequestError,
+    NotAllowedError,
+    NotFoundError,
+    RemoteProtocolError,
+    TallymarkError,
+    UnavailableError,
 )
 
 if TYPE_CHECKING:
@@ -80,11 +91,8 @@ async def backup(
     refused, data is damaged, a partition has no leader, or metrics kept changing. 3 if no server responds.
     130 if the command was interrupted.
     """
-    from tallymark_node import output
     from tallymark_node.backup.writer import Taker, document
-    from tallymark_node.cli.checking.verify import Progress
     from tallymark_node.config import load
-    from tallymark_node.output import printable
     from tallymark_node.protection import cluster_secrets
     from tallymark_runtime.object_stores.targets import without_secrets
     from tallymark_runtime.object_stores.urls import open_target
@@ -168,7 +176,6 @@ async def _embedded(options: Options) -> Coordinator:
 
     A gateway knows the stores, and one of them has the coordinator.
     """
-    from tallymark_protocol.errors import NotAllowedError, TallymarkError, UnavailableError
     from tallymark_protocol.messages import ClusterInfo, ClusterStatus
     from tallymark_runtime.cluster.records import CLUSTER
     from tallymark_runtime.coordinator.remote import RemoteCoordinator
@@ -296,14 +303,10 @@ def restore(
     reports that a cluster already exists, choose another --coordinator-prefix.
     """
     options = current_options(server, as_json, timeout)
-    from tallymark_node import output
     from tallymark_node.backup import layout
     from tallymark_node.backup.restore import Restorer
-    from tallymark_node.cli.checking.verify import Progress
     from tallymark_node.config import load
-    from tallymark_node.output import printable
     from tallymark_node.protection import cluster_secrets
-    from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError
     from tallymark_runtime.coordinator.factory import is_etcd
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.object_stores.targets import without_secrets
@@ -378,7 +381,6 @@ def _erased_accounts(place: str) -> list[int]:
 
     An empty list is refused: a mistyped place would bring customers back.
     """
-    from tallymark_protocol.errors import NotFoundError
     from tallymark_runtime.catalogs.erasures import read_list
     from tallymark_runtime.object_stores.targets import without_secrets
     from tallymark_runtime.object_stores.urls import open_target
@@ -407,10 +409,7 @@ async def _restore_into(restorer: Restorer, url: str, prefix: str) -> None:
 
 def _list(target: str, place: Target, known: list[int], *, as_json: bool) -> None:
     """List the backups. A damaged backup hides no others, but makes the status 1."""
-    from tallymark_node import output
     from tallymark_node.backup import layout
-    from tallymark_node.output import printable
-    from tallymark_protocol.errors import NotFoundError, RemoteProtocolError
 
     if not known and "://" not in target and not Path(target).is_dir():
         raise NotFoundError(f"there is no folder {target}")
@@ -438,7 +437,6 @@ def _list(target: str, place: Target, known: list[int], *, as_json: bool) -> Non
 
 
 def _document(backup: Backup) -> dict[str, object]:
-    from tallymark_node.output import iso
 
     return {
         "number": backup.number,
@@ -459,6 +457,5 @@ def _document(backup: Backup) -> dict[str, object]:
 
 
 def _told(backup: Backup) -> str:
-    from tallymark_node.output import iso
 
     return f"backup {backup.number} of {iso(backup.taken_ns)}, {backup.bytes:,} bytes"

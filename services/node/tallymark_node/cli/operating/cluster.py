@@ -7,12 +7,14 @@ change.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, failure, probe, tell
 from tallymark_node.cli.operating.cluster_status import (
     Progress,
@@ -25,6 +27,7 @@ from tallymark_node.cli.operating.cluster_status import (
     remaining,
     show_status,
 )
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError
 
 if TYPE_CHECKING:
     from tallymark_protocol.messages import Call, ClusterInfo
@@ -61,8 +64,6 @@ def _waiting(function: Callable[..., Any]) -> Callable[..., Any]:
 @client_command
 async def status(options: Options, check: bool) -> int | None:
     """Show the stores and partitions, with their leaders, their replicas, and replica moves in progress."""
-    from tallymark_node import output
-
     async with open_gateway(options) as gateway:
         info = await gateway.status()
     if options.as_json:
@@ -162,10 +163,6 @@ class _Gateway:
 
         All of these calls may be repeated: a change that was made already changes nothing.
         """
-        import asyncio
-
-        from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError
-
         loop = asyncio.get_running_loop()
         started = loop.time()
         deadline = started + self._options.timeout
@@ -227,7 +224,6 @@ async def end_restore(options: Options) -> int | None:
 
     Exit status: 1 if some partitions couldn't be reached; the command lists them.
     """
-    from tallymark_node import output
     from tallymark_protocol.messages import ClusterEndRestore, ClusterInfo
 
     async with open_gateway(options) as gateway:
@@ -250,7 +246,6 @@ async def end_restore(options: Options) -> int | None:
 
 async def _change(options: Options, call: Call, *, wait: bool, within: float | None, done: str) -> int | None:
     """Make a change, wait until it is carried out, and report it. Return the exit status."""
-    from tallymark_node import output
     from tallymark_protocol.messages import ClusterChange
 
     async with open_gateway(options) as gateway:
@@ -272,8 +267,6 @@ async def _change(options: Options, call: Call, *, wait: bool, within: float | N
 
 async def _watch(gateway: _Gateway, within: float | None) -> str:
     """Wait until all copies and leaders are in their places. Return what is missing if waiting can't help."""
-    import asyncio
-
     loop = asyncio.get_running_loop()
     until = None if within is None else loop.time() + within
     stuck = 0

@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
+from tallymark_node import output
 from tallymark_node.cli.common import tell
+from tallymark_node.output import console
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -61,8 +63,6 @@ class Progress:
     def __enter__(self) -> Progress:
         if sys.stderr.isatty():
             from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
-            from tallymark_node.output import console
 
             self._bar = Progress(
                 SpinnerColumn(),
@@ -165,8 +165,6 @@ def partition_state(item: PartitionInfo, away: Collection[str] = ()) -> str:
 
 def show_status(info: ClusterInfo) -> None:
     """Print the stores and the partitions."""
-    from tallymark_node import output
-
     output.table(
         ("store", "zone", "state", "address", "replicas", "assigned", "leads", "log MB", "error"),
         [

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
+from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected, report
 
 RIGHTS = ("ingest", "read", "manage", "credit", "admin")
 _COLUMNS = ("name", "allows", "accounts", "metrics", "created", "expires")
@@ -49,7 +50,6 @@ async def create(
 
     The secret can't be shown again later.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     rights = [right.strip() for right in ",".join(allow).split(",") if right.strip()]
@@ -68,7 +68,6 @@ async def create(
 @client_command
 async def list_(options: Options) -> None:
     """List all keys."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -102,14 +101,9 @@ async def revoke(options: Options, name: str) -> None:
 
     The key stops working within a second.
     """
-    from tallymark_node import output
-
     async with connected(options) as client:
         await client.keys.revoke(name)
-    if options.as_json:
-        output.document({"revoked": name})
-    else:
-        output.line(f"revoked {name}")
+    report(options, {"revoked": name}, f"revoked {name}")
 
 
 @keys.command()
@@ -120,8 +114,6 @@ async def require(options: Options, off: bool) -> None:
 
     First create a key with the right `admin`, so that you can undo this.
     """
-    from tallymark_node import output
-
     async with connected(options) as client:
         found = await client.keys.require(not off)
     if options.as_json:
@@ -148,16 +140,12 @@ async def token(options: Options, account: int | str, expires: str, sets_caps: b
     does. Customers send the token over HTTP as `Authorization: Bearer tmc_…`.
     """
     from tallymark_documents.keys import TokenOut
-    from tallymark_node import output
 
     async with connected(options) as client:
         made = await client.keys.token(
             account, expires_in=parse.duration_seconds(expires), sets_caps=sets_caps
         )
-    if options.as_json:
-        output.document(TokenOut(made))
-    else:
-        output.line(made)
+    report(options, TokenOut(made), made)
 
 
 @keys.command()
@@ -165,13 +153,10 @@ async def token(options: Options, account: int | str, expires: str, sets_caps: b
 @client_command
 async def renew_tokens(options: Options, end_earlier: bool) -> None:
     """Rotate the secret that signs customer tokens."""
-    from tallymark_node import output
-
     async with connected(options) as client:
         await client.keys.renew_tokens(ends_earlier=end_earlier)
-    if options.as_json:
-        output.document({"renewed": True, "ended_earlier": end_earlier})
-    else:
-        output.line(
-            "a new secret signs customer tokens" + (", and earlier tokens are invalid" if end_earlier else "")
-        )
+    report(
+        options,
+        {"renewed": True, "ended_earlier": end_earlier},
+        "a new secret signs customer tokens" + (", and earlier tokens are invalid" if end_earlier else ""),
+    )

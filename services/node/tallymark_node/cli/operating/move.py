@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from tallymark_node import output
+from tallymark_node.cli.checking.verify import Progress
 from tallymark_node.cli.common import (
     STATUS_REFUSED,
     STATUS_STOPPED,
@@ -22,6 +24,7 @@ from tallymark_node.cli.common import (
     tell,
 )
 from tallymark_node.cli.operating.backup import coordinator_options, find_coordinator
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.limits import PARTITIONS_MAX
 
 if TYPE_CHECKING:
@@ -86,11 +89,9 @@ async def move(
     Exit status: 0 if the new directory is complete; 1, 2 or 3 if it isn't, with a message that says why; 130
     if the command was interrupted.
     """
-    from tallymark_node.cli.checking.verify import Progress
     from tallymark_node.config import load, open_coordinator_of
     from tallymark_node.move.old_cluster import OldCluster
     from tallymark_node.move.steps import Mover, MoveTarget
-    from tallymark_protocol.errors import InvalidRequestError, UnavailableError
     from tallymark_runtime.coordinator.factory import is_etcd
     from tallymark_runtime.disk import DiskError
     from tallymark_runtime.system.clock import RealClock
@@ -159,7 +160,6 @@ async def _wait_for_the_port(options: Options) -> None:
 
 
 def _report(outcome: Outcome, data_dir: Path, start: str, *, as_json: bool) -> None:
-    from tallymark_node import output
 
     note, closed_s = outcome.note, outcome.closed_s
     if as_json:

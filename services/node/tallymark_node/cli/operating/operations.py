@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected, tell
 
 if TYPE_CHECKING:
@@ -27,8 +28,6 @@ async def operations(
 
     The server finishes an operation by itself, even after the command that submitted the operation exits.
     """
-    from tallymark_node import output
-
     found: list[Operation] = []
     async with connected(options) as client:
         async for one in client.operations.list(account=account, key=key, running=running):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 from typing import TYPE_CHECKING
 
 import click
 
-from tallymark_node.cli.common import Options, ask, client_command, tell
+from tallymark_node import output
+from tallymark_node.cli.common import YES, Options, ask, client_command, tell
 from tallymark_node.cli.operating.cluster import POLL_SECONDS, open_gateway
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 
 if TYPE_CHECKING:
     from tallymark_runtime.coordinator import Coordinator
@@ -39,7 +42,7 @@ if TYPE_CHECKING:
     "stores can't decrypt.",
 )
 @click.option("--report", is_flag=True, help="Begin no recovery: wait for the last one, and print its notes.")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
 async def recover(
     options: Options,
@@ -50,7 +53,7 @@ async def recover(
     without_secrets: bool,
     report: bool,
     yes: bool,
-) -> int | None:
+) -> None:
     """Bring etcd's records back from the stores, after etcd has lost its state or has gone back.
 
     The command waits until all stores have started and the records are back, then prints what is missing and
@@ -78,7 +81,7 @@ async def recover(
         ask("Has etcd lost its state? The cluster serves nothing until the recovery is done.")
     if coordinator is None:
         await _begin_at_gateway(options)
-        return None
+        return
     given = {"coordinator": coordinator, "coordinator_prefix": coordinator_prefix}
     settings = load(None, os.environ, {name: value for name, value in given.items() if value is not None})
     etcd = open_coordinator_of(settings, new_random())
@@ -90,11 +93,9 @@ async def recover(
         await _follow(options, etcd)
     finally:
         await etcd.close()
-    return None
 
 
 async def _begin_at_gateway(options: Options) -> None:
-    from tallymark_node import output
     from tallymark_protocol.messages import ClusterChange, ClusterRecover
 
     async with open_gateway(options) as gateway:
@@ -113,10 +114,6 @@ async def _follow(options: Options, etcd: Coordinator) -> None:
 
     Raises TallymarkError if it needs the operator.
     """
-    import asyncio
-
-    from tallymark_node import output
-    from tallymark_protocol.errors import InvalidRequestError, NotFoundError
     from tallymark_runtime.recovery.records import next_step, read_progress, recovery_in
 
     told = ""

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected
 from tallymark_node.cli.operating.cluster import open_gateway
 from tallymark_node.cli.operating.cluster_status import named_partitions, store_state
 from tallymark_node.cli.operating.retention_status import retention_status
+from tallymark_protocol.errors import NotAllowedError, TallymarkError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -131,11 +134,7 @@ async def status(options: Options) -> int | None:
 
     Exit status: 1 if something needs attention.
     """
-    import asyncio
-
-    from tallymark import NotAllowedError, TallymarkError
     from tallymark_documents.capacity import capacity_document
-    from tallymark_node import output
 
     async def summarise(name: str, client: AsyncClient) -> _Summary:
         try:

@@ -9,7 +9,10 @@ from pathlib import Path
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, Failure, failure
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.periods.boundaries import from_ns
 
 
 @click.group()
@@ -34,10 +37,7 @@ def init(folder: Path, nodes: tuple[str, ...]) -> None:
     adds certificates from the same authority. Anyone who has `ca-key.pem` can join the cluster, so keep that
     file off the nodes.
     """
-    from tallymark_node import output
     from tallymark_node.certificates import make
-    from tallymark_protocol.errors import TallymarkError
-    from tallymark_protocol.periods.boundaries import from_ns
     from tallymark_runtime.system.clock import RealClock
 
     try:

@@ -6,7 +6,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallymark_node.cli.common import ACCOUNT, Options, Units, client_command, confirm, connected
+from tallymark_node import output
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    SCALED,
+    YES,
+    Options,
+    Units,
+    client_command,
+    confirm,
+    connected,
+    report,
+)
 
 if TYPE_CHECKING:
     from tallymark import DeadLetter, Webhook
@@ -48,13 +59,12 @@ async def create(
     codes: tuple[str, ...],
     description: str,
     from_start: bool,
-) -> int | None:
+) -> None:
     """Create a webhook that posts alerts to URL.
 
     Each alert is delivered at least once. The command prints the signing secret with which the receiver
     verifies alerts. The secret can't be shown again later.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -68,27 +78,25 @@ async def create(
         )
     if options.as_json:
         output.document(json_output.webhook(made))
-        return None
+        return
     output.line(f"created webhook {made.id}")
     output.facts([("url", made.url), ("secret", made.secret)])
-    return None
 
 
 @webhooks.command(name="list")
 @client_command
-async def list_webhooks(options: Options) -> int | None:
+async def list_webhooks(options: Options) -> None:
     """List all webhooks, oldest first."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
         found = await client.webhooks.list()
     if options.as_json:
         output.document([json_output.webhook(webhook) for webhook in found])
-        return None
+        return
     if not found:
         output.line("there are no webhooks yet; create one with `tallymark webhooks create URL`")
-        return None
+        return
     output.table(
         ("webhook", "url", "accounts", "metrics", "pending", "dead", "state"),
         [
@@ -105,17 +113,14 @@ async def list_webhooks(options: Options) -> int | None:
         ],
         numbers={4, 5},
     )
-    return None
 
 
 @webhooks.command(short_help="Delete a webhook and its undelivered alerts.")
 @click.argument("webhook_id", metavar="WEBHOOK")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@YES
 @client_command
-async def delete(options: Options, webhook_id: str, yes: bool) -> int | None:
+async def delete(options: Options, webhook_id: str, yes: bool) -> None:
     """Delete WEBHOOK, its pending alerts and its dead letters."""
-    from tallymark_node import output
-
     async with connected(options) as client:
         webhook = await client.webhooks.get(webhook_id)
         if not yes:
@@ -123,11 +128,7 @@ async def delete(options: Options, webhook_id: str, yes: bool) -> int | None:
             more = f", and {waiting:,} undelivered alerts" if waiting else ""
             confirm(f"Delete the webhook to {webhook.url}{more}?")
         await client.webhooks.delete(webhook_id)
-    if options.as_json:
-        output.document({"deleted": webhook_id})
-    else:
-        output.line(f"deleted webhook {webhook_id}")
-    return None
+    report(options, {"deleted": webhook_id}, f"deleted webhook {webhook_id}")
 
 
 @webhooks.command(name="dead-letters", short_help="List the alerts that could not be delivered.")
@@ -137,16 +138,13 @@ async def delete(options: Options, webhook_id: str, yes: bool) -> int | None:
     type=click.IntRange(1, LIMIT_MAX),
     help=f"Maximum number of dead letters. [default: {LIMIT}; {LIMIT_MAX:,} with --json]",
 )
-@click.option(
-    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
-)
+@SCALED
 @client_command
-async def dead_letters(options: Options, webhook_id: str, limit: int | None, scaled: bool) -> int | None:
+async def dead_letters(options: Options, webhook_id: str, limit: int | None, scaled: bool) -> None:
     """List the dead letters of WEBHOOK, oldest first.
 
     A dead letter is an alert that could not be delivered.
     """
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -161,11 +159,9 @@ async def dead_letters(options: Options, webhook_id: str, limit: int | None, sca
         _letter_table(letters)
     if letters.total > len(letters):
         output.say_more(f"there are {letters.total:,} dead letters: see --limit", as_json=options.as_json)
-    return None
 
 
 def _letter_table(letters: list[DeadLetter]) -> None:
-    from tallymark_node import output
 
     output.table(
         ("alert", "account", "metric", "threshold", "attempts", "first (UTC)", "last (UTC)", "error"),
@@ -190,9 +186,8 @@ def _letter_table(letters: list[DeadLetter]) -> None:
 @click.argument("webhook_id", metavar="WEBHOOK")
 @click.argument("alert_ids", metavar="[ALERT]...", nargs=-1)
 @client_command
-async def redeliver(options: Options, webhook_id: str, alert_ids: tuple[str, ...]) -> int | None:
+async def redeliver(options: Options, webhook_id: str, alert_ids: tuple[str, ...]) -> None:
     """Retry the delivery of WEBHOOK's dead letters: the given ALERT ids, or all of them."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:
@@ -203,7 +198,6 @@ async def redeliver(options: Options, webhook_id: str, alert_ids: tuple[str, ...
         output.line(
             f"webhook {webhook.id}: {_state(webhook)}, {webhook.pending:,} pending, {webhook.dead:,} dead"
         )
-    return None
 
 
 def _state(webhook: Webhook) -> str:

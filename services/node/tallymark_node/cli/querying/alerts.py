@@ -6,6 +6,7 @@ prints an alert, so if the command is killed, the next run repeats at most the l
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import sys
@@ -15,10 +16,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
     ACCOUNT,
     INSTANT,
+    SCALED,
     Options,
     Units,
     client_command,
@@ -28,6 +31,8 @@ from tallymark_node.cli.common import (
     metric,
 )
 from tallymark_node.cli.text.amounts import amount_text, measure_of, unit_names
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import Alert, AlertSubscription, AsyncClient
@@ -66,9 +71,7 @@ ALERT_COLUMNS = ("account", "metric", "threshold", "period", "total when raised"
     type=click.IntRange(1, LIMIT_MAX),
     help=f"Maximum number of alerts. [default: {LIMIT:,}; all with --json or --follow]",
 )
-@click.option(
-    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
-)
+@SCALED
 @client_command
 async def alerts(
     options: Options,
@@ -89,8 +92,6 @@ async def alerts(
     With --follow, prints new alerts as they are raised; with --json, one document per line. Each alert is
     printed at least once: if a run with --since FILE is killed, the next run may repeat the last few alerts.
     """
-    from tallymark_protocol.errors import InvalidRequestError
-
     if follow:
         if start_ns is not None or end_ns is not None:
             raise InvalidRequestError("--follow prints new alerts only: it takes no --from or --to")
@@ -113,7 +114,6 @@ async def _list(
     *,
     scaled: bool,
 ) -> int | None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     parse.check_range(start_ns or 0, 2**63 - 1 if end_ns is None else end_ns)
@@ -210,7 +210,6 @@ async def _follow(
     *,
     scaled: bool,
 ) -> int | None:
-    import asyncio
 
     offsets = _Offsets(file)
     with interruptible():
@@ -240,7 +239,6 @@ async def _print(
     offsets: _Offsets,
     limit: int | None,
 ) -> None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     count = 0
@@ -269,7 +267,6 @@ async def _print(
 
 
 def _line(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> list[str]:
-    from tallymark_node import output
 
     account, code, threshold, period, total, raised = alert_row(alert, zones, units)
     cells = [f"{raised} UTC", f"account {account}", code, threshold, f"total {total}", period]
@@ -290,7 +287,6 @@ class _Offsets:
             InvalidRequestError: the file can't be read, or has no offsets.
         """
         from tallymark.reading.alerts import positions_of
-        from tallymark_protocol.errors import InvalidRequestError
 
         if self._file is None:
             return None
@@ -307,8 +303,6 @@ class _Offsets:
 
     def write(self, subscription: AlertSubscription) -> None:
         """Write changed offsets in one step, so that readers of the file see either the old ones or the new ones."""
-        from tallymark_protocol.errors import InvalidRequestError
-
         if self._file is None:
             return
         offsets = subscription.offsets()
@@ -328,9 +322,6 @@ class _Offsets:
 
 def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[str, ...]:
     """Return an alert as the cells of `ALERT_COLUMNS`, with its period in the metric's zone if `zones` has that."""
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
     measure = measure_of(units.of(alert.metric_code), units.name_of(alert.metric_code))
     value = amount_text(alert.threshold_value, measure)
     zone = zones.get(alert.metric_code)

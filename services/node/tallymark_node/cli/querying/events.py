@@ -6,9 +6,20 @@ from typing import Any
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, Units, client_command, connected, metric
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    INSTANT,
+    SCALED,
+    Options,
+    Units,
+    client_command,
+    connected,
+    metric,
+)
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 LIMIT = 100  # events in a table
 LIMIT_MAX = 10_000_000
@@ -27,9 +38,7 @@ _PAGE = 1_000
     type=click.IntRange(1, LIMIT_MAX),
     help=f"Maximum number of events. [default: {LIMIT}; all with --json]",
 )
-@click.option(
-    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
-)
+@SCALED
 @client_command
 async def events(
     options: Options,
@@ -39,7 +48,7 @@ async def events(
     code: str | None,
     limit: int | None,
     scaled: bool,
-) -> int | None:
+) -> None:
     """List the events of ACCOUNT in the order in which they were stored.
 
     With --json, prints all events, one document per line. If --limit cuts the list short, a note goes to
@@ -47,9 +56,7 @@ async def events(
     """
     from tallymark.history.corrections import voided_among
     from tallymark_documents.copied_events import copies_among
-    from tallymark_node import output
     from tallymark_node.cli import json_output
-    from tallymark_protocol.periods.zones import TIME_END_NS
 
     start = 0 if start_ns is None else start_ns
     end = TIME_END_NS if end_ns is None else end_ns
@@ -90,20 +97,18 @@ async def events(
                 break
     if not count and not options.as_json:
         output.line(f"account {output.printable(str(account))} has no events in this range")
-        return None
+        return
     if not options.as_json:
         output.table(("time (UTC)", "metric", "value", "properties", "id", "place"), rows, numbers={2})
     if more:
         output.say_more(
             f"there are more than {count:,} events: see --limit, --from and --to", as_json=options.as_json
         )
-    return None
 
 
 def event_row(event: Any, units: Units, *, is_voided: bool = False, copy_of: str = "") -> tuple[str, ...]:
     """Return an event as the cells of a table."""
     from tallymark import OperationType
-    from tallymark_node import output
 
     value = output.number(event.value, units.of(event.metric_code))
     if event.operation_type is OperationType.REMOVE:

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
     ACCOUNT,
-    LOCAL_INSTANT,
+    SCALED,
     Options,
     Units,
     client_command,
@@ -19,9 +20,11 @@ from tallymark_node.cli.common import (
     connected,
     counts_what,
     metric,
+    stacked,
     tell,
 )
-from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
+from tallymark_node.cli.period import choose_period, period_options
+from tallymark_protocol.errors import InvalidRequestError
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -30,49 +33,34 @@ if TYPE_CHECKING:
 CONSISTENCIES = ("leader", "stale", "quorum")
 TOP_LIMIT_MAX = 10_000
 
-_period_help = (
-    "The metric's current or last billing period, this or the last calendar month in the metric's time "
-    "zone, all time, or a month such as 2026-11. [default: current]"
+_SELECTION = stacked(
+    period_options(
+        periods="The metric's current or last billing period, this or the last calendar month in the "
+        "metric's time zone, all time, or a month such as 2026-11"
+    ),
+    click.option(
+        "--consistency",
+        type=click.Choice(CONSISTENCIES),
+        default="leader",
+        show_default=True,
+        help="Which replica responds: the leader, any replica (stale), or the leader after a quorum confirms "
+        "its leadership.",
+    ),
+    click.option(
+        "--filter",
+        "-f",
+        "where",
+        multiple=True,
+        metavar="KEY=VALUE",
+        help="Count only events with this dimension value; repeatable.",
+    ),
 )
-
-
-def _period_options(function: Any) -> Any:
-    for decorator in (
-        click.option(
-            "--filter",
-            "-f",
-            "where",
-            multiple=True,
-            metavar="KEY=VALUE",
-            help="Count only events with this dimension value; repeatable.",
-        ),
-        click.option(
-            "--consistency",
-            type=click.Choice(CONSISTENCIES),
-            default="leader",
-            show_default=True,
-            help="Which replica responds: the leader, any replica (stale), or the leader after a quorum confirms its leadership.",
-        ),
-        click.option(
-            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive)."
-        ),
-        click.option(
-            "--from",
-            "start_ns",
-            type=LOCAL_INSTANT,
-            metavar="WHEN",
-            help=f"Start of the time range: {parse.LOCAL_HELP}.",
-        ),
-        click.option("--period", type=PeriodName(), metavar=PERIODS_SHOWN, help=_period_help),
-    ):
-        function = decorator(function)
-    return function
 
 
 @click.command(short_help="Show an account's usage of a metric.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
-@_period_options
+@_SELECTION
 @click.option(
     "--by",
     "group_by",
@@ -93,9 +81,7 @@ def _period_options(function: Any) -> Any:
 @click.option(
     "--alone", is_flag=True, help="Count only the events that were sent for ACCOUNT, ignoring joins."
 )
-@click.option(
-    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
-)
+@SCALED
 @client_command
 async def usage(
     options: Options,
@@ -111,14 +97,12 @@ async def usage(
     realtime: bool,
     alone: bool,
     scaled: bool,
-) -> int | None:
+) -> None:
     """Show ACCOUNT's usage of METRIC.
 
     The total covers exactly the events whose event time is in the period. For a time_sum or time_average
     metric, it covers the level during the period.
     """
-    from tallymark import InvalidRequestError
-
     wanted = parse.filters(where)
     if group_by and unit:
         raise InvalidRequestError("--by and --unit don't go together: give one or the other")
@@ -168,7 +152,6 @@ async def usage(
             )
         if period not in {None, "current", "last", "all"} and not options.as_json:
             await _name_bill(client, account)
-    return None
 
 
 async def _name_bill(client: AsyncClient, account: int | str) -> None:
@@ -183,7 +166,7 @@ async def _name_bill(client: AsyncClient, account: int | str) -> None:
 
 @click.command()
 @click.argument("code", metavar="METRIC")
-@_period_options
+@_SELECTION
 @click.option(
     "--limit",
     type=click.IntRange(1, TOP_LIMIT_MAX),
@@ -191,9 +174,7 @@ async def _name_bill(client: AsyncClient, account: int | str) -> None:
     show_default=True,
     help="Number of accounts to show.",
 )
-@click.option(
-    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
-)
+@SCALED
 @client_command
 async def top(
     options: Options,
@@ -205,9 +186,8 @@ async def top(
     consistency: Literal["leader", "stale", "quorum"],
     limit: int,
     scaled: bool,
-) -> int | None:
+) -> None:
     """Show the accounts with the highest usage of METRIC."""
-    from tallymark_node import output
     from tallymark_node.cli import json_output
 
     wanted = parse.filters(where)
@@ -228,10 +208,10 @@ async def top(
         if more or limit == len(rows) == TOP_LIMIT_MAX:
             there = "there are" if more else "there may be"
             output.say_more(f"{there} more than {limit:,} accounts: see --limit and --filter", as_json=True)
-        return None
+        return
     if not rows:
         output.line("no account has any usage in this period")
-        return None
+        return
     units = output.total_decimals(schema.aggregation, decimals)
     output.table(
         ("", "account", code, "events"),
@@ -246,11 +226,9 @@ async def top(
         ],
         numbers={0, 2, 3} | ({1} if all(row.account.isdecimal() for row in shown) else set()),
     )
-    return None
 
 
 def _check_dimensions(schema: MetricSchema, keys: Sequence[str]) -> None:
-    from tallymark import InvalidRequestError
 
     declared = [item.key for item in schema.filters]
     for key in keys:
@@ -270,9 +248,7 @@ class _Shown:
         zone: ZoneTable | None,
         decimals: int,
     ) -> None:
-        from tallymark_node import output
 
-        self._output = output
         self._as_json = options.as_json
         self._schema = schema
         self._aggregation = schema.aggregation
@@ -285,7 +261,7 @@ class _Shown:
         """Print one total."""
         from tallymark_node.cli import json_output
 
-        output, stats, bounds = self._output, answer.value, answer.period
+        stats, bounds = answer.value, answer.period
         crossed = [
             item.code for bit, item in enumerate(self._schema.thresholds) if stats.alert_flags >> bit & 1
         ]
@@ -333,7 +309,7 @@ class _Shown:
         from tallymark_documents.fields.kinds import interval
         from tallymark_node.cli import json_output
 
-        output, bounds = self._output, whole.period
+        bounds = whole.period
         if self._as_json:
             groups = [json_output.group_row(row, keys, self._aggregation, self._decimals) for row in rows]
             more = {"agg_type": self._schema.agg_type.name, "period": interval(bounds), **self._origin(rows)}
@@ -371,14 +347,13 @@ class _Shown:
             total = max(values, default=None)
         else:
             total = self._value(whole)
-        events = self._output.number(sum(row.value.count for row in rows))
+        events = output.number(sum(row.value.count for row in rows))
         return ("(total)", *[""] * (len(keys) - 1), self._number(total), events)
 
     def series(self, series: Any, unit: str, *, trim: bool) -> None:
         """Print a row for each bucket; with `trim` without the empty ones at both ends."""
         from tallymark_node.cli import json_output
 
-        output = self._output
         origin, silence_ms = self._origin(series), series.silence_ms
         if trim:
             used = [number for number, (_, stats) in enumerate(series) if stats.has_usage]
@@ -415,22 +390,22 @@ class _Shown:
 
     def _tell_age(self, silence_ms: dict[int, int]) -> None:
         if heard := heard_text(silence_ms):
-            self._output.line(f"answered {heard}")
+            output.line(f"answered {heard}")
 
     def _origin(self, answer: Any) -> dict[str, Any]:
         """Return for JSON the account's number, the offsets that the answer covers, and the replicas' lag."""
         freshness = {"as_of": answer.as_of, "lag": answer.lag, "silence_ms": answer.silence_ms}
-        return self._output.exact(account_id=self._number_of_account) | freshness
+        return output.exact(account_id=self._number_of_account) | freshness
 
     def _value(self, stats: Any) -> int | None:
-        return self._output.total(self._aggregation, stats)
+        return output.total(self._aggregation, stats)
 
     def _rank(self, stats: Any) -> tuple[bool, int]:
         value = self._value(stats)
         return (value is None, -(value or 0))
 
     def _number(self, value: int | None) -> str:
-        return self._output.number(value, self._units)
+        return output.number(value, self._units)
 
 
 def heard_text(silence_ms: dict[int, int]) -> str:

@@ -6,8 +6,11 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tallymark_node import output
 from tallymark_node.cli.common import STATUS_REFUSED, Options, ignore_unread, tell
 from tallymark_node.cli.recording.ingest_outcome import differing_note, warn
+from tallymark_node.cli.recording.staged_loads import StagedLoads
+from tallymark_protocol.errors import InvalidRequestError
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -91,7 +94,6 @@ def _table_of(source: SourceFile, form: Form, where: tuple[str, ...]) -> CloudTa
     from tallymark_files.cells.columns import UnclearError
     from tallymark_files.formats.detection import open_table
     from tallymark_files.ingestion.cloud_events import cloud_table
-    from tallymark_protocol.errors import InvalidRequestError
 
     try:
         table = open_table(source, form)
@@ -101,7 +103,6 @@ def _table_of(source: SourceFile, form: Form, where: tuple[str, ...]) -> CloudTa
 
 
 def _show(name: str, look: CloudPreview, counting: Counting, filtered: int) -> None:
-    from tallymark_node import output
 
     output.line(f"{output.printable(name)}: {look.lines:,} CloudEvents, by type")
     rows = [
@@ -130,7 +131,6 @@ class _Load:
         metrics: list[str],
     ) -> None:
         from tallymark_files.ingestion.rejects import Rejects
-        from tallymark_node.cli.recording.staged_loads import StagedLoads
 
         self._options = options
         self._client = client
@@ -208,7 +208,6 @@ class _Load:
         return done.refused
 
     def _report(self) -> None:
-        from tallymark_node import output
 
         rejects, filtered = self._rejects, self._table.filtered
         if self._options.as_json:
@@ -238,6 +237,5 @@ class _Load:
 
 
 def _document(**values: Any) -> None:
-    from tallymark_node import output
 
     output.document(values)

@@ -11,6 +11,7 @@ import click
 from tallymark_node.cli.common import INSTANT, Options, client_command, connected
 from tallymark_node.cli.recording.ingest_request import KINDS, Request, as_before, request_of
 from tallymark_node.cli.recording.ingest_run import IN_FLIGHT, IngestRun
+from tallymark_protocol.errors import InvalidRequestError
 
 if TYPE_CHECKING:
     from tallymark_files.streams.compression import SourceFile
@@ -235,7 +236,6 @@ def _opened(file: str, request: Request) -> Iterator[SourceFile]:
     from tallymark_files.formats.detection import can_stream
     from tallymark_files.streams.compression import copied
     from tallymark_node.input_files import Pipe, input_file, whole
-    from tallymark_protocol.errors import InvalidRequestError
 
     try:
         source = input_file(file)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from tallymark_node import output
 from tallymark_node.cli.common import Options, tell
+from tallymark_node.output import many
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -57,8 +59,6 @@ def warn_of_repeats(plan: FilePlan, manner: Manner, metrics: Collection[str]) ->
 
 def _in_load(found: Repeated) -> str:
     """Say which events of a file count already, because a load has them."""
-    from tallymark_node import output
-
     time = "" if found.time_ns is None else f" at {output.moment(found.time_ns)} (UTC)"
     these = "these events are" if found.events > 1 else "this event is"
     return (
@@ -70,8 +70,6 @@ def _in_load(found: Repeated) -> str:
 
 def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> None:
     """Say which events an earlier load has stored with other properties."""
-    from tallymark_node import output
-
     for kind, advice in (
         (
             properties.known,
@@ -92,7 +90,7 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
             how = "without" if set(keys) <= set(columns) else "with"
             how = "with another value of" if some[0].is_revision else how
             tell(
-                f"{events:,} event{'s' * (events != 1)} of {some[0].metric}, such as one for "
+                f"{many(events, 'event')} of {some[0].metric}, such as one for "
                 f"{some[0].account}{time}, "
                 f"{'are' if events != 1 else 'is'} already stored, {how} {' and '.join(keys)}. {advice}"
             )
@@ -100,10 +98,8 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
 
 def _sent_as_well(sent: Sent) -> str:
     """Say which rows of an applied load may be events that programs have sent."""
-    from tallymark_node import output
-
     return (
-        f"{sent.rows:,} row{'s' * (sent.rows != 1)} of this file may duplicate events of {sent.metric} that "
+        f"{many(sent.rows, 'row')} of this file may duplicate events of {sent.metric} that "
         f"an application sent, such as one for {sent.account} at {output.moment(sent.time_ns)} (UTC): time "
         "and value are the same. Both count: void the extra event with `tallymark corrections void`"
     )
@@ -131,8 +127,6 @@ def report(
 
     `other_id` is a column that may have ids of events, and wasn't used for them.
     """
-    from tallymark_node import output
-
     rate = tally.rows / seconds if seconds > 0 else 0.0
     if options.as_json:
         output.document(

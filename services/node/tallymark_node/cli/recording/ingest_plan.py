@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from tallymark_node import output
 from tallymark_node.cli.recording.ingest_outcome import FILTER_ADVICE
+from tallymark_node.output import many
 
 if TYPE_CHECKING:
     from tallymark import MetricSchema
@@ -25,7 +26,7 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
         f"{output.printable(name)}: {look.rows:,} rows" + (f", {mapping.preset}" if mapping.preset else "")
     )
     output.line()
-    accounts = f"{mapping.account} ({_counted(len(look.accounts), 'account')})"
+    accounts = f"{mapping.account} ({many(len(look.accounts), 'account')})"
     facts = [
         ("account", accounts if mapping.account is not None else f"{mapping.one_account}, for all events")
     ]
@@ -69,22 +70,22 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
         output.line(f"left out: {count:,} {reason if count != 1 else reason.replace('s ', ' ', 1)}")
     if look.equal:
         output.line(
-            f"equal: {_counted(look.equal, 'event')} identical to an earlier event in the file, each counted "
+            f"equal: {many(look.equal, 'event')} identical to an earlier event in the file, each counted "
             f"separately; if they are duplicates, give the column of event ids (--id); {FILTER_ADVICE}"
         )
     if look.repeated:
         output.line(
-            f"duplicates: {_counted(look.repeated, 'event')} with an id that occurs earlier in the file; "
+            f"duplicates: {many(look.repeated, 'event')} with an id that occurs earlier in the file; "
             "each id counts once"
         )
     if look.rejected:
-        output.line(f"refused: {_counted(look.rejected, 'row')}")
+        output.line(f"refused: {many(look.rejected, 'row')}")
         for row in look.refused:
             output.line(f"  line {row.line}: {output.printable(row.reason)}")
     if look.sealed_rows:
         lines = ", ".join(map(str, look.sealed_lines))
         output.line(
-            f"sealed: {_counted(look.sealed_rows, 'row')} in sealed billing periods, refused unless already "
+            f"sealed: {many(look.sealed_rows, 'row')} in sealed billing periods, refused unless already "
             f"stored; first lines: {lines}"
         )
     output.line()
@@ -122,10 +123,6 @@ def _counted_as(schema: MetricSchema | None, column: str) -> str:
     if schema is not None and schema.aggregation.is_over_time:
         return f"each value of {column} is a change that is added to the amount, not a level"
     return f"the {'sum' if schema is None else schema.aggregation.name.replace('_', ' ')} of {column}"
-
-
-def _counted(number: int, what: str) -> str:
-    return f"{number:,} {what}{'s' * (number != 1)}"
 
 
 def document_of(plan: FilePlan, look: FilePreview) -> None:

@@ -6,6 +6,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from tallymark_node.cli.common import tell
+from tallymark_node.output import console
 
 if TYPE_CHECKING:
     from tallymark_files.ingestion.loader import Tally
@@ -36,8 +37,6 @@ class Progress:
                 TimeRemainingColumn,
             )
             from rich.progress import Progress as Bar
-
-            from tallymark_node.output import console
 
             self._bar = Bar(
                 SpinnerColumn(),

@@ -8,8 +8,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from tallymark_node.cli import parse
+from tallymark_protocol.definitions.loads import FILE_MARK, MARK_DIGITS
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import transitions
 
 if TYPE_CHECKING:
     from tallymark_files.formats.detection import Form
@@ -28,7 +33,6 @@ class Request:
         from tallymark_files.formats.detection import Form
         from tallymark_files.mapping import Manner
         from tallymark_files.recognition.plan import Said
-        from tallymark_protocol.definitions.loads import FILE_MARK, MARK_DIGITS
 
         self.file = file
         self.is_sure: bool = given["yes"]
@@ -88,8 +92,6 @@ class Request:
 
     def answered(self, option: str, answer: str) -> None:
         """Take the answer to a question as if the command line had it."""
-        import msgspec
-
         if option == "where":
             self.said = msgspec.structs.replace(self.said, where=(*self.said.where, answer))
             return
@@ -104,8 +106,6 @@ class Request:
 def request_of(file: str, given: dict[str, Any]) -> Request:
     """Check the options that exclude each other."""
     from tallymark_files.rows.row_filter import conditions_of
-    from tallymark_protocol.errors import InvalidRequestError
-    from tallymark_protocol.periods.zones import transitions
 
     if given["load_name"] is None and (given["replaces"] or given["applies"]):
         raise click.UsageError("--replace and --apply require a load: name it with --load")
@@ -186,7 +186,6 @@ def saved_selection(request: Request) -> list[str]:
 def saved(plan: FilePlan, manner: Manner, request: Request) -> str:
     """Return the options that load rows as a plan does."""
     from tallymark_files.recognition.columns import key_of
-    from tallymark_protocol.periods.instants import rfc3339
 
     mapping = plan.mapping
     (first, *others) = mapping.measures

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shlex
 import sys
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
+import msgspec
 
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import STATUS_REFUSED, Options, answerable, ask, failure, ignore_unread, tell
@@ -19,6 +21,10 @@ from tallymark_node.cli.recording.ingest_outcome import (
     warn_of_source,
 )
 from tallymark_node.cli.recording.ingest_request import Request, saved, saved_selection
+from tallymark_node.cli.recording.staged_loads import StagedLoads
+from tallymark_node.output import many
+from tallymark_protocol.errors import ErrorCode, NotAllowedError, NotFoundError, TallymarkError
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
@@ -88,8 +94,6 @@ class IngestRun:
 
     async def _replace_by_nothing(self) -> None:
         """Leave nothing of a load whose corrected file has no rows."""
-        from tallymark_node.cli.recording.staged_loads import StagedLoads
-
         request = self._request
         if request.load_name is not None and request.replaces and not request.is_look:
             staged = StagedLoads(self._client, request.load_name, replaces=True, mark=request.load_mark)
@@ -119,8 +123,6 @@ class IngestRun:
         )
 
     def _check_metric(self, existing: dict[str, MetricSchema]) -> None:
-        from tallymark import NotFoundError
-        from tallymark_protocol.errors import ErrorCode
 
         code = self._request.said.metric
         if code is None:
@@ -137,8 +139,6 @@ class IngestRun:
 
     async def _planned(self, existing: dict[str, MetricSchema]) -> tuple[Table, FilePlan, Forms] | None:
         """Return what to do; None if the file has no rows. Ask a person where the file doesn't show it."""
-        import asyncio
-
         from tallymark_files.cells.columns import UnclearError
         from tallymark_files.formats.detection import open_table
         from tallymark_files.recognition.layouts import arranged, check_values
@@ -204,8 +204,6 @@ class IngestRun:
 
     async def _preview(self, table: Table, plan: FilePlan, forms: Forms) -> Any:
         """Read the whole file, as the load will."""
-        import asyncio
-
         from tallymark import internal
         from tallymark_files.cells.columns import UnclearError
         from tallymark_files.ingestion.preview import look_at
@@ -228,15 +226,11 @@ class IngestRun:
             raise click.UsageError(
                 "there is no terminal to ask for confirmation: give --yes, or --metric and the columns"
             )
-        ask(f"load {events:,} event{'s' * (events != 1)}?")
+        ask(f"load {many(events, 'event')}?")
 
     async def _with_decimals(self, plan: FilePlan) -> FilePlan:
         """Let an unused metric keep in mind that its values are stored times 1,000,000, for a load that doesn't say so."""
-        import msgspec
-
-        from tallymark import NotAllowedError
         from tallymark.reading.kept_time import unless_deleted
-        from tallymark_protocol.periods.boundaries import ALL_TIME
         from tallymark_protocol.values.scale import DECIMALS
 
         def scaled(schema: MetricSchema) -> MetricSchema:
@@ -256,14 +250,11 @@ class IngestRun:
         return plan._replace(schemas={**plan.schemas, schema.code: changed})
 
     async def _load(self, table: Table, plan: FilePlan, forms: Forms) -> int | None:
-        import asyncio
 
-        from tallymark import TallymarkError
         from tallymark_files.cells.columns import UnclearError
         from tallymark_files.ingestion.loader import Tally, load_table
         from tallymark_files.ingestion.rejects import Rejects
         from tallymark_node.cli.recording.ingest_progress import Progress
-        from tallymark_node.cli.recording.staged_loads import StagedLoads
         from tallymark_node.input_files import Pipe
         from tallymark_runtime.system.clock import RealClock
 

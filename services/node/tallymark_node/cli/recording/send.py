@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli.common import (
     ACCOUNT,
     INSTANT,
@@ -18,6 +19,7 @@ from tallymark_node.cli.common import (
 )
 from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.amounts import Measure, amount_text
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Receipt, Taken
@@ -126,7 +128,6 @@ async def send(
 
 def _show_receipt(options: Options, receipt: Receipt) -> int | None:
     from tallymark_documents.usage import Stored
-    from tallymark_node import output
 
     if receipt.rejected:
         raise Failure(receipt.rejected[0].message, STATUS_REFUSED, as_json=options.as_json, code="rejected")
@@ -141,9 +142,7 @@ def _show_receipt(options: Options, receipt: Receipt) -> int | None:
 
 
 def _show_taken(options: Options, taken: Taken, measure: Measure) -> int | None:
-    from tallymark_node import output
     from tallymark_node.cli import json_output
-    from tallymark_protocol.periods.instants import to_ns
 
     retry_ns = None if taken.retry_at is None else to_ns(taken.retry_at)
     if options.as_json:
@@ -184,7 +183,6 @@ async def _set_level(
     time_ns: int | None,
     properties: dict[str, str],
 ) -> None:
-    from tallymark_node import output
     from tallymark_protocol.values.scale import scale
 
     async with connected(options) as client:

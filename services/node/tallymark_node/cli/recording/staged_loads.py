@@ -10,6 +10,7 @@ import click
 
 from tallymark_files.ingestion.load_codes import LoadCodes
 from tallymark_node.cli.common import ask, tell
+from tallymark_node.output import many
 from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages import LoadsRequest
@@ -28,7 +29,7 @@ async def confirm_repeats(client: AsyncClient, metric: str, name: str, version: 
     found = await client.loads.repeats(metric, name, version)
     if found.in_loads:
         text = (
-            f"{found.in_loads:,} event{'s' * (found.in_loads != 1)} of the load {name} equal events of other "
+            f"{many(found.in_loads, 'event')} of the load {name} equal events of other "
             f"loads of {metric}, and would count in addition to them. To correct a load, replace it under "
             "the "
             "same name (--replace)"
@@ -41,7 +42,7 @@ async def confirm_repeats(client: AsyncClient, metric: str, name: str, version: 
         return
     first = found.first[0]
     text = (
-        f"{found.events:,} event{'s' * (found.events != 1)} of the load {name} "
+        f"{many(found.events, 'event')} of the load {name} "
         f"{'are' if found.events != 1 else 'is'} already in {metric}, such as one for {first.account} at "
         f"{first.timestamp.isoformat()}, and would count twice"
     )

@@ -15,6 +15,8 @@ from tallymark_node.cli.text.amounts import (
     unit_names,
 )
 from tallymark_node.cli.text.cap_text import caps_text
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -28,8 +30,6 @@ _TERMS: Final = "soft, overage=AMOUNT, per-seat, rollover, rollover=MAX and roll
 
 async def feature_decimals(client: AsyncClient) -> dict[str, int | None]:
     """Return by feature the decimals of its amounts."""
-    from tallymark_protocol.metric_kinds import MetricKind, kind_of
-
     return {
         MetricKind.GRANTS.name_in(schema.code): schema.decimals
         for schema in await client.metrics.list()
@@ -46,8 +46,6 @@ async def feature_measures(client: AsyncClient) -> Measures:
 
 def measure_in(feature: str, measures: Measures) -> Measure:
     """Return a feature's entry in the result of `feature_measures`. Raises NotFoundError."""
-    from tallymark import NotFoundError
-
     if feature not in measures:
         raise NotFoundError(f"there is no feature {feature!r:.80}{parse.closest(feature, [*measures])}")
     return measures[feature]
@@ -65,7 +63,7 @@ def parse_allowances(items: Iterable[str], measures: Measures) -> dict[str, Allo
         NotFoundError: `measures` lacks a feature.
         InvalidRequestError: an item isn't of that form, or a feature is given twice.
     """
-    from tallymark import Allowance, InvalidRequestError
+    from tallymark import Allowance
 
     found = {}
     for item in items:
@@ -81,7 +79,7 @@ def parse_allowances(items: Iterable[str], measures: Measures) -> dict[str, Allo
 
 
 def _allowance(text: str, measure: Measure) -> Allowance:
-    from tallymark import Allowance, InvalidRequestError, Rollover
+    from tallymark import Allowance, Rollover
 
     first, *rest = (part.strip() for part in text.split(","))
     written, slash, every = first.partition("/")

@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
+from tallymark_node import output
 from tallymark_node.cli import parse
+from tallymark_node.cli.common import unless_unknown
+from tallymark_protocol.errors import NotAllowedError
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
@@ -44,17 +47,11 @@ def decimals_by_feature(measures: Measures) -> dict[str, int | None]:
 
 async def unit_names(client: AsyncClient) -> dict[str, str]:
     """Return by feature the name of its unit; none where the key may not list features, or the server's release has none."""
-    from tallymark import InvalidRequestError, NotAllowedError
-    from tallymark.answers.feature_usage import is_unknown_call
-
     try:
-        return {one.code: one.unit.name for one in await client.features.list() if one.unit}
+        features = await unless_unknown(client.features.list()) or ()
     except NotAllowedError:
         return {}
-    except InvalidRequestError as error:
-        if is_unknown_call(error):
-            return {}
-        raise
+    return {one.code: one.unit.name for one in features if one.unit}
 
 
 def parse_amount(text: str, measure: Measure) -> int | None:
@@ -80,7 +77,6 @@ def parse_amount(text: str, measure: Measure) -> int | None:
 
 def amount_text(amount: int | None, measure: Measure) -> str:
     """Return an amount of a feature for people."""
-    from tallymark_node import output
     from tallymark_protocol.values.units import amount_in_words
 
     if amount is None:

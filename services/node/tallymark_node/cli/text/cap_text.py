@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tallymark_node.cli import parse
 from tallymark_node.cli.text.amounts import UNLIMITED, Measure, amount_text, parse_amount
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -25,7 +26,7 @@ def parse_cap(text: str, measure: Measure, names: Mapping[str, str] = {}) -> Cap
 
     `names` are the default names, by code. Raises InvalidRequestError.
     """
-    from tallymark import Cap, InvalidRequestError
+    from tallymark import Cap
 
     first, *rest = (part.strip() for part in text.split(","))
     code, _, size = first.partition("=")
@@ -40,7 +41,6 @@ def parse_cap(text: str, measure: Measure, names: Mapping[str, str] = {}) -> Cap
 
 
 def _terms(terms: Sequence[str], measure: Measure) -> dict[str, Any]:
-    from tallymark import InvalidRequestError
 
     names = [term.partition("=")[0] for term in terms if not term.startswith("alert=")]
     if len(set(names)) < len(names):
@@ -72,8 +72,6 @@ def changed_caps(
         NotFoundError: no cap has a code that is to be removed.
         InvalidRequestError: a cap is malformed, or a code is named twice.
     """
-    from tallymark import InvalidRequestError, NotFoundError
-
     found = {cap.code: cap for cap in old}
     new = [parse_cap(text, measure, {cap.code: cap.name for cap in old}) for text in given]
     named = [*removed, *(cap.code for cap in new)]

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tallymark_node import output
 from tallymark_node.cli.text.amounts import Measure, amount_text
+from tallymark_protocol.periods.instants import to_ns
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tallymark import AsyncClient, FeatureUsage, Refusals
+    from tallymark import FeatureUsage, Refusals
     from tallymark_protocol.periods.zones import ZoneTable
 
 
 def show_months(months: Sequence[FeatureUsage], measure: Measure, zone: ZoneTable) -> None:
     """Show what was used in some months of a zone, with the included part and the overage."""
-    from tallymark_node import output
-
     if months:
         rows = [
             (
@@ -30,24 +30,8 @@ def show_months(months: Sequence[FeatureUsage], measure: Measure, zone: ZoneTabl
         output.line("no billing month of the account ends in that period")
 
 
-async def known_refusals(client: AsyncClient, account: int | str, feature: str) -> Refusals | None:
-    """Return an account's refusals; None where the server's release keeps none."""
-    from tallymark import InvalidRequestError
-    from tallymark.answers.feature_usage import is_unknown_call
-
-    try:
-        return await client.refusals(account, feature)
-    except InvalidRequestError as error:
-        if is_unknown_call(error):
-            return None
-        raise
-
-
 def show_refusals(refusals: Refusals | None, measure: Measure) -> None:
     """Show an account's last refusals, if it has any."""
-    from tallymark_node import output
-    from tallymark_protocol.periods.instants import to_ns
-
     if refusals is None or not refusals.count:
         return
     output.line(
