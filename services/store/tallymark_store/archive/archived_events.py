@@ -19,7 +19,7 @@ from tallymark_store.queries.scan.event_pages import text_value
 if TYPE_CHECKING:
     from tallymark_store.archive.reader import OpenedFiles, RowGroups, Wanted
 
-HITS: Final = 1_024  # events made in one step
+HITS: Final = 1_024  # events decoded per step
 
 _NO_OFFSETS: Final = np.empty(0, np.int64)
 _NO_HITS: Final = np.empty((0, 3), np.int64)
@@ -30,11 +30,12 @@ _EVENT_COLUMNS: Final = (*_NUMBERS, "account", "value_text", "id", "partition")
 
 
 class EventsCursor:
-    """Finds the first wanted events of an archive, file by file (`queries.scan.archived_rows.ArchivedEvents`).
+    """Lists the first matching events of an archive in offset order, file by file.
 
-    Rows of a file are not in the order of offsets. So the cursor first selects wanted rows by their offsets,
-    in the row group with the lowest offset first, until no further group can have a lower offset than the
-    selected rows. Then it makes the events of these rows, in order.
+    A file's rows aren't sorted by offset. The cursor therefore first selects the matching rows, starting with
+    the row group that has the lowest offset, until no remaining group can have a lower offset than the
+    selected rows. Then it decodes those rows to events, in order. It implements
+    `queries.scan.archived_rows.ArchivedEvents`.
     """
 
     def __init__(self, files: OpenedFiles, wanted: Wanted, count: int, event_ids: Sequence[bytes]) -> None:
@@ -54,11 +55,12 @@ class EventsCursor:
         self._event_ids = event_ids
         self._next_file = 0
         self._file: RowGroups | None = None
-        self._groups: list[int] = []  # still to select from, the group with the lowest offset last
-        self._hits: IntArray = _NO_HITS  # offset, row, group; by offset; a hit leaves when its event is made
+        self._groups: list[int] = []  # row groups yet to search; the lowest offset comes last
+        # Selected rows yet to decode: offset, row and group, sorted by offset.
+        self._hits: IntArray = _NO_HITS
 
     def advance(self) -> bool:
-        """Do a bounded piece of work; return False when everything is done."""
+        """Do one bounded step of work. Return False when the listing is complete."""
         self.found = []
         if self._file is not None and self._groups:
             self._select(self._file)
@@ -74,7 +76,7 @@ class EventsCursor:
         return self._file is not None
 
     def _select(self, file: RowGroups) -> None:
-        """Select rows of the next row group."""
+        """Select the matching rows of the next row group."""
         group = self._groups.pop()
         columns = file.columns(group, (), has_uids=self._wanted.uid is not None)
         found = np.empty((columns.rows, 2), np.int64)
@@ -103,7 +105,7 @@ class EventsCursor:
         return found[is_wanted]
 
     def _make(self, file: RowGroups) -> None:
-        """Make the events of the next hits."""
+        """Decode the next selected rows to events."""
         hits, self._hits = self._hits[:HITS], self._hits[HITS:]
         groups = hits[:, 2]
         for group in set(groups.tolist()):
@@ -112,17 +114,18 @@ class EventsCursor:
 
 
 def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, EventRecord]]:
-    """Return the events of some rows of a row group, each with the bytes of its properties, id and text."""
+    """Decode rows of a row group to events, each with the size of its properties, id and text value."""
+    # Later steps and the next page may need this group again.
     decoded = file.decoded(
         group, _EVENT_COLUMNS, keeps=True
-    )  # further hits, and the next page, may be of this group
+    )
     texts = decoded.texts
     accounts = decoded.of_rows("account", rows).view(np.uint64).tolist()
     numbers = [decoded.of_rows(name, rows).tolist() for name in _NUMBERS]
     codes: dict[int, str] = {}
     sets: dict[tuple[int, int], tuple[int, dict[str, str]]] = {}
     events = []
-    # Events from before a move have another partition than their file.
+    # An event from before a move carries the partition that first stored it, not the file's partition.
     partitions = decoded.of_rows("partition", rows).tolist()
     for row, account, partition, *fields in zip(rows.tolist(), accounts, partitions, *numbers, strict=True):
         metric, time_ns, append_ns, value, value_kind, operation, id_kind, declared, other, offset = fields
@@ -159,7 +162,7 @@ def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, Even
 
 
 def _joined(declared: bytes, other: bytes) -> bytes:
-    """Return the property set that was split into two. Keys are in the order of their bytes."""
+    """Recombine a property set from the columns `dimensions` and `properties`, sorted by key bytes."""
     if not declared or not other:
         return declared or other
     entries = [*_entries(declared), *_entries(other)]
@@ -178,7 +181,7 @@ def _entries(encoded: bytes) -> list[tuple[bytes, bytes]]:
     return entries
 
 
-# By `ID_KINDS`: how a text becomes the canonical bytes of an id.
+# For each of `ID_KINDS`: converts an id's text in the file to its canonical bytes.
 _ID_OF: Final[tuple[Callable[[bytes], bytes], ...]] = (
     lambda text: b"\x01" + text,
     lambda text: b"\x02" + bytes.fromhex(text.decode("ascii")),

@@ -38,34 +38,35 @@ from tallymark_store.engine.store import Store
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 0.25  # between two looks at what is due
-REST_POLLS: Final = 40  # looks without anything due, after which memory is given back
-RETRY_S: Final = 10.0  # after the disk refused
+POLL_S: Final = 0.25  # between checks for due work
+REST_POLLS: Final = 40  # after this many idle polls, free memory is returned to the system
+RETRY_S: Final = 10.0  # after a disk error
 
 
 class Archiver:
-    """Archives the partitions of a store, and holds all that has to do with their archives.
+    """Archives a store's partitions, and owns the objects that manage their archives.
 
     Args:
-        store: the driver.
+        store: the running store.
         disk: the folder that holds a folder for each partition.
-        clock: for intervals.
-        events: a partition is due when so many offsets have gathered.
-        interval_s: or after so long, if there are any.
-        footers_bytes: of memory, for parsed footers of files; None: as much as is of use.
-        lag_bytes_max: so much log may wait to be archived while the store is busy; 0: archiving never waits.
-        report: told, in sentences, what needs attention.
-        offload: runs functions that take long, or wait for the disk.
-        remote: where files go that are never merged any more; None: they stay here.
-        cache_bytes: so much of the files in remote storage may be here as well.
-        remote_offload: runs functions that wait for remote storage; None: `offload` does.
+        clock: measures intervals.
+        events: a partition is due once this many offsets are waiting.
+        interval_s: a partition with any waiting offsets is due after this time.
+        footers_bytes: the memory for parsed file footers; None: `FOOTERS_MAX_BYTES`.
+        lag_bytes_max: the most log that may stay unarchived while the store is busy; 0: archiving never
+            waits.
+        report: called with a message for the operator.
+        offload: runs a slow or blocking function in a thread.
+        remote: the storage for final files; None: they stay on the local disk.
+        cache_bytes: the size of the local cache of remote files.
+        remote_offload: like `offload`, for calls to remote storage; None: `offload` is used.
 
     Attributes:
-        counters: what was done since the start.
-        archives: which archive each partition has.
+        counters: the work done since startup.
+        archives: each partition's archive.
         files: the archives' files on this disk.
-        snapshots: how archives take part in snapshots.
-        uploader: looks after the files in remote storage; None where there is no remote storage.
+        snapshots: sends and receives archives with snapshots.
+        uploader: manages the files in remote storage; None without remote storage.
     """
 
     def __init__(
@@ -86,14 +87,15 @@ class Archiver:
     ) -> None:
         self._store = store
         self._disk = disk
-        self._free_bytes = 0  # of the disk, when the store was last found busy
+        self._free_bytes = 0  # free disk space, as measured when the store was last busy
         self._clock = clock
         self._events = events
         self._interval_ns = int(interval_s * 1e9)
         self._lag_bytes_max = lag_bytes_max
         self._load = merge_policy.Load(clock.monotonic_ns(), store.events_folded)
         self._threads = Threads(offload)
-        self._offload = offload  # for reads of calls: `Threads` takes a cancelled call for the store's end
+        # For reads on behalf of calls, because `Threads` treats any cancellation as a shutdown.
+        self._offload = offload
         self.counters = Counters()
         self.reader_memory = ReaderMemory(footers_bytes)
         pinned = PinnedFiles()
@@ -117,9 +119,9 @@ class Archiver:
         )
 
     async def run(self) -> None:
-        """Archive for ever, whenever something is due."""
+        """Poll forever, archiving whatever is due."""
         counters, pace = self.counters, PollInterval(self._store)
-        rested = REST_POLLS  # looks in a row at which nothing was due
+        rested = REST_POLLS  # consecutive polls without work
         while True:
             await pace.pause(POLL_S, counters.took_ns.count)
             before = counters.events_archived, counters.merges
@@ -128,10 +130,10 @@ class Archiver:
                 rested = rested + 1 if before == (counters.events_archived, counters.merges) else 0
                 if rested == REST_POLLS:
                     await self._threads.run(_release_memory)
-            except DiskError:  # the log says of which partition
+            except DiskError:  # `_take` has logged the partition and the error
                 counters.failures += 1
                 await asyncio.sleep(RETRY_S)
-            except Exception:  # the log would grow and grow; never end it in silence
+            except Exception:  # without archiving the log grows forever, so the loop must survive any error
                 counters.failures += 1
                 _log.exception("not everything could be archived")
                 await asyncio.sleep(RETRY_S)
@@ -140,19 +142,19 @@ class Archiver:
         """Archive the partitions that are due, and merge files.
 
         Raises:
-            DiskError: the disk refused something. Finished slices stay, and other partitions were not held
-                up.
+            DiskError: a disk operation failed. Finished slices are kept, and the other partitions were still
+                processed.
         """
         await self._take(is_forced=False)
 
     async def take_all(self) -> None:
-        """Archive everything that is committed and folded now, due or not. Raises as `take_due`."""
+        """Archive everything that is committed and folded now, due or not. Raises like `take_due`."""
         await self._take(is_forced=True)
 
     async def left_of(self, number: int, offset: int) -> list[str]:
-        """Return the places at which a partition's archive may have what the erasure at an offset removes.
+        """Return descriptions of where the archive may still have data that the erasure at `offset` removes.
 
-        For a partition without a copy here, any file counts.
+        If this store has no replica of the partition, any file counts.
 
         Raises:
             DiskError: the disk can't be read.
@@ -186,7 +188,7 @@ class Archiver:
         return places
 
     async def remove_unlisted(self, number: int) -> None:
-        """Remove the files that stayed for readers when a partition's manifest was switched.
+        """Remove the unlisted files that were kept for readers when the manifest was last replaced.
 
         Raises DiskError.
         """
@@ -212,8 +214,8 @@ class Archiver:
                 except StoreClosingError:
                     raise
                 except Exception as error:
-                    # One partition that isn't archived holds the log of all; if others weren't, either, they
-                    # would hold more.
+                    # Continue with the other partitions: each unarchived partition keeps the shared log from
+                    # being dropped.
                     _log.warning("partition %d: not everything could be archived: %s", number, repr(error))
                     failure = failure or error
         if failure is not None:
@@ -242,13 +244,16 @@ class Archiver:
         waiting = target - archive.manifest.end_offset
         if waiting >= self._events:
             return True
-        # A few events of a partition in which little happens would keep the log of all partitions.
+        # Otherwise a quiet partition's few events would keep the shared log from being dropped.
         is_far_behind = 0 < self._lag_bytes_max < self._lag_bytes(archive)
         is_old = self._clock.monotonic_ns() - archive.updated_ns >= self._interval_ns
         return waiting > 0 and (is_far_behind or is_old)
 
     async def _rewrite_file(self, archive: PartitionArchive, *, is_forced: bool) -> None:
-        """Blank one file, drop its old events, or merge files once: more of it would hold up other partitions."""
+        """Do one rewrite: redact a file, drop its expired events, or merge files.
+
+        Doing more would hold up the other partitions.
+        """
         archive.update_rules(at_once=is_forced)
         unblanked = next((file for file in archive.unblanked() if not file.is_remote), None)
         file = unblanked or archive.retention.next_file(archive.manifest.files, is_remote=False)
@@ -258,7 +263,7 @@ class Archiver:
         try:
             await (archive.sweep(file) if unblanked is None else archive.blank(file))
         except DiskFullError:
-            await self._merge_next(archive)  # there may be room for that
+            await self._merge_next(archive)  # a merge may still fit on the disk
             raise
 
     async def _merge_next(self, archive: PartitionArchive) -> None:
@@ -266,7 +271,7 @@ class Archiver:
             await archive.merge_next()
 
     def _has_to_wait(self, archive: PartitionArchive) -> bool:
-        """Whether the store is busy, and there is room for the log until it isn't."""
+        """Return whether to postpone archiving, because the store is busy and the log has space to grow."""
         return self._may_wait() and self._lag_bytes(archive) <= min(self._lag_bytes_max, self._free_bytes)
 
     def _may_wait(self) -> bool:
@@ -275,7 +280,7 @@ class Archiver:
         )
 
     def _lag_bytes(self, archive: PartitionArchive) -> int:
-        """Return how much log, of all partitions, lies behind a partition's first event that isn't archived."""
+        """Return the size of the shared log from a partition's first unarchived event to the log's end."""
         index = self._store.partitions[archive.manifest.partition].index
         row = index.find(archive.manifest.end_offset)
         if row < 0:
@@ -285,13 +290,13 @@ class Archiver:
 
 
 def _list_durably(disk: Disk) -> list[str]:
-    """Return a folder's files. A power failure brings back no file that the list lacks."""
+    """List a folder and sync it, so that no file missing from the list can reappear after a power failure."""
     names = disk.list()
     disk.sync_dir()
     return names
 
 
 def _release_memory() -> None:
-    """Give back the memory that Arrow and the C library keep for the next file: a hundred megabytes and more."""
+    """Release the memory that Arrow and `malloc` keep for reuse, which can exceed 100 MB."""
     pa.default_memory_pool().release_unused()
     release_memory()

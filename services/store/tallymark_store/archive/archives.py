@@ -31,19 +31,19 @@ class _Refusal(NamedTuple):
 
 
 class Archives(Mapping[int, PartitionArchive]):
-    """The archives of a store that are open, by partition.
+    """A store's open archives, by partition.
 
     Args:
-        shared: what they have in common.
+        shared: the objects that all archives use.
         disk: the folder that holds a folder for each partition.
         has_remote: whether files may be in remote storage.
-        report: told, in sentences, what needs attention.
+        report: called with a message for the operator.
 
     Attributes:
-        lock: held by whoever opens an archive or changes one.
-        receiving: partitions whose archive comes in with a snapshot: nothing else is archived of them.
-        awaited: partitions whose log begins with a snapshot, and whose archive isn't in force yet.
-        abandoned: partitions without a copy here, of which an earlier copy may have left an archive.
+        lock: hold it to open or change an archive.
+        receiving: partitions whose archive is arriving with a snapshot. They aren't archived meanwhile.
+        awaited: partitions that installed a snapshot whose archive isn't active yet.
+        abandoned: partitions with no replica here, whose discarded replica may have left an archive.
     """
 
     def __init__(
@@ -60,8 +60,8 @@ class Archives(Mapping[int, PartitionArchive]):
         self._report = report
         self._open: dict[int, PartitionArchive] = {}
         self._refused: dict[int, _Refusal] = {}
-        self._damaged: dict[int, str] = {}  # by partition, the damage that a query has found
-        self._unreadable: dict[int, str] = {}  # by partition, the file that the last read failed for
+        self._damaged: dict[int, str] = {}  # by partition: the damage that a query found
+        self._unreadable: dict[int, str] = {}  # by partition: the file whose last read failed
 
     def __getitem__(self, number: int) -> PartitionArchive:
         return self._open[number]
@@ -77,57 +77,58 @@ class Archives(Mapping[int, PartitionArchive]):
         return self._disk.at(folder(number))
 
     def copy_id(self, number: int) -> str:
-        """Return the id of the copy of a partition that is here; "" for none."""
+        """Return the id of this store's replica of a partition, or "" if it has none."""
         replica = self._store.replicas.get(number)
         return "" if replica is None else replica.copy_id
 
     def target(self, number: int) -> int | None:
-        """Return the offset up to which a partition may be archived now; None where it may not be."""
+        """Return the offset up to which a partition can be archived now, or None if it can't be archived."""
         partition, replica = self._store.partitions.get(number), self._store.replicas.get(number)
         if partition is None or partition.error is not None:
             return None
         if replica is None or replica.role is Role.DAMAGED or self._store.stopped.is_set():
             return None
-        # Other stores may have synced first: an archive must not hold more than the log beside it.
+        # A quorum may have committed records before this store synced them, and the archive must never be
+        # ahead of the local log.
         return min(partition.applied, replica.durable_end)
 
-    # ------------------------------------------------------------ what other parts of the store ask
+    # ------------------------------------------------------------ lookups
 
     def current(self, number: int) -> PartitionArchive | None:
-        """Return the open archive of the copy that is here, if there is one."""
+        """Return the open archive of this store's current replica, if there is one."""
         archive = self._open.get(number)
         return archive if archive is not None and archive.is_current else None
 
     def settled(self, number: int) -> PartitionArchive | None:
-        """Return the current archive if the disk has its manifest, and no snapshot is about to replace it."""
+        """Return the current archive, unless its manifest is in doubt or a snapshot is replacing it."""
         archive = self.current(number)
         if archive is None or not archive.is_certain:
             return None
         return None if number in self.receiving or number in self.awaited else archive
 
     def view(self, number: int) -> ArchiveView | None:
-        """Return the archive of a partition as it is now, for a query; None where there is none."""
+        """Return a fixed view of a partition's archive for a query, or None if there is no archive."""
         archive = self.current(number)
         return None if archive is None else archive.reader.view(archive.manifest)
 
     def end_offset(self, number: int) -> int:
-        """Return the offset below which the archive has all raw events durably: the log isn't needed for them."""
+        """Return the offset below which the archive durably has all raw events, so the log may be dropped."""
         archive = self.current(number)
         return 0 if archive is None else archive.manifest.end_offset
 
     def problem(self, number: int) -> str:
-        """Return why a partition's archive can't be used; "" where it can."""
+        """Return why a partition's archive is unusable, or "" if it is usable."""
         return self._refused[number].why if self.is_refused(number) else self._damaged.get(number, "")
 
     def is_refused(self, number: int) -> bool:
-        """Whether the archive of the copy that is here was refused."""
+        """Return whether the archive of this store's current replica is refused."""
         refusal = self._refused.get(number)
         return refusal is not None and refusal.copy_id == self.copy_id(number)
 
     def damaged(self, number: int, why: str, reader: object = None) -> bool:
-        """Stop using an archive in which a query has found damage; it is looked after when it is opened again.
+        """Stop using an archive in which damage was found. The next `open` rebuilds or refuses it.
 
-        Returns False where `reader` belongs to an archive that isn't open any more.
+        Return False, and do nothing, if `reader` belongs to an archive that is no longer open.
         """
         archive = self._open.get(number)
         if archive is not None and reader is not None and archive.reader is not reader:
@@ -137,7 +138,7 @@ class Archives(Mapping[int, PartitionArchive]):
         return True
 
     def close(self, number: int) -> None:
-        """Forget everything about a partition's archive, a refusal too: the disk has another one by now."""
+        """Forget a partition's archive and any refusal, because another archive is replacing it on disk."""
         self._open.pop(number, None)
         self._refused.pop(number, None)
         self._damaged.pop(number, None)
@@ -145,8 +146,8 @@ class Archives(Mapping[int, PartitionArchive]):
     # ------------------------------------------------------------ opening; with `lock` held
 
     async def open_all(self) -> None:
-        """Open the archives of all copies, so that queries find them. Takes `lock` itself."""
-        # Where the file that lists the copies is new, an archive may be all that is left of a copy.
+        """Open the archives of all replicas, so that queries find them. This method takes `lock` itself."""
+        # If the file REPLICAS was just created, an archive may be all that remains of a replica: keep it.
         if not self._store.replicating.file.is_new:
             self.abandoned |= self._store.partitions.keys() - self._store.replicas.keys()
         async with self.lock:
@@ -158,10 +159,10 @@ class Archives(Mapping[int, PartitionArchive]):
                     self._report(f"partition {number}: its archive can't be opened yet: {error}")
 
     async def open(self, number: int) -> PartitionArchive | None:
-        """Return the archive of the copy that is here, opened if need be; None while there can be none.
+        """Return the current replica's archive, opening it if needed, or None if it is unavailable.
 
         Raises:
-            DiskError: the disk refused.
+            DiskError: a disk operation failed.
         """
         if self.target(number) is None or number in self.awaited:
             return None
@@ -187,14 +188,14 @@ class Archives(Mapping[int, PartitionArchive]):
             return None
         disk = self.folder(number)
         fresh = PartitionArchive(manifest, disk, self._shared)
-        await self._shared.threads.run(incoming_archive.clear, disk)  # of a snapshot that was given up
+        await self._shared.threads.run(incoming_archive.clear, disk)  # leftovers of an abandoned snapshot
         if not fresh.is_current:
-            return None  # the copy began anew while the disk was busy
+            return None  # the replica was reset during the await
         self._open[number] = fresh
         return fresh
 
     async def _load(self, number: int, copy_id: str) -> Manifest | None:
-        """Read the manifest of a copy's archive, or make the first one; None where the archive can't be used."""
+        """Read or create the manifest of a replica's archive. Return None if the archive is unusable."""
         shared, disk = self._shared, self.folder(number)
         try:
             found: Manifest | None = await shared.threads.run(
@@ -208,27 +209,28 @@ class Archives(Mapping[int, PartitionArchive]):
             found = None
         partition = self._store.partitions.get(number)
         if partition is None:
-            return None  # the copy was removed while the disk was busy
+            return None  # the replica was removed during the await
         log_start = partition.index.log_start
         if found is not None and found.end_offset < log_start:
             if found.files:
                 self._refuse_gap(number, found, log_start)
                 return None
-            # No event can be lost with it, but it may say what the archive lacks.
+            # An archive without files has no events to lose, but its record of gaps and dropped events must
+            # be kept.
             found = manifests.extended(found, log_start) if found.dropped or found.gaps else None
         if found is not None and found.end_offset > partition.log_end:
             self.refuse(number, f"it holds more than the log, which ends at offset {partition.log_end}")
             return None
         if found is None:
-            # After a snapshot without an archive, earlier raw events are nowhere. The manifest says so from
-            # the beginning, which tells such an archive from one that got lost.
+            # After a snapshot without an archive, the earlier raw events are unavailable. Write a manifest
+            # that says so at once, so that this case can be told from a lost archive.
             found = Manifest(number, copy_id, end_offset=log_start, start_offset=log_start)
             if log_start > 0:
                 await shared.threads.run(manifests.publish, disk, found, shared.pinned.names(number))
         return found
 
     async def discard(self, number: int) -> None:
-        """Remove the archive of a copy that is gone, and the files that came in for it. Raises DiskError."""
+        """Remove a discarded replica's archive and its incoming files. Raises DiskError."""
         await self._shared.threads.run(_discard, self.folder(number))
         self._open.pop(number, None)
         self.abandoned.discard(number)
@@ -236,11 +238,11 @@ class Archives(Mapping[int, PartitionArchive]):
     # ------------------------------------------------------------ damage; with `lock` held
 
     async def handle_damage(self, number: int, error: ArchiveError) -> None:
-        """Begin an archive anew, or refuse it, because a file is damaged.
+        """Rebuild or refuse an archive that has a damaged file.
 
         Raises:
-            DiskError: the disk can't read the file, for the first time in a row: the next time it may.
-                Nothing has changed.
+            DiskError: the file is unreadable for the first time in a row, which may be transient. Nothing has
+                changed.
         """
         if isinstance(error, UnreadableError) and self._unreadable.get(number) != error.name:
             self._unreadable[number] = error.name
@@ -248,7 +250,7 @@ class Archives(Mapping[int, PartitionArchive]):
         await self.begin_anew(number, str(error))
 
     def note_readable(self, number: int) -> None:
-        """Note that the files of an archive could be read."""
+        """Record a successful read, which resets the count of consecutive read failures."""
         self._unreadable.pop(number, None)
 
     async def begin_anew(self, number: int, why: str) -> None:
@@ -266,7 +268,7 @@ class Archives(Mapping[int, PartitionArchive]):
         )
 
     def refuse(self, number: int, why: str) -> None:
-        """Leave an archive as it is: it can't be used, and may be the only place that has its events."""
+        """Stop using an archive but leave its files, which may be the only copy of their events."""
         self._shared.counters.failures += 1
         self._open.pop(number, None)
         self._refused[number] = _Refusal(self.copy_id(number), why)

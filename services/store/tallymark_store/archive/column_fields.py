@@ -10,7 +10,7 @@ from __future__ import annotations
 # Statuses of `tm_decode_records`.
 DONE = 0
 MALFORMED = 1
-NO_METRIC = 2  # an accepted event's code meant no metric there
+NO_METRIC = 2  # an accepted event's code matched no metric at its offset
 
 # Rows of the wide columns (int64[WIDE_FIELDS, n]).
 W_SLOT = 0
@@ -19,12 +19,12 @@ W_TIME = 2
 W_APPEND = 3
 W_VALUE = 4
 W_OFFSET = 5
-W_SET = 6  # 0: no properties, else 1 + the number of a set of the slice
+W_SET = 6  # 0: no properties; otherwise one plus the index of the set in the slice
 WIDE_FIELDS = 7
 
 # Rows of the narrow columns (uint8[NARROW_FIELDS, n]).
 B_OPERATION = 0
 B_TIME_GIVEN = 1
-B_ID_KIND = 2  # 0: no id, else its tag
-B_TEXT_KIND = 3  # 0: the value stands in its column, else its tag
+B_ID_KIND = 2  # 0: no id; otherwise the id's type tag
+B_TEXT_KIND = 3  # 0: the value is the number in W_VALUE; otherwise the value's type tag
 NARROW_FIELDS = 4

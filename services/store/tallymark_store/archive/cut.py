@@ -40,21 +40,23 @@ def cut(
     *,
     first: int | None = None,
 ) -> ArchiveFile | None:
-    """Write the events of a file at offsets of [first, offset); return None, and write no file, where there are none.
+    """Write a file's events with offsets in [first, offset) to a new file, and return its entry.
+
+    If there are no such events, write no file and return None.
 
     Args:
         disk: the folder.
-        name: the present name of the file, which was verified.
-        file: its entry in the manifest.
-        offset: exclusive.
-        new_name: of the new file, whose content is durable afterwards.
-        metadata: of the new file.
-        check: called between pieces; what it raises ends it.
-        first: inclusive; None: from the file's beginning.
+        name: the source file's current name. The file must already be verified.
+        file: the source file's manifest entry.
+        offset: the exclusive end of the range.
+        new_name: the new file's name. Its content is durable on return.
+        metadata: the new file's key-value metadata.
+        check: called between steps. It can abort the work by raising.
+        first: the start of the range; None: the file's start.
 
     Raises:
         ArchiveError: the file can't be read.
-        DiskError: the disk refused.
+        DiskError: a disk operation failed.
     """
     first = file.start_offset if first is None else first
     assert file.start_offset <= first < offset <= file.end_offset, "the range lies within the file"
@@ -84,20 +86,20 @@ def write_part(
     *,
     change: Callable[[pa.Table], pa.Table] = compacted,
 ) -> ArchiveFile | None:
-    """Write some rows of a file to a new one; return None, and write no file, where there are none.
+    """Write selected rows of a file to a new file. If none is selected, write no file and return None.
 
-    Raises as `cut`.
+    Raises like `cut`.
 
     Args:
         disk: the folder.
-        file: its entry in the manifest.
-        opened: the same file.
-        choose: returns the wanted rows of a row group, given its number and its rows.
+        file: the source file's manifest entry.
+        opened: the source file, opened.
+        choose: takes a row group's index and rows, and returns a mask of the rows to keep.
         new_name: as for `cut`.
         metadata: as for `cut`.
         check: as for `cut`.
-        accounts: the names of accounts; None: the new file has the names of the old one.
-        change: returns the rows to write, given the wanted rows of a row group.
+        accounts: the names of accounts; None: the new file keeps the source file's names.
+        change: transforms the selected rows of each row group before they are written.
     """
     with PartWriter(disk, file, new_name, metadata, accounts) as writer:
         for number, group in enumerate(row_groups(opened)):
@@ -107,9 +109,9 @@ def write_part(
 
 
 class PartWriter:
-    """Writes rows of a file to a new one, in full row groups.
+    """Writes rows from one file to a new file, in full row groups.
 
-    The block that it manages removes the new file when it fails. The arguments are those of `write_part`.
+    As a context manager, it removes the new file if the block fails. The arguments are those of `write_part`.
     """
 
     def __init__(
@@ -136,7 +138,7 @@ class PartWriter:
             self._writer.abandon()
 
     def add(self, part: pa.Table) -> None:
-        """Take the next rows."""
+        """Append rows."""
         if not part.num_rows:
             return
         times = part.column("time_ns").to_numpy()
@@ -163,7 +165,10 @@ class PartWriter:
         self._writer.write(table)
 
     def finish(self) -> ArchiveFile | None:
-        """Make the file's content durable, and return its entry under the old name; None, and no file, without any row."""
+        """Make the file's content durable, and return its entry, which still has the source file's name.
+
+        Without any row, no file is written and the result is None.
+        """
         if self._waiting:
             self._write(joined(self._waiting))
         if self._writer is None:
@@ -184,11 +189,11 @@ class PartWriter:
 
 
 def row_groups(file: pq.ParquetFile) -> Iterator[pa.Table]:
-    """Yield the row groups of a file. Raises ArchiveError where one can't be read."""
+    """Yield the row groups of a file. Raises ArchiveError if one can't be read."""
     for number in range(file.num_row_groups):
         try:
             yield file.read_row_group(number, use_threads=False)
-        except (MemoryError, pa.ArrowCapacityError):  # is no damage
+        except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
             raise
         except (pa.ArrowException, OSError) as error:
             raise ArchiveError(f"an archive file cannot be read: {error}") from error

@@ -13,19 +13,19 @@ from tallymark_store.archive.event_columns import ID_KINDS, OPERATIONS, VALUE_KI
 from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.queries.scan.archived_rows import ByteArray, Columns, IntArray
 
-# By column: its words, and the number of the first word in the log.
+# By enumerated column: its labels, and the log's code for the first label.
 _WORDS: Final = {"value_kind": (VALUE_KINDS, 1), "operation": (OPERATIONS, 0), "id_kind": (ID_KINDS, 1)}
-_ARRAY_BYTES: Final = 400  # of memory that an array takes beside its data
+_ARRAY_BYTES: Final = 400  # the memory overhead of a numpy array
 
 
 def read_only(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return the array, which nobody may write to from now on: queries share it."""
+    """Make an array read-only and return it, because queries share it."""
     array.setflags(write=False)
     return array
 
 
 class Texts(NamedTuple):
-    """Byte strings: all bytes, and the start and the end of each string."""
+    """A list of byte strings: their concatenated bytes, and each string's start and end."""
 
     data: ByteArray
     bounds: IntArray
@@ -43,15 +43,15 @@ _NO_TEXTS: Final = Texts(read_only(np.empty(0, np.uint8)), read_only(np.zeros((1
 
 
 class DecodedGroup:
-    """The columns of a row group that queries have asked for. Threads share it, and add further columns.
+    """The columns of a row group decoded so far. Threads share the object, and may add columns.
 
     Attributes:
-        rows: of the row group.
-        numbers: by column a number for each row, or a single 0 for all rows. NULL is 0, and an unsigned
-            number is the signed number of the same bits. A word has its number in the log. `metric`,
-            `dimensions` and `properties` have the place of each row's text in `texts`.
-        texts: by column its texts, in the form that they have in the log. `value_text` and `id` have a text
-            for each row, unless the kinds of their rows are a single 0. An id is a text as the file has it.
+        rows: the number of rows in the row group.
+        numbers: by column, a number for each row, or a single 0 that stands for all rows. NULL is 0, and an
+            unsigned number is stored as the signed number with the same bits. An enumerated column has the
+            log's codes. `metric`, `dimensions` and `properties` have each row's index into `texts`.
+        texts: by column, its strings in the log's encoding. `value_text` and `id` have a string for each row,
+            unless their kind column is a single 0. Ids stay in the file's text form.
     """
 
     def __init__(self, rows: int) -> None:
@@ -66,12 +66,12 @@ class DecodedGroup:
         return sum(array.nbytes + _ARRAY_BYTES for array in arrays)
 
     def add(self, table: pa.Table) -> None:
-        """Decode further columns. `value_text` comes with `value_kind`, or later.
+        """Decode more columns. `value_kind` must be decoded before `value_text`, or together with it.
 
         Raises:
-            ValueError: a column has a value that no event has.
+            ValueError: a column has an invalid value.
         """
-        for name in sorted(table.column_names):  # a kind comes before its texts
+        for name in sorted(table.column_names):  # sorting puts `value_kind` before `value_text`
             array = _whole(table.column(name))
             numbers = _NO_NUMBERS
             if name in _WORDS:
@@ -88,16 +88,16 @@ class DecodedGroup:
                 numbers = array.to_numpy()
             else:
                 numbers = _filled(array, 0).view(np.int64)
-            self.numbers[name] = read_only(numbers)  # last: other threads take the column for complete
+            self.numbers[name] = read_only(numbers)  # set last, because other threads treat this as "decoded"
 
     def of_rows(self, name: str, rows: IntArray) -> npt.NDArray[Any]:
         """Return the numbers of some rows in a column."""
-        return self.numbers[name].take(rows, mode="clip")  # a single number stands for all rows
+        return self.numbers[name].take(rows, mode="clip")  # "clip" lets a single number stand for all rows
 
     def columns(self, names: Sequence[str], uid: IntArray | None, account: IntArray | None) -> Columns:
-        """Return the named columns as the core takes them.
+        """Return the named columns in the core's format.
 
-        `uid`, `account`: the value of all rows, if they have one.
+        `uid` and `account` are one-element arrays if all rows have the same value, and otherwise None.
         """
         numbers = {name: self.numbers[name] for name in names}
         values = self.texts["value_text"] if "value_text" in numbers else _NO_TEXTS
@@ -131,7 +131,7 @@ def _whole(column: pa.ChunkedArray) -> pa.Array:
 
 
 def _filled(array: pa.Array, absent: int) -> npt.NDArray[Any]:
-    """Return an array of numbers with a number in place of NULL."""
+    """Convert a numeric Arrow array to numpy, with `absent` in place of NULL."""
     if array.null_count:
         array = array.fill_null(absent)
     numbers: npt.NDArray[Any] = array.to_numpy(zero_copy_only=False)
@@ -139,7 +139,7 @@ def _filled(array: pa.Array, absent: int) -> npt.NDArray[Any]:
 
 
 def _words_of(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
-    """Return the numbers that the words of a column have in the log."""
+    """Translate an enumerated column's labels to the log's codes."""
     if array.null_count == len(array):
         return _NO_WORDS
     words, base = _WORDS[name]
@@ -169,7 +169,7 @@ def _texts_of(array: pa.Array) -> Texts:
 
 
 def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
-    """Return the values that are texts, in the form that they have in the log."""
+    """Return the values in `value_text` in the log's encoding."""
     if kinds is _NO_WORDS:
         return _NO_TEXTS
     data, ends = _bytes_of(array)
@@ -182,7 +182,7 @@ def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
 
 
 def _property_sets(array: pa.DictionaryArray, name: str) -> tuple[npt.NDArray[np.int32], Texts]:
-    """Return which property set each row has, and the sets in the form that they have in the log.
+    """Return each row's property set index, and the sets in the log's encoding.
 
     Set 0 is empty.
     """

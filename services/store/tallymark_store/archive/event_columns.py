@@ -29,22 +29,22 @@ from tallymark_store.queries.scan.record_source import ByteArray, IntArray
 
 SORT_KEY: Final = ("metric_uid", "account", "time_ns", "offset")
 
-# Words by their number in the log. Where 0 means nothing in the log, it is NULL here, and the first word has
-# number 1.
+# The labels of the enumerated columns, in the order of their codes in the log. If code 0 means "absent", it
+# becomes NULL and the first label has code 1.
 VALUE_KINDS: Final = ("text", "uint64")
 OPERATIONS: Final = ("none", "add", "remove")
 ID_KINDS: Final = ("text", "bytes", "uuid", "int")
 
-# Of the property sets in one table, in the form of the log; usual slices have less.
+# The most bytes of property sets in one table, in the log's encoding. Typical slices stay below it.
 SETS_BYTES: Final = 64 * 1024 * 1024
 
 _Word = TypeVar("_Word", bound=np.generic)
 
 _JSON_GROWTH: Final = 6  # a control character becomes \u00xx
-_PROPERTY_GROWTH: Final = 8  # quotes, colon, comma, braces, in place of a length of three bytes
+_PROPERTY_GROWTH: Final = 8  # JSON's quotes, colon, comma and braces replace three length bytes
 
 
-_SETS_AT: Final = 12  # the place of `dimensions` and `properties` among the columns
+_SETS_AT: Final = 12  # the index of the column `dimensions`, which `properties` follows
 
 
 @functools.cache
@@ -66,8 +66,8 @@ def file_schema() -> pa.Schema:
             pa.field("operation", word, nullable=False),
             pa.field("id", pa.string()),
             pa.field("id_kind", word),
-            # A property set is one JSON text, not a column for each key: all files have the same columns, and
-            # a set that many events share is stored once a row group.
+            # A property set is one JSON string, not a column for each key. All files then have the same
+            # columns, and a set that many events share is stored once per row group.
             pa.field("dimensions", name),
             pa.field("properties", name),
             pa.field("partition", pa.uint16(), nullable=False),
@@ -85,26 +85,26 @@ class MalformedError(Exception):
 
 
 class _Text(NamedTuple):
-    """The strings of a run or a slice: all bytes, and the end of each string."""
+    """The strings of a run or a slice: their concatenated bytes, and each string's end."""
 
     pool: ByteArray
     ends: IntArray
 
 
 class _Sets(NamedTuple):
-    """The property sets of a run or a slice, in the form of the log: all bytes, and the bounds of each set."""
+    """The property sets of a run or a slice in the log's encoding: their bytes, and each set's bounds."""
 
     pool: ByteArray
     bounds: IntArray
 
 
 class Slice:
-    """A part of a partition's log on its way into the archive.
+    """Accumulates the decoded events of a range of the log, for one archive file.
 
     Args:
-        partition: its number.
+        partition: the partition's number.
         names: the metrics, as of the end of the slice or later.
-        events_max: offsets that the slice's records take, at most.
+        events_max: an upper bound for the number of offsets in the slice.
     """
 
     def __init__(self, partition: int, names: MetricNames, events_max: int) -> None:
@@ -120,20 +120,20 @@ class Slice:
 
     @property
     def rows(self) -> int:
-        """Return the number of accepted events so far."""
+        """The number of accepted events so far."""
         return int(self._state[DecodingState.ROWS])
 
     @property
     def times(self) -> tuple[int, int]:
-        """Return the first and the last event time so far."""
+        """The lowest and the highest event time so far."""
         times = self._wide[k.W_TIME, : self.rows]
         return int(times.min()), int(times.max())
 
     def take(self, data: ByteArray, records: IntArray) -> None:
-        """Take a run of records (`layouts.Record`), whose bytes are in `data`.
+        """Decode a run of records (`layouts.Record`) whose bytes are in `data`.
 
         Raises:
-            MalformedError: a record makes no sense; the slice is of no use any more.
+            MalformedError: a record is malformed. The slice is unusable afterwards.
         """
         counts = records[:, Record.COUNT]
         events = int(counts.sum())
@@ -191,7 +191,7 @@ class Slice:
             wide[k.W_ACCOUNT].view(np.uint64),
             wide[k.W_TIME].view(np.uint64),
         )
-        order = found.astype(np.intp)  # once, where numpy would do so for each column
+        order = found.astype(np.intp)  # convert once; numpy would convert for every column
         slots = _in_order(slots, order)
         codes = sorted(set(names.codes_of))
         place_of = {code: place for place, code in enumerate(codes)}
@@ -229,8 +229,8 @@ class Slice:
 
         Args:
             sets: the slice's property sets.
-            numbers: of each row, its set.
-            slots: of each row, its metric.
+            numbers: each row's property set.
+            slots: each row's metric.
         """
         rows, names = len(numbers), self._names
         if not len(sets.bounds):
@@ -243,7 +243,7 @@ class Slice:
             numbers, slots, rows, names.alike, sets.bounds, SETS_BYTES, memo, entries, found, counted
         )
         count = int(counted[0])
-        # In the order of the log, texts are more like their neighbours, and smaller in a file. Entries of
+        # Put the strings in log order, in which neighbours are similar and compress better. Entries for
         # earlier metrics follow.
         latest = memo[memo >= 0]
         is_other = np.ones(count, np.bool_)
@@ -264,9 +264,9 @@ class Slice:
 
 
 def _in_order(column: npt.NDArray[_Word], order: npt.NDArray[np.intp]) -> npt.NDArray[_Word]:
-    """Return a column's rows in an order.
+    """Return a column's rows in the given order.
 
-    Most columns have one value in all rows, and are returned as they are.
+    Most columns are constant, and are returned unchanged.
     """
     if (column == column[0]).all():
         return column
@@ -284,7 +284,7 @@ def sorted_rows(*keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int32]:
     moved = False
     for key in reversed(keys):
         low, high = key.min(), key.max()
-        # Many columns are in order already, as times of appends usually are.
+        # Skip keys that are constant or already sorted, as append times usually are.
         if low == high or (not moved and core.is_ordered(key, rows)):
             continue
         moved = True
@@ -294,7 +294,7 @@ def sorted_rows(*keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int32]:
 
 
 def _string_array(parts: list[_Text], is_valid: npt.NDArray[np.bool_] | None) -> pa.Array:
-    """Return an Arrow array of strings from several pools, one after the other."""
+    """Concatenate several pools of strings into one Arrow array."""
     count = sum(len(part.ends) for part in parts)
     offsets: npt.NDArray[np.int32] = np.zeros(count + 1, np.int32)
     at, base = 1, 0
@@ -324,7 +324,7 @@ def _dictionary(
 
 
 def _all_sets(parts: list[_Sets]) -> _Sets:
-    """Return the sets of all runs, one after the other."""
+    """Concatenate the property sets of all runs."""
     if not parts:
         return _Sets(np.empty(0, np.uint8), np.empty((0, 2), np.int64))
     bases = np.cumsum([0, *(len(part.pool) for part in parts[:-1])])
@@ -333,7 +333,7 @@ def _all_sets(parts: list[_Sets]) -> _Sets:
 
 
 def _encoded(texts: _Text, found: IntArray) -> pa.DictionaryArray:
-    """Return a dictionary column of property sets; `found` has each row's text, 0 for none."""
+    """Return a dictionary column of property sets. `found` is one plus each row's index, or 0 for none."""
     # Entry 0 is the empty set.
     encoded = _string_array(
         [_Text(np.empty(0, np.uint8), np.zeros(1, np.int64)), texts], None

@@ -6,10 +6,10 @@ that contains X is then cut, so that the archive ends where the log begins. The 
 begin later than this replica's, or have gaps; the replica keeps its own files for those ranges (`own_parts`).
 The manifest lists offsets that are in neither archive as gaps. The result carries this replica's id::
 
-    in-events-<from>-<to>.parquet ...                     incomplete: kept for a retry, removed at startup
-    in-events-... in-MANIFEST.json                        complete: activated once the log that begins at X is on disk
-    events-... in-events-... in-MANIFEST.json             the files are being renamed
-    events-... in-MANIFEST.json MANIFEST.json             active; in-MANIFEST.json and unlisted files are removed
+    in-events-<from>-<to>.parquet ...              incomplete: kept for a retry, removed at startup
+    in-events-... in-MANIFEST.json                 complete: activated once the log from X on is on disk
+    events-... in-events-... in-MANIFEST.json      the files are being renamed
+    events-... in-MANIFEST.json MANIFEST.json      active; in-MANIFEST.json and unlisted files are removed
 
 `finish` runs these steps, resuming after the last completed step. The snapshot's checkpoint is published only
 afterwards, so startup calls `finish` (again) when it finds a log without a checkpoint.
@@ -30,21 +30,21 @@ from tallymark_store.archive.manifest import INCOMING, ArchiveError, Manifest, u
 from tallymark_store.archive.parquet_files import checksum, offsets_metadata
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
-MANIFEST_BYTES_MAX = 64 * 1024 * 1024  # of an offered manifest: some hundred thousand files
+MANIFEST_BYTES_MAX = 64 * 1024 * 1024  # the limit for an offered manifest: a few hundred thousand files
 _FILE_BYTES_MAX = 1 << 44
 _STAGED = INCOMING + manifests.NAME
 
 
 def staged_name(name: str) -> str:
-    """Return the name that a file has while it comes in."""
+    """Return a file's temporary name while it is being received."""
     return INCOMING + name
 
 
 def offered(data: bytes, partition: int, offset: int) -> Manifest:
-    """Return the manifest that was sent with a snapshot of `offset`.
+    """Decode and validate the manifest that was sent with a snapshot of `offset`.
 
     Raises:
-        ArchiveError: it is damaged, of another partition, or ends below the snapshot.
+        ArchiveError: the manifest is damaged, belongs to another partition, or ends below the snapshot.
     """
     manifest = manifests.decode(data)
     if manifest.partition != partition or manifest.end_offset < offset:
@@ -58,10 +58,10 @@ def offered(data: bytes, partition: int, offset: int) -> Manifest:
 
 
 def plan(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
-    """Return the places in an offered manifest of the files that have to be fetched for a snapshot of `offset`.
+    """Return the indexes of the offered files that must be fetched for a snapshot of `offset`.
 
-    Files of this copy's archive and of an earlier try count if all of their bytes are right. Other incoming
-    files are removed.
+    A file from this replica's archive or from an earlier attempt is reused if its checksum matches. Other
+    incoming files are removed.
 
     Raises:
         DiskError: the disk can't be read.
@@ -77,17 +77,17 @@ def plan(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
     missing = []
     for name, place in wanted.items():
         file = manifest.files[place]
-        # This copy's archive ends at or below `offset`: no file of it can reach beyond.
+        # This replica's archive ends at or below `offset`, so it can't have a file that reaches further.
         if file.end_offset <= offset and is_sound(disk, name, file):
             if staged_name(name) in names:
-                disk.remove(staged_name(name))  # or `finish` would replace the sound file by it
+                disk.remove(staged_name(name))  # otherwise `finish` would overwrite the intact file with it
         elif not is_sound(disk, staged_name(name), file):
             missing.append(place)
     return missing
 
 
 def is_sound(disk: Disk, name: str, file: ArchiveFile) -> bool:
-    """Whether the disk has the bytes of a listed file under a name. Raises DiskError."""
+    """Return whether the file `name` has the size and checksum of a manifest entry. Raises DiskError."""
     try:
         with unreadable_is_damaged(file):
             return checksum(disk, name) == (file.bytes, file.crc32c)
@@ -95,7 +95,7 @@ def is_sound(disk: Disk, name: str, file: ArchiveFile) -> bool:
         return False
 
 
-# ---------------------------------------------------------------- an archive made of two
+# ---------------------------------------------------------------- combining two archives
 
 
 class FileRange(NamedTuple):
@@ -107,7 +107,7 @@ class FileRange(NamedTuple):
 
     @property
     def is_whole(self) -> bool:
-        """Whether the part is all of the file."""
+        """Whether the range covers the whole file."""
         return (self.first, self.last) == (self.file.start_offset, self.file.end_offset)
 
 
@@ -117,7 +117,7 @@ def holes(manifest: Manifest, offset: int) -> list[tuple[int, int]]:
 
 
 def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
-    """Return the parts of this copy's archive that lie in the holes of an offered archive."""
+    """Return the ranges of this replica's files that fill the holes of an offered archive."""
     parts = []
     for low, high in holes(offered, min(offset, own.end_offset)):
         parts += [
@@ -129,7 +129,7 @@ def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
 
 
 def own_archive(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
-    """Return the manifest of a copy's archive; None where there is none, or it is damaged.
+    """Return the manifest of a replica's archive, or None if it is missing or damaged.
 
     Raises DiskError.
     """
@@ -147,13 +147,13 @@ def own_archive(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
 
 
 def joined(offered: Manifest, own: Manifest | None, lost: Sequence[FileRange], offset: int) -> Manifest:
-    """Return a manifest without files that says which offsets below `offset` are covered, and which events were dropped.
+    """Combine two archives' coverage and dropped events below `offset` into a manifest without files.
 
     Args:
         offered: the sender's archive.
-        own: this copy's archive, which fills the holes of the other; None: there is none.
-        lost: parts of it that can't be read.
-        offset: exclusive.
+        own: this replica's archive, which fills the holes of the offered archive; None if there is none.
+        lost: the ranges of `own` that can't be read.
+        offset: the exclusive end of the combined archive.
     """
     covered = offered.covered(offset)
     dropped = manifests.dropped_within(offered.dropped, [(0, offset)])
@@ -175,25 +175,25 @@ def joined(offered: Manifest, own: Manifest | None, lost: Sequence[FileRange], o
 
 
 def owned(manifest: Manifest, copy_id: str, offset: int, files: tuple[ArchiveFile, ...]) -> Manifest:
-    """Return the manifest of this copy's archive, which ends where its log begins."""
+    """Return the manifest with this replica's id and files, ending where the replica's log begins."""
     return msgspec.structs.replace(manifest, copy_id=copy_id, end_offset=offset, files=files)
 
 
 def assemble(
     disk: Disk, offered: Manifest, copy_id: str, offset: int, check: Callable[[], None] = lambda: None
 ) -> Manifest:
-    """Make an archive that ends at `offset`, of offered files, which are here, and this copy's own; mark it complete.
+    """Build an archive that ends at `offset` from received and own files, and mark it complete.
 
     Raises:
         ArchiveError: an offered file is damaged.
-        DiskError: the disk refused.
+        DiskError: a disk operation failed.
     """
     own = own_archive(disk, offered.partition, copy_id)
     files = []
     for file in offered.files:
         if file.start_offset >= offset:
             break
-        file = msgspec.structs.replace(file, is_remote=False)  # the sender's home is another one
+        file = msgspec.structs.replace(file, is_remote=False)  # the sender's remote copy isn't this replica's
         files += _offered_part(disk, offered.partition, file, offset, check)
     lost: list[FileRange] = []
     for part in () if own is None else own_parts(own, offered, offset):
@@ -211,7 +211,7 @@ def assemble(
 def _offered_part(
     disk: Disk, partition: int, file: ArchiveFile, offset: int, check: Callable[[], None]
 ) -> list[ArchiveFile]:
-    """Return an offered file, cut at `offset`; nothing where no event is left. Raises ArchiveError."""
+    """Return an offered file cut at `offset`, or no file if no event remains. Raises ArchiveError."""
     staged = staged_name(file.name)
     is_whole = file.end_offset <= offset
     if not is_sound(disk, staged, file) and not (is_whole and is_sound(disk, file.name, file)):
@@ -228,7 +228,10 @@ def _offered_part(
 
 
 def _own_part(disk: Disk, partition: int, part: FileRange, check: Callable[[], None]) -> list[ArchiveFile]:
-    """Return a part of this copy's archive as a file; nothing where it has no event. Raises ArchiveError."""
+    """Return a range of this replica's archive as a file, or no file if it has no event.
+
+    Raises ArchiveError.
+    """
     file, first, last = part
     if part.is_whole and file.is_remote:
         return [file]
@@ -246,7 +249,10 @@ def _own_part(disk: Disk, partition: int, part: FileRange, check: Callable[[], N
 
 
 def mark_complete(disk: Disk, manifest: Manifest) -> None:
-    """Note durably that all files of an incoming archive are here, synced and sound, under either name."""
+    """Durably write `in-MANIFEST.json`, which says that all files are present, synced and verified.
+
+    Each file may have its temporary or its final name.
+    """
     disk.sync_dir()
     new = _STAGED + ".new"
     file = disk.create(new)
@@ -260,18 +266,18 @@ def mark_complete(disk: Disk, manifest: Manifest) -> None:
 
 
 def is_complete(disk: Disk) -> bool:
-    """Whether a complete archive waits to be put in force."""
+    """Return whether a complete incoming archive is waiting to be activated."""
     return _STAGED in disk.list()
 
 
 def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = frozenset()) -> None:
-    """Put the archive that came in with a snapshot of `offset` in force, durably, unless that is done.
+    """Durably activate the archive received with a snapshot of `offset`. This is idempotent.
 
-    Files with `pinned` names stay, because somebody reads them.
+    Files with `pinned` names aren't removed, because they are being read.
 
     Raises:
         ArchiveError: the incoming archive is damaged, or not of this snapshot; nothing has changed.
-        DiskError: the disk refused; call it again.
+        DiskError: a disk operation failed. The call may be repeated.
     """
     names = set(disk.list())
     if _STAGED not in names:
@@ -297,7 +303,7 @@ def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = fro
 def clear(disk: Disk) -> None:
     """Remove all incoming files.
 
-    The mark goes first, and durably, so that no incomplete archive is ever marked.
+    `in-MANIFEST.json` is removed first, durably, so that an incomplete archive never looks complete.
     """
     names = [name for name in disk.list() if name.startswith(INCOMING)]
     for name in sorted(names, key=lambda name: name != _STAGED):

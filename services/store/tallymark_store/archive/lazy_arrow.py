@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 else:
 
     class _Late:
-        """A module that is imported when an attribute is first read; for any thread."""
+        """A proxy that imports its module on the first attribute access. Any thread may use it."""
 
         def __init__(self, name: str) -> None:
             self._name = name

@@ -20,22 +20,22 @@ from tallymark_store.archive.remote_storage import RemoteStorage, RemoteStorageE
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
-FETCHES_MAX: Final = 64  # files that are fetched at a time
-_REMOVED: Final = ".old"  # at the end of the name of a file that is about to be removed
+FETCHES_MAX: Final = 64  # the most concurrent fetches
+_REMOVED: Final = ".old"  # the suffix of a file that is about to be removed
 
 
 class LocalFiles:
-    """The files of a store's archives, on this disk.
+    """The local files of a store's archives, including cached remote files.
 
     Args:
-        archives: whose files they are.
-        remote: where files are that this disk lacks; None: there is no remote storage.
-        cache_bytes: so much of the files in remote storage may be here as well.
-        threads: run whatever waits for remote storage.
+        archives: the store's archives.
+        remote: the storage to fetch from; None if there is no remote storage.
+        cache_bytes: the size of the local cache of remote files.
+        threads: run the calls to remote storage.
 
     Attributes:
-        cache: which files of remote storage are here as well.
-        fetched_bytes: since the start.
+        cache: tracks which remote files are cached.
+        fetched_bytes: the bytes fetched since startup.
     """
 
     def __init__(
@@ -47,12 +47,13 @@ class LocalFiles:
         self._remote = remote
         self._threads = threads
         self._fetches: dict[Key, asyncio.Task[None]] = {}
-        self._evictions: dict[Key, asyncio.Event] = {}  # files that a thread is removing; set afterwards
-        self._dropped: list[Key] = []  # files to be removed, by their last names
+        # Files being removed; each event is set when that is done.
+        self._evictions: dict[Key, asyncio.Event] = {}
+        self._dropped: list[Key] = []  # renamed files that are waiting to be removed
 
     @contextlib.asynccontextmanager
     async def at_hand(self, number: int, file: ArchiveFile) -> AsyncIterator[str]:
-        """Keep a file of a partition's archive on this disk for the time of a block, which gets its local name.
+        """Keep an archive file on the local disk during a `with` block, and yield its local name.
 
         Raises:
             UnavailableError: the file is in remote storage, and can't be fetched at present.
@@ -65,7 +66,7 @@ class LocalFiles:
         key = Key(number, listed.local_name)
         self.cache.pin(key)
         try:
-            # Also where the cache has the file: the caller may just have found it missing.
+            # Fetch even if the cache lists the file: the caller may have just found it missing.
             await self._wait_fetched(key, Cached(objects_of(number, self._archives.copy_id(number)), listed))
             self.cache.use(key)
             yield listed.local_name
@@ -73,10 +74,10 @@ class LocalFiles:
             self.cache.unpin(key)
 
     def damaged(self, number: int, why: str, reader: object = None, file: ArchiveFile | None = None) -> bool:
-        """Handle damage that a query has found: fetch the file again where it is in remote storage, else stop using the archive.
+        """Handle damage that a query found: refetch a remote file, or else stop using the archive.
 
-        Returns False where the query may begin again: the file is fetched, or `reader` belongs to an earlier
-        archive.
+        Return False if the query can be retried, because the file will be fetched again or `reader` belongs
+        to an earlier archive.
         """
         archive = self._archives.get(number)
         is_present = archive is not None and (reader is None or archive.reader is reader)
@@ -96,14 +97,14 @@ class LocalFiles:
     # ------------------------------------------------------------ fetching
 
     async def _wait_fetched(self, key: Key, cached: Cached) -> None:
-        """Wait until a file is here. All who need the same file wait for one fetch."""
+        """Wait until a file is on the local disk. Concurrent callers share one fetch."""
         task = self._fetches.get(key)
         if task is None:
             if len(self._fetches) >= FETCHES_MAX:
                 raise UnavailableError(
                     "too many files are being fetched from the archive's remote storage: try again later"
                 )
-            self.cache.pin(key)  # until the fetch ends, also when nobody waits for it any more
+            self.cache.pin(key)  # until the fetch ends, even if all callers have given up
             task = self._fetches[key] = asyncio.get_running_loop().create_task(self._fetch(key, cached))
             task.add_done_callback(lambda done: self._end_fetch(key, done))
         try:
@@ -128,26 +129,27 @@ class LocalFiles:
     async def _fetch(self, key: Key, cached: Cached) -> None:
         assert self._remote is not None, "only a file in remote storage is fetched"
         if key not in self.cache:
-            self.cache.add(key, cached)  # before it is here, so that other fetches leave room for it
+            self.cache.add(key, cached)  # count it now, so that other fetches leave space for it
+            # The fetch itself will report an unreachable remote storage.
             with contextlib.suppress(
                 RemoteStorageError
-            ):  # the fetch will tell whether remote storage can be reached
+            ):
                 await self.make_room()
         await self._wait_evicted(key)
         disk = self._archives.folder(key.partition)
         self.fetched_bytes += await self._threads.run(
             self._remote.fetch, disk, cached.folder, cached.file, self._threads.check
         )
-        self.cache.add(key, cached)  # it may have been dropped meanwhile, and is here again
+        self.cache.add(key, cached)  # add it again, in case it was dropped meanwhile
 
     # ------------------------------------------------------------ removing
 
     async def make_room(self) -> None:
-        """Remove the files that the cache has no room for, if they are in remote storage.
+        """Evict files until the cache is within its limit, but only files that remote storage still has.
 
         Raises:
             RemoteStorageError: remote storage can't be reached, or lacks a file.
-            DiskError: the disk refused.
+            DiskError: a disk operation failed.
         """
         for number, archive in self._archives.items():
             for name in archive.reader.take_used():
@@ -158,7 +160,7 @@ class LocalFiles:
             is_needed = found is None or found.listed(cached.file) is not None
             if is_needed and not await self._is_uploaded(cached):
                 missing = cached.file.object_name
-            elif not self.cache.is_pinned(key) and key in self.cache:  # still
+            elif not self.cache.is_pinned(key) and key in self.cache:  # check again after the await
                 await self.evict(key.partition, cached.file)
         while self._dropped:
             key = self._dropped.pop()
@@ -191,7 +193,7 @@ class LocalFiles:
             await self._evictions[key].wait()
 
     def drop(self, number: int, file: ArchiveFile) -> None:
-        """Take a damaged cached file away from readers at once; the next reader fetches it."""
+        """Hide a damaged cached file from readers at once. The next reader fetches the file again."""
         assert file.is_remote, "no other place has the file"
         self.cache.forget(Key(number, file.local_name))
         archive = self._archives.get(number)
@@ -203,6 +205,6 @@ class LocalFiles:
 
 
 def remove_if_there(disk: Disk, name: str) -> None:
-    """Remove a file, unless somebody was faster. Raises DiskError."""
+    """Remove a file if it exists. Raises DiskError."""
     with contextlib.suppress(FileMissingError):
         disk.remove(name)

@@ -2,11 +2,11 @@
 
 A partition's archive folder holds::
 
-    MANIFEST.json                        the list of files, and the offset up to which they are complete
-    events-<from>-<to>.parquet           accepted events with offsets in [from, to)
-    events-<from>-<to>-r<n>.parquet      the same, after the n-th rewrite that dropped or redacted events
-    home-events-...                      cached files from remote storage (`remote`)
-    in-...                               an archive that is arriving with a snapshot (`incoming_archive`)
+    MANIFEST.json                     the list of files, and the offset up to which they are complete
+    events-<from>-<to>.parquet        accepted events with offsets in [from, to)
+    events-<from>-<to>-r<n>.parquet   the same, after the n-th rewrite that dropped or redacted events
+    home-events-...                   cached files from remote storage (`remote_storage`)
+    in-...                            an archive that is arriving with a snapshot (`incoming_archive`)
 
 First the files are written and synced, and the folder is synced. Then the manifest is written under a
 temporary name, synced and renamed, and the folder is synced again. Only then are files removed that the new
@@ -30,17 +30,17 @@ from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.queries.scan.archived_files import CACHED, SUFFIX, ArchiveFile, Dropped
 
 FORMAT_VERSION = 1
-LACKS_VERSION = 2  # of an archive that lacks events: earlier software would take the archive for whole
+LACKS_VERSION = 2  # for gaps, dropped events or remote files, which earlier releases would overlook
 NAME = "MANIFEST.json"
 LACKS = "LACKS.json"  # says that a partition was restored without its archive
-INCOMING = "in-"  # the names of incoming files begin so; the functions here leave them alone
+INCOMING = "in-"  # the prefix of incoming files, which this module never removes
 _NEW = NAME + ".new"
-_CHECK = ',"crc32c":"%08x"}\n'  # stands in place of the closing brace
+_CHECK = ',"crc32c":"%08x"}\n'  # replaces the JSON object's closing brace
 _CHECK_BYTES = len(_CHECK % 0)
 
 
 def added(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, ...]:
-    """Add dropped events up: one entry a metric, in the order of uids."""
+    """Sum up entries of dropped events to one entry per metric, sorted by uid."""
     found: dict[int, Dropped] = {}
     for item in (*before, *more):
         known = found.get(item.metric_uid)
@@ -49,9 +49,9 @@ def added(before: Iterable[Dropped], more: Iterable[Dropped]) -> tuple[Dropped, 
 
 
 def dropped_within(dropped: Iterable[Dropped], ranges: Iterable[tuple[int, int]]) -> list[Dropped]:
-    """Return the events dropped at offsets of some ranges.
+    """Return the entries of dropped events, restricted to these ranges of offsets.
 
-    Where an entry reaches beyond a range, its number is a maximum.
+    If an entry extends beyond a range, its count becomes an upper bound.
     """
     found = []
     taken = list(ranges)
@@ -73,22 +73,22 @@ def dropped_within(dropped: Iterable[Dropped], ranges: Iterable[tuple[int, int]]
 class Manifest(msgspec.Struct, frozen=True):
     """The archive of one replica.
 
-    Files are in the order of their offsets, and no offset is in two of them. At offsets between two files, or
-    behind the last one, no event was accepted.
+    The files are sorted by offset and don't overlap. Offsets between two files or after the last file, other
+    than `gaps`, have no events to keep.
     """
 
     partition: int
-    copy_id: str  # of the copy whose log the events come from; another copy begins another archive
+    copy_id: str  # the replica whose log was archived; a new replica starts a new archive
     # Exclusive. Every accepted event from `start_offset` up to here is in a file, was dropped, or lies in a
     # gap.
     end_offset: int = 0
     files: tuple[ArchiveFile, ...] = ()
     format_version: int = FORMAT_VERSION
-    start_offset: int = 0  # inclusive; neither this copy's log nor its archive ever had what lies below
-    # Ranges of offsets [from, to) that the archive lacks, because the sender of a snapshot lacked them.
-    # Sorted and disjoint. No file reaches from one side of a gap to the other.
+    start_offset: int = 0  # inclusive; this replica's log and archive never had the earlier offsets
+    # Ranges of offsets [from, to) that the archive lacks, because the sender of a snapshot lacked them. They
+    # are sorted and disjoint, and no file spans a gap.
     gaps: tuple[tuple[int, int], ...] = ()
-    dropped: tuple[Dropped, ...] = ()  # one entry a metric, in the order of uids
+    dropped: tuple[Dropped, ...] = ()  # one entry per metric, sorted by uid
 
     @property
     def bytes(self) -> int:
@@ -101,14 +101,14 @@ class Manifest(msgspec.Struct, frozen=True):
         return sum(file.rows for file in self.files)
 
     def covered(self, end: int) -> list[tuple[int, int]]:
-        """Return the ranges of offsets below `end` that the archive covers: sorted, disjoint, none of them empty."""
+        """Return the sorted, disjoint, non-empty ranges of offsets below `end` that the archive covers."""
         return subtract([(self.start_offset, min(self.end_offset, end))], self.gaps)
 
 
 class Lacks(msgspec.Struct, frozen=True):
     """The content of `LACKS.json`."""
 
-    from_offset: int  # raw events from before are gone
+    from_offset: int  # the raw events below this offset are lost
     why: str
 
 
@@ -117,10 +117,10 @@ class ArchiveError(Exception):
 
 
 class UnreadableError(ArchiveError):
-    """The disk can't read a file of an archive: the file is damaged, or the disk fails for a moment.
+    """An archive file can't be read, because of a bad sector or a transient disk failure.
 
     Attributes:
-        name: of the file.
+        name: the file's name.
         refusal: the disk's error.
     """
 
@@ -132,11 +132,11 @@ class UnreadableError(ArchiveError):
 
 @contextlib.contextmanager
 def unreadable_is_damaged(file: ArchiveFile) -> Iterator[None]:
-    """Take a file that is gone, or has a bad sector, for damaged. For a block that only reads the file.
+    """Turn a missing file or a bad sector into `ArchiveError`, in a block that only reads `file`.
 
     Raises:
         ArchiveError: the file is gone; `UnreadableError`: it has a bad sector.
-        DiskError: the disk refused for another reason, and may be asked again.
+        DiskError: another disk failure. The operation may be retried.
     """
     try:
         yield
@@ -149,7 +149,7 @@ def unreadable_is_damaged(file: ArchiveFile) -> Iterator[None]:
 
 
 def subtract(ranges: Iterable[tuple[int, int]], holes: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return sorted ranges without sorted holes; no range of the result is empty."""
+    """Subtract sorted holes from sorted ranges. The result has no empty range."""
     left = []
     taken = list(holes)
     for start, end in ranges:
@@ -168,21 +168,21 @@ def subtract(ranges: Iterable[tuple[int, int]], holes: Iterable[tuple[int, int]]
 def file_name(start_offset: int, end_offset: int, rewritten: int = 0) -> str:
     """Return the name of the file of a range.
 
-    Names sort as offsets do, and an archive never uses one for other bytes.
+    The names sort in offset order, and an archive never reuses a name for different content.
     """
     again = f"-r{rewritten}" if rewritten else ""
     return f"events-{start_offset:020d}-{end_offset:020d}{again}{SUFFIX}"
 
 
 def all_here(manifest: Manifest) -> Manifest:
-    """Return a manifest for a receiver who gets all files: none of them is at remote storage."""
+    """Return the manifest with every file marked local, for a receiver that gets all files."""
     return msgspec.structs.replace(
         manifest, files=tuple(msgspec.structs.replace(file, is_remote=False) for file in manifest.files)
     )
 
 
 def extended(manifest: Manifest, log_start: int) -> Manifest:
-    """Return an archive without files that ends where the log begins, with a gap up to there."""
+    """Extend an archive without files to the log's start, recording the skipped offsets as a gap."""
     gap = manifest.end_offset, log_start
     before = manifest.gaps
     if before and before[-1][1] == gap[0]:
@@ -191,7 +191,7 @@ def extended(manifest: Manifest, log_start: int) -> Manifest:
 
 
 def versioned(manifest: Manifest) -> Manifest:
-    """Return a manifest with the format version that it has to be written with."""
+    """Return the manifest with the lowest format version that can express it."""
     is_whole = (
         not manifest.gaps and not manifest.dropped and not any(file.is_remote for file in manifest.files)
     )
@@ -211,7 +211,7 @@ def _check_of(body: bytes) -> bytes:
 
 
 def decode(data: bytes) -> Manifest:
-    """Return the manifest that bytes hold.
+    """Decode and validate a manifest.
 
     Raises:
         ArchiveError: the bytes are damaged, or of a format version that this software doesn't know.
@@ -228,7 +228,7 @@ def decode(data: bytes) -> Manifest:
             f"the archive has format version {manifest.format_version}; "
             f"this software reads versions up to {LACKS_VERSION}"
         )
-    # In memory all manifests have the same version, so that equal archives are equal.
+    # Normalize the version in memory, so that equal archives compare equal.
     manifest = msgspec.structs.replace(manifest, format_version=FORMAT_VERSION)
     problem = _problem(manifest)
     if problem:
@@ -268,12 +268,12 @@ def _problem(manifest: Manifest) -> str:
 
 
 def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_remote: bool = False) -> Manifest | None:
-    """Return the manifest in a folder, and remove files without meaning; None where there is no manifest.
+    """Return a folder's manifest, or None if there is none, and remove the unlisted files.
 
-    Files with `pinned` names stay, because somebody reads them.
+    Files with `pinned` names aren't removed, because they are being read.
 
     Raises:
-        ArchiveError: the manifest is damaged, or a file is missing or cut short.
+        ArchiveError: the manifest is damaged, or a file is missing or truncated.
         DiskError: the disk can't be read.
     """
     if NAME not in disk.list():
@@ -284,7 +284,7 @@ def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_remote: bool = Fa
         manifest = decode(file.read(0, file.size()).tobytes())
     finally:
         file.close()
-    # a crash may have followed the rename: the name has to be durable before anything relies on it
+    # A crash may have followed the manifest's rename. Make the rename durable before relying on it.
     disk.sync_dir()
     _remove_others(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
     names = set(disk.list())
@@ -299,7 +299,7 @@ def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_remote: bool = Fa
 
 
 def check_size(disk: Disk, name: str, listed: ArchiveFile) -> None:
-    """See that a listed file is on the disk under a name, and not cut short.
+    """Check that the file `name` exists and has the size in its manifest entry.
 
     Raises:
         ArchiveError: it is missing, or has another size.
@@ -318,14 +318,14 @@ def check_size(disk: Disk, name: str, listed: ArchiveFile) -> None:
 
 
 def publish(disk: Disk, manifest: Manifest, pinned: frozenset[str] = frozenset()) -> None:
-    """Put a manifest in force, durably, whose files are written and synced; then remove the files that it doesn't list.
+    """Durably replace the manifest, then remove unlisted files. The listed files must be synced.
 
-    Files with `pinned` names stay, because somebody reads them.
+    Files with `pinned` names aren't removed, because they are being read.
 
     Raises:
-        DiskError: the disk refused. Either manifest may be in force: `load` it again.
+        DiskError: a disk operation failed. The disk may have either manifest: `load` it again.
     """
-    disk.sync_dir()  # names of new files
+    disk.sync_dir()  # makes the names of new files durable
     file = disk.create(_NEW)
     try:
         file.write(0, [encode(manifest)])
@@ -338,12 +338,12 @@ def publish(disk: Disk, manifest: Manifest, pinned: frozenset[str] = frozenset()
 
 
 def write_lacks(disk: Disk, lacks: Lacks) -> None:
-    """Note durably, in a partition's archive folder, that the archive is missing.
+    """Durably write `LACKS.json`, which records that the partition's archive is missing.
 
-    A later archive removes the note.
+    A later archive removes the file.
 
     Raises:
-        DiskError: the disk refused.
+        DiskError: a disk operation failed.
     """
     file = disk.create(LACKS)
     try:
@@ -355,10 +355,10 @@ def write_lacks(disk: Disk, lacks: Lacks) -> None:
 
 
 def discard(disk: Disk) -> None:
-    """Remove an archive: first its manifest, so that no crash leaves a manifest that lists missing files.
+    """Remove an archive. The manifest goes first, so that a crash never leaves it without its files.
 
-    Incoming files stay, as they belong to the next copy, and so do cached files, which the remote storage's
-    keeper removes.
+    Incoming files stay, because they belong to the next replica. Cached files stay too, for the uploader to
+    remove.
     """
     if NAME in disk.list():
         disk.remove(NAME)

@@ -36,41 +36,42 @@ from tallymark_store.archive.parquet_files import (
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
-_WAITING_MAX: Final = 64  # pieces of a row group that wait; further ones are joined
+_WAITING_MAX: Final = 64  # at this many pending pieces, they are concatenated
 
-_REPEATED_MAX: Final = 64  # arrays of one value that are kept for reuse
+_REPEATED_MAX: Final = 64  # the most cached constant arrays
 # The first column of a pair is NULL wherever the second one is.
 _TOGETHER: Final = (("id", "id_kind"), ("value_text", "value_kind"))
 
 Key = tuple[int, ...]
 Ints = npt.NDArray[np.int64]
-Constants = dict[str, object]  # by column, the value of all rows; None: NULL
+Constants = dict[str, object]  # the value of each constant column; None: NULL
 
 
 class Piece(NamedTuple):
-    """Rows, and their constant columns."""
+    """A table of rows, and which of its columns are constant."""
 
     table: pa.Table
     constants: Constants
 
     def part(self, first: int, count: int) -> Piece:
-        """Return some of the rows, with dictionaries of only the words they use."""
+        """Return a slice of the rows, with unused dictionary entries removed."""
         return Piece(compacted(self.table.slice(first, count)), self.constants)
 
 
 class _Repeated:
-    """Makes arrays of one value, and keeps them for reuse."""
+    """Creates and caches arrays that repeat one value."""
 
     def __init__(self) -> None:
         self._made: dict[tuple[str, object], pa.Array] = {}
 
     def array(self, name: str, value: object, rows: int) -> pa.Array:
-        """Return a column of so many rows that all have `value`."""
+        """Return a column of `rows` rows that all have `value`."""
         made = self._made.get((name, value))
         if made is None or len(made) < rows:
             if len(self._made) >= _REPEATED_MAX:
                 self._made.clear()
-            # Small files need few rows. A second call comes from large files, which have whole row groups.
+            # Start small, for small files. A request for more rows means large files, so allocate a whole row
+            # group then.
             length = rows if made is None else max(rows, ROW_GROUP_ROWS)
             made = self._made[name, value] = _repeated(file_schema().field(name).type, value, length)
         return made.slice(0, rows)
@@ -78,7 +79,7 @@ class _Repeated:
     def table(
         self, columns: Mapping[str, pa.Array | pa.ChunkedArray], constants: Constants, rows: int
     ) -> pa.Table:
-        """Return a table of all columns: those that were read, and the constant ones."""
+        """Return a table with the file's full schema, from the columns that were read and the constants."""
         arrays = [
             columns[name] if name in columns else self.array(name, constants[name], rows)
             for name in file_schema().names
@@ -96,7 +97,7 @@ def _repeated(kind: pa.DataType, value: object, rows: int) -> pa.Array:
 
 
 def _told_constants(footer: pq.FileMetaData, number: int) -> Constants:
-    """Return the columns of a row group that are constant by their statistics."""
+    """Return the columns of a row group that its statistics show to be constant."""
     group = footer.row_group(number)
     found: Constants = {}
     for place in range(group.num_columns):
@@ -115,7 +116,7 @@ def _told_constants(footer: pq.FileMetaData, number: int) -> Constants:
 
 
 def _seen_constants(table: pa.Table) -> Constants:
-    """Return the columns that are easily seen to be constant."""
+    """Return the columns that are evidently constant: all NULL, or with a one-entry dictionary."""
     found: Constants = {}
     for name, column in zip(table.column_names, table.columns, strict=True):
         if column.null_count == len(column):
@@ -128,7 +129,7 @@ def _seen_constants(table: pa.Table) -> Constants:
 
 
 def _shared(pieces: Sequence[Piece]) -> Constants:
-    """Return the columns that have one value in all rows of all pieces."""
+    """Return the columns that have the same constant value in all pieces."""
     first = pieces[0].constants
     return {
         name: value
@@ -138,7 +139,7 @@ def _shared(pieces: Sequence[Piece]) -> Constants:
 
 
 class _Input:
-    """A file that is read one row group after the other."""
+    """An input file of a merge, which is read one row group at a time."""
 
     def __init__(self, disk: Disk, name: str, repeated: _Repeated) -> None:
         self._file = open_file(disk, name)
@@ -147,7 +148,7 @@ class _Input:
         self._held = pa.table({})
         self._constants: Constants = {}
         self._keys: list[npt.NDArray[np.generic]] = []
-        self._at = 0  # rows of the present group that were taken
+        self._at = 0  # rows of the current group that were consumed
 
     @property
     def has_more(self) -> bool:
@@ -156,7 +157,7 @@ class _Input:
 
     @property
     def rows(self) -> int:
-        """Return how many rows of the present group are left."""
+        """The number of rows left in the current group."""
         return int(self._held.num_rows) - self._at
 
     def fill(self) -> None:
@@ -176,14 +177,14 @@ class _Input:
 
     @property
     def last(self) -> Key:
-        """Return the sort key of the present group's last row."""
+        """The sort key of the current group's last row."""
         return self._key(int(self._held.num_rows) - 1)
 
     def _key(self, row: int) -> Key:
         return tuple(int(column[row]) for column in self._keys)
 
     def take(self, bound: Key | None) -> Piece:
-        """Take the rows up to a key, inclusive; None: all that are left."""
+        """Consume and return the current group's rows up to and including `bound`, or all if it is None."""
         low, high = self._at, int(self._held.num_rows)
         while bound is not None and low < high:
             middle = (low + high) // 2
@@ -209,14 +210,14 @@ def merge(
     Args:
         disk: the folder.
         files: in offset order, which is kept among equal keys.
-        name: of the new file.
-        metadata: of the new file.
-        check: called between pieces; what it raises ends the merge.
+        name: the new file's name.
+        metadata: the new file's key-value metadata.
+        check: called between steps. It can abort the merge by raising.
         accounts: the names of accounts; None: no account has one.
 
     Raises:
         ArchiveError: a file is damaged.
-        DiskError: the disk refused.
+        DiskError: a disk operation failed.
     """
     assert len(files) >= 2, "there is something to merge"
     for file in files:
@@ -233,7 +234,8 @@ def merge(
             active = [held for held in inputs if held.rows]
             if not active:
                 break
-            # Rows beyond the lowest of these keys may come after rows of a further group.
+            # Only rows up to the lowest of these keys are safe to write: later rows could sort after rows of
+            # a group that isn't read yet.
             bound = min([held.last for held in active if held.has_more], default=None)
             parts = [part for part in (held.take(bound) for held in active) if part.table.num_rows]
             for piece in sorter.sorted(parts, output):
@@ -256,10 +258,10 @@ def merge_files(
     room: DiskReserve = NO_RESERVE,
     accounts: AccountTexts | None = None,
 ) -> ArchiveFile:
-    """Write one file of several adjacent ones, if the disk has room for it; return the manifest's entry.
+    """Merge adjacent files if the disk has space for the result, and return its manifest entry.
 
     Raises:
-        DiskFullError: there is no room; nothing was written.
+        DiskFullError: there is no space; nothing was written.
         ArchiveError, DiskError: as `merge`.
     """
     start, end = files[0].start_offset, files[-1].end_offset
@@ -275,7 +277,7 @@ def verify(disk: Disk, file: ArchiveFile) -> None:
 
     Raises:
         ArchiveError: the file is damaged, or can't be read.
-        DiskError: the disk refused.
+        DiskError: a disk operation failed.
     """
     with unreadable_is_damaged(file):
         found = checksum(disk, file.local_name)
@@ -284,14 +286,14 @@ def verify(disk: Disk, file: ArchiveFile) -> None:
 
 
 def joined(tables: list[pa.Table]) -> pa.Table:
-    """One table of several, in one chunk, with one dictionary for each column that has any."""
+    """Concatenate tables into a single chunk, with one dictionary per dictionary column."""
     return tables[0] if len(tables) == 1 else pa.concat_tables(tables).unify_dictionaries().combine_chunks()
 
 
 def _joined_pieces(pieces: list[Piece], repeated: _Repeated, order: pa.Array | None = None) -> Piece:
-    """One piece of several, in another order where that is given.
+    """Concatenate pieces, and reorder the rows by `order` if it is given.
 
-    What is constant is neither copied nor moved.
+    Constant columns are neither copied nor reordered.
     """
     if len(pieces) == 1:
         return pieces[0]
@@ -306,7 +308,7 @@ def _joined_pieces(pieces: list[Piece], repeated: _Repeated, order: pa.Array | N
 
 
 class _Output:
-    """Writes the merged file. Rows gather until they fill a row group, in number or in bytes."""
+    """Writes the merged file. It buffers rows until they fill a row group, by count or by size."""
 
     def __init__(
         self,
@@ -328,11 +330,11 @@ class _Output:
 
     @property
     def room(self) -> int:
-        """Return how many rows the row group still has room for."""
+        """The number of rows that still fit in the current row group."""
         return ROW_GROUP_ROWS - self._rows
 
     def add(self, piece: Piece) -> None:
-        """Add the next rows, at most `room`."""
+        """Append rows, at most `rows_left` of them."""
         self._waiting.append(piece)
         self._rows += piece.table.num_rows
         self._bytes += piece.table.nbytes
@@ -367,25 +369,25 @@ class _Output:
 class _Sorter:
     """Sorts rows of several files, a row group at a time.
 
-    A row group of the result is made of a slice of each file, and no table is ever larger. The arrays of keys
-    and of the order are used again and again, because new memory costs more than the sorting.
+    Each output row group is built from one slice of each file, so no table is larger than a row group. The
+    arrays for the keys and the order are reused, because allocating them costs more than sorting.
     """
 
     def __init__(self, rows: int, repeated: _Repeated) -> None:
-        """Make room for the keys of so many rows at a time."""
+        """Allocate the key arrays for `rows` rows."""
         self._repeated = repeated
         self._keys = np.empty((len(SORT_KEY) - 1, rows), np.uint64)
         self._order: npt.NDArray[np.int32] = np.empty(ROW_GROUP_ROWS, np.int32)
 
     def sorted(self, parts: list[Piece], output: _Output) -> Iterator[Piece]:
-        """Yield the rows of all parts in order, in pieces that the output has room for."""
+        """Yield the rows of all parts in sort order, in pieces that fit the output's current row group."""
         ends = np.cumsum([part.table.num_rows for part in parts], dtype=np.int64)
         starts = ends - [part.table.num_rows for part in parts]
         if len(parts) > 1:
             self._hold(parts, starts, ends)
         at = starts.copy()
         left = int(ends[-1])
-        # If all rows have the same size, so many fill a row group.
+        # The number of rows that fill a row group by size, assuming that all rows are equally large.
         most = max(left * ROW_GROUP_BYTES // sum(part.table.nbytes for part in parts), 1)
         while left:
             count = min(left, output.room, most)
@@ -396,8 +398,8 @@ class _Sorter:
                 continue
             before = at - starts
             order = self._order[:count]
-            # Files are in the order of offsets, and so are equal keys within each file: a stable merge needs
-            # no offsets.
+            # The files are in offset order, and so are rows with equal keys within a file. A stable merge
+            # therefore needn't compare offsets.
             uids, accounts, times = self._keys
             if core.merge_runs(uids, accounts, times, at, ends, len(at), order, count) == NO_MEMORY:
                 raise MemoryError("not enough memory to merge archive files")

@@ -10,8 +10,8 @@ half the maximum size is **full**, and is never merged again. An event is theref
 tier, or once in total on a store under load. No run of FAN_IN adjacent files of one tier and lower tiers
 remains.
 
-No merge reaches across months, so that a backup stores an ended month once. A file's month is that of the
-latest event in it or in an earlier file, so late events count with the month in which they came. A month has
+No merge spans months, so that a backup stores an ended month once. A file's month is that of the latest event
+in the file or in any earlier file, so late events belong to the month in which they arrived. A month has
 ended when a file of a later month follows. Its files are then merged once more, whatever their tiers, and are
 **final**, like full files.
 """
@@ -29,10 +29,10 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 FAN_IN: Final = 16
 BASE_ROWS: Final = 32_768
-ROWS_MAX: Final = FAN_IN * FAN_IN * BASE_ROWS  # of a merged file; a single event batch may be larger
-BYTES_MAX: Final = 512 * 1024 * 1024  # of a merged file
+ROWS_MAX: Final = FAN_IN * FAN_IN * BASE_ROWS  # per merged file; a single event batch may be larger
+BYTES_MAX: Final = 512 * 1024 * 1024  # per merged file
 
-BUSY_EVENTS: Final = 500_000  # a second; below that, archiving takes less than half a core
+BUSY_EVENTS: Final = 500_000  # per second; below this rate, archiving takes less than half a core
 _WINDOW_NS: Final = 1_000_000_000
 
 
@@ -41,15 +41,15 @@ class Load:
 
     def __init__(self, now_ns: int, events: int) -> None:
         self._since_ns = now_ns
-        self._events = events  # at that time
+        self._events = events  # the number of folded events at `_since_ns`
         self._is_busy = False
 
     def is_busy(self, now_ns: int, events: int) -> bool:
-        """Whether a store is busy, measured over a second or more between two calls.
+        """Return whether the store is busy. The rate is measured between calls at least a second apart.
 
         Args:
-            now_ns: on a clock that never goes back.
-            events: folded so far.
+            now_ns: a monotonic time.
+            events: the number of events folded so far.
         """
         elapsed = now_ns - self._since_ns
         if elapsed >= _WINDOW_NS:
@@ -74,11 +74,13 @@ def tier_of(file: ArchiveFile) -> int:
 
 
 def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = ()) -> tuple[int, int] | None:
-    """Return which files [first, last) to merge next: of an ended month, or of the lowest tier that has enough; or None.
+    """Return the index range [first, last) of the files to merge next, or None.
+
+    The files of an ended month come first, then the lowest tier that has enough adjacent files.
 
     Args:
-        files: of an archive, in offset order.
-        gaps: ranges of offsets that no merged file may reach across.
+        files: an archive's files, in offset order.
+        gaps: ranges of offsets that no merged file may span.
     """
     runs = _runs(files, gaps)
     for run in runs:
@@ -87,7 +89,7 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
     runs = [run for run in runs if run.end - run.first >= FAN_IN]
     tiers = {place: tier_of(files[place]) for run in runs for place in range(run.first, run.end)}
     for tier, run in itertools.product(sorted(set(tiers.values())), runs):
-        first = run.first  # of the present run of files of this tier and below
+        first = run.first  # the start of the current run of files of this tier or lower
         for place in range(run.first, run.end):
             if tiers[place] > tier:
                 first = place + 1
@@ -97,7 +99,7 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
 
 
 def final_files(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = ()) -> list[ArchiveFile]:
-    """Return the files that are never merged again, and aren't at home yet.
+    """Return the files that will never be merged again and aren't in remote storage yet.
 
     The arguments are those of `next_merge`.
     """
@@ -133,9 +135,9 @@ def _runs(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]]) -> list
 
 
 def _end_of(files: Sequence[ArchiveFile], first: int, end: int) -> int:
-    """Return the end of those files [first, end) that fit into one.
+    """Return the end of the longest prefix of files [first, end) that fits in one merged file.
 
-    At least two do, because no file is full.
+    At least two files fit, because none of them is full.
     """
     rows = size = 0
     for place in range(first, end):

@@ -1,4 +1,6 @@
-"""Maps codes to metrics by offset, and metrics to their dimensions: a copy for use in a thread, as arrays for the native core.
+"""Maps codes to metrics by offset, and metrics to their dimensions, as arrays for the core.
+
+The arrays are a copy of the schema table's data, so that a thread can use them.
 
 A code that was deleted and created again refers to a different metric from the offset of its schema record
 onwards. The dimension keys of a uid never change, so one list per metric is valid for all of its events.
@@ -21,12 +23,12 @@ class MetricNames:
     """The metrics of a partition as of one offset; immutable.
 
     Attributes:
-        count: slots.
+        count: the number of slots.
         codes_of: the code of each slot.
-        uids: of each slot.
-        ranks: the place of each slot in the order of uids.
+        uids: the uid of each slot.
+        ranks: each slot's rank when sorted by uid.
         alike: for each slot, the first slot that declares the same dimensions.
-        table: what each code means, for the core.
+        table: maps a code and an offset to a slot, for the core.
         declared: which dimensions each slot declares, for the core.
     """
 
@@ -35,9 +37,10 @@ class MetricNames:
         self.uids = schemas.uids.copy()
         self.ranks: Ints = self.uids.argsort().argsort().astype(np.int64)
         self.codes_of = [schemas.record(slot).schema.code for slot in range(self.count)]
+        # By code: its (first offset, slot) pairs, ascending.
         meanings: dict[
             str, list[tuple[int, int]]
-        ] = {}  # by code: (offset from which on, slot), in this order
+        ] = {}
         for slot, code in enumerate(self.codes_of):  # slots are in log order
             meanings.setdefault(code, []).append((schemas.offsets_of(slot)[0], slot))
         self.pool, bounds = _pooled([code.encode() for code in meanings])
@@ -74,7 +77,7 @@ class MetricNames:
 
 
 def _pooled(parts: list[bytes]) -> tuple[Bytes, Ints]:
-    """Return all parts in one array, and where each begins and ends."""
+    """Return the concatenated parts, and each part's start and end."""
     ends = np.cumsum([len(part) for part in parts], dtype=np.int64)
     starts = ends - np.array([len(part) for part in parts], np.int64)
     pool = np.frombuffer(bytearray(b"".join(parts) or b"\0"), np.uint8)

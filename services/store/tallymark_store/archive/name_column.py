@@ -1,7 +1,7 @@
-"""The `account_name` column of archive files: the account names that the partition knows when it writes a file.
+"""The `account_name` column of archive files: the names known to the partition when it writes a file.
 
 A merge looks the names up again, so a forgotten name disappears when the files that contain it are replaced.
-Only partitions that have names write the column, because every store in their cluster can read it.
+Only partitions that have names write the column; every store in such a cluster can read it.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ def name_field() -> pa.Field:
 
 
 class AccountTexts:
-    """The names of a partition's accounts, to be looked up for many rows at once. Any thread may use it.
+    """A partition's account names, for vectorized lookups. Any thread may use the object.
 
     Args:
-        table: the names. It has at least one.
+        table: the names. It must not be empty.
     """
 
     def __init__(self, table: Table) -> None:
@@ -35,15 +35,15 @@ class AccountTexts:
         self._texts = table.texts
 
     def of(self, accounts: npt.NDArray[np.uint64]) -> pa.DictionaryArray:
-        """Return the names of rows whose accounts are given, NULL where an account has none.
+        """Return the name of each row's account, or NULL if the account has none.
 
-        Rows of an account are neighbours.
+        An account's rows must be adjacent.
         """
         changes = np.flatnonzero(accounts[1:] != accounts[:-1]) + 1
         heads = np.concatenate((np.zeros(min(len(accounts), 1), np.int64), changes))
         own = accounts[heads]
         places = np.minimum(self._numbers.searchsorted(own), len(self._numbers) - 1)
-        # A forgotten name has left a mark, which begins with a zero byte.
+        # A forgotten name leaves a tombstone, which begins with a zero byte.
         first_bytes = np.frombuffer(self._texts, np.uint8)[self._starts[places]]
         is_named = (self._numbers[places] == own) & (first_bytes != 0)
         words, word_of = np.unique(places[is_named], return_inverse=True)

@@ -35,30 +35,30 @@ from tallymark_store.archive.name_column import NAME_COLUMN, AccountTexts, name_
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 ROW_GROUP_ROWS: Final = 65_536
-ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # of different texts; a single row may have more
+ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # counts distinct strings; a single row may exceed it
 FORMAT_VERSION: Final = 1
 
-_READ_BYTES: Final = 4 * 1024 * 1024  # at a time, for a checksum
+_READ_BYTES: Final = 4 * 1024 * 1024  # bytes per read when computing a checksum
 
 _DIFFERENCES: Final = ("account", "value", "offset")
-_TIMES: Final = ("time_ns", "append_time_ns")  # differences or a dictionary, whichever is smaller
+_TIMES: Final = ("time_ns", "append_time_ns")  # delta or dictionary encoding, whichever is smaller
 _WORDS: Final = (
     "metric", "metric_uid", "value_kind", "operation", "id_kind", "dimensions", "properties", "partition",
 )  # fmt: skip
 _LONG_DICTIONARIES: Final = ("metric", "dimensions", "properties", NAME_COLUMN)
 _TEXTS: Final = ("value_text", "id")
-# Columns that queries look for, and columns that a merge doesn't read where all rows have the same value.
+# Columns that queries filter on, and columns that a merge skips if they are constant.
 _STATISTICS: Final = (
     "metric", "metric_uid", "account", "time_ns", "time_given", "append_time_ns", "value", "value_kind", "operation",
     "id_kind", "partition", "offset",
 )  # fmt: skip
-# Nothing is left to compress in the other columns: differences of offsets and times, and repeated words, take
-# a few bits. An attempt would cost more than everything else.
+# The other columns don't compress further: deltas of offsets and times, and dictionary indexes, take only a
+# few bits. Trying to compress them would cost more than all other work.
 _COMPRESSED: Final = (
     "account", "time_given", "value", "value_text", "id", "dimensions", "properties", NAME_COLUMN,
 )  # fmt: skip
-_REPEATS: Final = 8  # rows a different value, from which on a dictionary is smaller than differences
-_COMPACT_FROM: Final = 64  # a dictionary of so many words is written whole, though rows may not use all
+_REPEATS: Final = 8  # from this many rows per distinct value on, a dictionary is smaller than deltas
+_COMPACT_FROM: Final = 64  # a dictionary up to this size is written whole, even with unused entries
 
 
 class Written(NamedTuple):
@@ -67,11 +67,11 @@ class Written(NamedTuple):
     rows: int
     size: int  # bytes
     crc32c: int  # of the whole file
-    tail_bytes: int  # behind the pages, which have checksums of their own
+    tail_bytes: int  # the bytes after the pages; pages have their own checksums
     tail_crc32c: int
 
     def listed(self, name: str, start_offset: int, end_offset: int, times: tuple[int, int]) -> ArchiveFile:
-        """Return the manifest's entry for this file, whose first and last event time are `times`."""
+        """Return this file's manifest entry. `times` are its lowest and highest event time."""
         return ArchiveFile(
             name=name,
             start_offset=start_offset,
@@ -96,13 +96,13 @@ def offsets_metadata(partition: int, start_offset: int, end_offset: int) -> dict
 
 
 class _Sink(io.RawIOBase):
-    """A file of a disk port that pyarrow can write to."""
+    """Adapts a `File` of the disk port for pyarrow to write to, and computes checksums."""
 
     def __init__(self, file: File) -> None:
         super().__init__()
         self._file = file
         self._waiting = bytearray()
-        self.position = 0  # of the waiting bytes; the checksums cover the bytes below
+        self.position = 0  # the file position of the buffered bytes; the checksums cover everything before
         self.crc32c = 0
         self.tail_start = 0
         self.tail_crc32c = 0  # of the bytes since `begin_tail`
@@ -120,11 +120,11 @@ class _Sink(io.RawIOBase):
         return self.position + len(self._waiting)
 
     def begin_tail(self) -> None:
-        """Begin the part of the file that has no page checksums."""
+        """Start the file's tail: the indexes and the footer, which have no page checksums."""
         self.tail_start = self.tell()
 
     def flush_piece(self) -> None:
-        """Write and sync the waiting bytes."""
+        """Write and sync the buffered bytes."""
         piece, self._waiting = np.frombuffer(self._waiting, np.uint8), bytearray()
         self.crc32c = google_crc32c.extend(self.crc32c, piece)
         if self.tail_start:
@@ -137,9 +137,9 @@ class _Sink(io.RawIOBase):
 
 
 class _Source(io.RawIOBase):
-    """A file of a disk port that pyarrow can read from.
+    """Adapts a file of the disk port for pyarrow to read from.
 
-    It is open only during a read: a merge reads many files at once.
+    The file is open only during each read, because a merge reads many files at once.
     """
 
     def __init__(self, disk: Disk, name: str) -> None:
@@ -172,15 +172,15 @@ class _Source(io.RawIOBase):
 
 
 class FileWriter:
-    """Writes a file: call `write` for tables in order, then `close`, or `abandon` where something fails.
+    """Writes an archive file: call `write` for each table in order, then `close`, or `abandon` on failure.
 
     Args:
         disk: the folder.
-        name: of the file; an earlier file of that name is overwritten.
-        first: typical rows, by which encodings are chosen.
+        name: the file's name. An existing file of that name is overwritten.
+        first: sample rows, from which the encodings are chosen.
         metadata: goes into the file's key-value metadata.
-        accounts: the names of accounts. None: the rows may have the column of names already, or no account
-            has a name.
+        accounts: the names of accounts. None if the rows already have the name column, or if no account has a
+            name.
     """
 
     def __init__(
@@ -211,7 +211,7 @@ class FileWriter:
             use_dictionary=dictionaries,
             column_encoding=dict.fromkeys(differences, "DELTA_BINARY_PACKED"),
             write_statistics=list(_STATISTICS),
-            # Readers need whole row groups, so more than one page would only cost time.
+            # Readers always read whole row groups, so more than one page per column would only cost time.
             write_batch_size=ROW_GROUP_ROWS,
             max_rows_per_page=ROW_GROUP_ROWS,
             write_page_index=True,
@@ -233,7 +233,7 @@ class FileWriter:
             at += group.num_rows
 
     def close(self) -> Written:
-        """End the file and make its content durable. Where that fails, `abandon` it."""
+        """Finish the file and make its content durable. If this fails, call `abandon`."""
         try:
             self._sink.begin_tail()
             self._writer.close()
@@ -246,9 +246,9 @@ class FileWriter:
         )
 
     def abandon(self) -> None:
-        """Remove the incomplete file: the disk may be full."""
+        """Remove the incomplete file at once, because the disk may be full."""
         self._file.close()
-        with contextlib.suppress(DiskError):  # then the next start removes it
+        with contextlib.suppress(DiskError):  # on failure, the next start removes the file
             self._disk.remove(self._name)
 
 
@@ -279,9 +279,9 @@ def write_file(
 
 
 def open_file(disk: Disk, name: str) -> pq.ParquetFile:
-    """Open a file for reading, a column of a row group at a time.
+    """Open a file for reading, one column chunk at a time.
 
-    It must keep its name. Raises DiskError, as do reads from it.
+    The file must not be renamed while it is in use. This function and later reads raise DiskError.
     """
     return pq.ParquetFile(pa.PythonFile(_Source(disk, name), mode="r"), pre_buffer=False)
 
@@ -304,8 +304,8 @@ def _repeats(column: pa.ChunkedArray) -> bool:
 
 
 def _fitting(table: pa.Table) -> int:
-    """Return how many of a table's first rows fit into a row group. Texts of dictionaries count once."""
-    # The buffers' size is known at once, but a slice has the buffers of the whole table.
+    """Return how many of a table's first rows fit in a row group. A dictionary's strings count once."""
+    # Try the cheap total buffer size first. It overestimates a slice, which keeps the whole table's buffers.
     if table.get_total_buffer_size() <= ROW_GROUP_BYTES or table.nbytes <= ROW_GROUP_BYTES:
         return int(table.num_rows)
     sizes: npt.NDArray[np.int64] = np.zeros(table.num_rows, np.int64)
@@ -330,7 +330,7 @@ def _in_one(column: pa.ChunkedArray) -> pa.DictionaryArray:
 
 
 def compacted(table: pa.Table, *, also_small: bool = False) -> pa.Table:
-    """Return the same rows with dictionaries of only the words they use: a slice of a table has the whole ones.
+    """Return the table without unused dictionary entries. A slice keeps its whole table's dictionaries.
 
     Small dictionaries stay as they are, unless `also_small` is set.
     """

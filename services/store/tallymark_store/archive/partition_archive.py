@@ -34,7 +34,7 @@ from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.wal import DamagedError
 
-RULES_NS: Final = 10_000_000_000  # between two looks at which events are to be dropped
+RULES_NS: Final = 10_000_000_000  # between updates of the retention cutoffs
 TOOK_BOUNDS_NS: Final = tuple(int(seconds * 1e9) for seconds in (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100))
 
 
@@ -42,11 +42,11 @@ class Counters:
     """What archiving has done since the store's start.
 
     Attributes:
-        events_archived: events written to files of slices.
-        merges: files made of several others.
-        events_dropped: events removed because their metric keeps raw events for a time only.
-        failures: times that something had to be left for later.
-        took_ns: from the plan of a slice, a merge or a rewritten file to the manifest's switch.
+        events_archived: events written from the log to new files.
+        merges: completed merges.
+        events_dropped: raw events removed by retention.
+        failures: how often work had to be postponed because of an error.
+        took_ns: the duration of each slice, merge or rewrite, from planning to replacing the manifest.
     """
 
     def __init__(self) -> None:
@@ -58,12 +58,12 @@ class Counters:
 
 
 class Shared(NamedTuple):
-    """What all archives of a store have in common."""
+    """The objects that all archives of a store use."""
 
     store: Store
     clock: Clock
     threads: Threads
-    room: DiskReserve  # for merged and rewritten files, which can wait
+    room: DiskReserve  # disk space that merges and rewrites must leave free
     pinned: PinnedFiles
     reader_memory: ReaderMemory
     counters: Counters
@@ -72,18 +72,17 @@ class Shared(NamedTuple):
 class PartitionArchive:
     """The archive of one replica.
 
-    Whoever calls a method that changes it holds `Archives.lock`.
+    Hold `Archives.lock` to call a method that changes the archive.
 
     Attributes:
-        manifest: which files there are.
+        manifest: the current list of files.
         disk: the folder of the files.
         reader: opens the files for queries.
-        retention: which file to look into next for events to be dropped.
-        is_certain: False while nobody knows whether the disk has `manifest` or the next one. The archive has
-            to be opened again then; reads can rely on `manifest` all the same, because the files that it
-            lists are still there.
-        is_switched: set unless the manifest is being switched: a file that is pinned meanwhile may be removed
-            all the same.
+        retention: chooses the next file to scan for expired events.
+        is_certain: False if it is unknown whether the disk has `manifest` or its successor. The archive must
+            then be reopened. Reads can still rely on `manifest`, because its files still exist.
+        is_switched: cleared while the manifest is being replaced. A pin taken during that time may not
+            protect its file.
         updated_ns: when the archive last caught up with the log, or was opened.
     """
 
@@ -98,18 +97,18 @@ class PartitionArchive:
         self.is_switched.set()
         self.updated_ns = now_ns
         self._shared = shared
-        self._names: MetricNames | None = None  # as of the last slice
+        self._names: MetricNames | None = None  # cached from the last slice
         self._next_rules_ns = now_ns
-        self._merged: Manifest | None = None  # a manifest in which nothing is left to merge
+        self._merged: Manifest | None = None  # the last manifest that had nothing to merge
 
     @property
     def is_current(self) -> bool:
-        """Whether the copy that the archive belongs to still is the one on this disk."""
+        """Whether the archive's replica is still this store's replica of the partition."""
         replica = self._shared.store.replicas.get(self.manifest.partition)
         return replica is not None and replica.copy_id == self.manifest.copy_id
 
     def listed(self, file: ArchiveFile) -> ArchiveFile | None:
-        """Return the manifest's present entry for a file; None where the archive doesn't have the file any more."""
+        """Return the manifest's current entry for a file, or None if the archive no longer has the file."""
         return next((other for other in self.manifest.files if other.has_bytes_of(file)), None)
 
     def is_in_log(self, file: ArchiveFile) -> bool:
@@ -119,11 +118,11 @@ class PartitionArchive:
     # ------------------------------------------------------------ slices and merges
 
     async def add_slice(self, target: int) -> bool:
-        """Archive the next slice of the log below offset `target`; False where that was not possible."""
+        """Archive the next slice of the log below offset `target`. Return False if that isn't possible."""
         shared, number = self._shared, self.manifest.partition
         began_ns = shared.clock.monotonic_ns()
         partition = shared.store.partitions[number]
-        # A snapshot may have taken the log's place: then the archive lacks the events in between.
+        # A snapshot may have replaced the log, leaving a gap between the archive and the log.
         if not self.is_current or self.manifest.end_offset < partition.index.log_start:
             return False
         planned = plan_slice(WalSource(shared.store.wal, number), self.manifest.end_offset, target)
@@ -161,7 +160,7 @@ class PartitionArchive:
         return self._names
 
     def _account_texts(self) -> AccountTexts | None:
-        """Return the names of the partition's accounts as of the folded offset; None where there are none."""
+        """Return the names of the partition's accounts as of the folded offset; None if there are none."""
         partition = self._shared.store.partitions.get(self.manifest.partition)
         table = None if partition is None else partition.judged.names.table()
         return None if table is None or not len(table.numbers) else AccountTexts(table)
@@ -196,13 +195,13 @@ class PartitionArchive:
         shared.counters.merges += 1
         shared.counters.took_ns.observe(shared.clock.monotonic_ns() - began_ns)
 
-    # ------------------------------------------------------------ events whose time is over
+    # ------------------------------------------------------------ retention
 
     def update_rules(self, *, at_once: bool) -> None:
-        """Find out which events are to be dropped by now; unless it is `at_once`, only every `RULES_NS`.
+        """Update the retention cutoffs, at most every `RULES_NS` unless `at_once` is set.
 
-        The time is the partition's log time, or this node's clock where that is behind: a leader's clock that
-        ran ahead must not have events dropped, as these never come back.
+        The current time is the partition's log time, or this node's clock if that is earlier. Dropped events
+        can't be restored, so a leader's clock that ran ahead must not cause drops.
         """
         shared = self._shared
         now_ns = shared.clock.monotonic_ns()
@@ -211,13 +210,13 @@ class PartitionArchive:
         self._next_rules_ns = now_ns + RULES_NS
         partition = shared.store.partitions.get(self.manifest.partition)
         if partition is None or partition.applied < partition.index.log_start:
-            return  # the copy was removed meanwhile, or a snapshot is being put in force
+            return  # the replica was removed meanwhile, or a snapshot is being installed
         log_ns = partition.index.append_ns_before(partition.applied)
         fold, wall_ns = partition.fold, min(log_ns, shared.clock.now_ns())
         self.retention.set_rules(retention.rules(fold.schemas, wall_ns, fold.rules.horizons))
 
     def has_room_to_fetch(self, file: ArchiveFile) -> bool:
-        """Whether it makes sense to fetch a file from the archive's remote storage, to drop events from it."""
+        """Return False if rewriting a remote file failed for lack of disk space, and would fail again."""
         if not self.retention.is_cramped(file):
             return True
         try:
@@ -227,16 +226,16 @@ class PartitionArchive:
         return True
 
     async def sweep(self, file: ArchiveFile) -> None:
-        """Write a file again without the events to be dropped, and count these in the manifest, in one step.
+        """Rewrite a file without its expired events. One manifest update lists it and records the drops.
 
         Raises:
-            DiskFullError: there is no room for the new file.
+            DiskFullError: there is no space for the new file.
         """
         shared, manifest, rules = self._shared, self.manifest, self.retention.rules
         began_ns = shared.clock.monotonic_ns()
         metadata = offsets_metadata(manifest.partition, file.start_offset, file.end_offset)
         if self.retention.is_cramped(file):
-            shared.room.check(self.disk, file.name, file.bytes)  # before the file is read again
+            shared.room.check(self.disk, file.name, file.bytes)  # fail before reading the file again
         try:
             swept: retention.Swept = await shared.threads.run(
                 retention.sweep,
@@ -270,17 +269,17 @@ class PartitionArchive:
     # ------------------------------------------------------------ erased accounts
 
     def unblanked(self) -> list[ArchiveFile]:
-        """Return the files that may have content of erased accounts."""
+        """Return the files that may still have data of erased accounts."""
         partition = self._shared.store.partitions.get(self.manifest.partition)
         if partition is None or not partition.fold.erased.end:
             return []
         return [file for file in self.manifest.files if redaction.is_due(file, partition.fold.erased)]
 
     async def blank(self, file: ArchiveFile) -> None:
-        """Take the content of erased accounts out of a file, and note that in the manifest, in one step.
+        """Redact erased accounts' data from a file, and record that in the manifest.
 
         Raises:
-            DiskFullError: there is no room for the new file.
+            DiskFullError: there is no space for the new file.
         """
         shared, number = self._shared, self.manifest.partition
         if not self.is_current:
@@ -303,10 +302,9 @@ class PartitionArchive:
     # ------------------------------------------------------------ the manifest
 
     async def list_as_remote(self, file: ArchiveFile) -> ArchiveFile | None:
-        """Note in the manifest that a file is in remote storage, and give the local one the name of a cached file.
+        """Mark a file as remote in the manifest, and rename the local file to its name as a cached copy.
 
-        Returns the manifest's new entry; None where the archive doesn't have the file any more, or somebody
-        reads it.
+        Return the new manifest entry, or None if the archive no longer has the file or the file is pinned.
         """
         shared, listed = self._shared, self.listed(file)
         if listed is None or file.name in shared.pinned.names(self.manifest.partition):
@@ -323,10 +321,10 @@ class PartitionArchive:
         return self.listed(file)
 
     async def publish(self, manifest: Manifest) -> None:
-        """Put another manifest in force, whose files are durable in content.
+        """Replace the manifest. The content of its files must already be durable.
 
         Raises:
-            ArchiveError: a file that the new manifest doesn't list is damaged, and queries may need it still.
+            ArchiveError: a file that is to be removed is damaged, and running queries may still need it.
             DiskError: the disk refused; `is_certain` is False then.
         """
         manifest = msgspec.structs.replace(manifest, files=self.retention.with_due(manifest.files))
@@ -348,6 +346,6 @@ class PartitionArchive:
         self.reader.switch(manifest)
 
     def _write_manifest(self, manifest: Manifest, removed: list[ArchiveFile], pinned: frozenset[str]) -> None:
-        # A query that begins while the manifest is switched needs the files that are removed by then.
+        # Map the files to be removed first, because a query that begins during the switch still needs them.
         self.reader.keep(removed)
         manifests.publish(self.disk, manifest, pinned)

@@ -8,13 +8,13 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 
 class PinnedFiles:
-    """Files that stay on the disk when a manifest stops listing them, until their reader unpins them."""
+    """Files that stay on disk until their reader unpins them, even if no manifest lists them."""
 
     def __init__(self) -> None:
         self._pins: dict[object, tuple[int, tuple[ArchiveFile, ...]]] = {}  # by reader: partition and files
 
     def pin(self, reader: object, partition: int, files: Iterable[ArchiveFile]) -> None:
-        """Keep files of a partition's archive for a reader, in place of those that this reader had pinned."""
+        """Pin files of a partition's archive for a reader, replacing the reader's previous pins."""
         self._pins[reader] = partition, tuple(files)
 
     def unpin(self, reader: object) -> None:

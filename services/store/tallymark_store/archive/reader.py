@@ -34,23 +34,24 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, Columns, FileAwayError, IntArray
 from tallymark_store.queries.scan.bucket_plan import are_timed_in
 
-# The budget of all readers of a store together:
-FILES_MAX: Final = 32  # mapped; mapping one again takes 0.1 ms
-INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # of statistics: some 10 KB a file at most
-# Parsed: 1.7 MB for 8 million events; parsing one again takes 1 to 3 ms.
+# The limits for all readers of a store together:
+FILES_MAX: Final = 32  # mapped files; mapping a file again takes 0.1 ms
+INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # row group statistics: at most about 10 KB per file
+# Parsed footers: 1.7 MB for 8 million events. Parsing a footer again takes 1 to 3 ms.
 FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
-# Scans keep row groups of this size decoded: most of their time goes to Parquet's set-up of each column.
+# Decoded row groups up to this size are cached, because most of their cost is Parquet's setup for each
+# column.
 _DECODED_GROUP_BYTES_MAX: Final = 256 * 1024
-USES_MAX: Final = 4_096  # of files in remote storage, until the keeper asks for them
-_BOUNDS_MAX: Final = 4_096  # results of `time_bounds` that are kept
-_CHUNK_BYTES: Final = 850  # of memory that a parsed footer takes for a column of a row group
+USES_MAX: Final = 4_096  # the most reads of remote files that are remembered until `take_used`
+_BOUNDS_MAX: Final = 4_096  # the most cached results of `time_bounds`
+_CHUNK_BYTES: Final = 850  # the memory of a parsed footer per column and row group
 _KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
 
 _TimeBounds = dict[tuple[int, int], tuple[int, int]]  # by range of offsets
 
 
 class FileIndex(NamedTuple):
-    """The lowest and the highest value of some columns in each row group of a file, both inclusive."""
+    """For each row group of a file: the row count, and the inclusive bounds of the sort key's columns."""
 
     rows: IntArray
     uid_low: npt.NDArray[np.uint64]
@@ -77,9 +78,12 @@ class FileIndex(NamedTuple):
         last: int,
         last_account: int | None = None,
     ) -> list[int]:
-        """Return the row groups that may hold wanted rows, of a file that the manifest has chosen; see `ArchiveView.rows`."""
+        """Return the row groups that may have matching rows; see `ArchiveView.rows`.
+
+        The caller must already have selected the file by the time range in its manifest entry.
+        """
         low, high = account or 0, (account if last_account is None else last_account) or 0
-        if len(self.rows) == 1:  # the group has the file's times
+        if len(self.rows) == 1:  # the only group has the file's time range, which matches
             has_metric = uid is None or self.uid_low.item() <= uid <= self.uid_high.item()
             has_account = account is None or (
                 self.account_low.item() <= high and low <= self.account_high.item()
@@ -97,7 +101,7 @@ class FileIndex(NamedTuple):
 
 
 class MappedFile:
-    """A file of an archive, mapped."""
+    """A memory-mapped archive file."""
 
     def __init__(self, listed: ArchiveFile, data: pa.Buffer) -> None:
         self.listed = listed
@@ -105,11 +109,11 @@ class MappedFile:
 
 
 class ReaderMemory:
-    """What the readers of a store may keep in memory together.
+    """The memory budgets that all readers of a store share.
 
     Args:
-        footers_bytes: for parsed footers; None, or more than `FOOTERS_MAX_BYTES`: that many. Decoded row
-            groups get an eighth of it.
+        footers_bytes: the budget for parsed footers, at most `FOOTERS_MAX_BYTES`, which is also the default.
+            Decoded row groups get an additional eighth of it.
     """
 
     def __init__(self, footers_bytes: int | None = None) -> None:
@@ -119,7 +123,7 @@ class ReaderMemory:
         self.use_budget(footers_bytes)
 
     def use_budget(self, footers_bytes: int | None) -> None:
-        """Go by another budget. The caches shrink when they next take an entry."""
+        """Change the budget. The caches shrink when their next entry is added."""
         size_max = FOOTERS_MAX_BYTES if footers_bytes is None else min(footers_bytes, FOOTERS_MAX_BYTES)
         self.footers.size_max, self.decoded.size_max = size_max, size_max // 8
 
@@ -130,10 +134,10 @@ class ReaderMemory:
 
 
 class Generation:
-    """The time between two manifests. Its views keep the files mapped that later manifests have removed."""
+    """The lifetime of one manifest. Its views keep the files mapped that later manifests removed."""
 
     def __init__(self) -> None:
-        self.kept: dict[str, MappedFile] = {}  # by name, removed when the next generation began
+        self.kept: dict[str, MappedFile] = {}  # by name: the files removed at the end of this generation
         self.next: Generation | None = None
 
     def find(self, name: str) -> MappedFile | None:
@@ -157,8 +161,7 @@ class ArchiveReader:
         self._disk = disk
         self._generation = Generation()
         self._time_bounds: tuple[Manifest | None, _TimeBounds] = None, {}
-        # By name, the files in remote storage as the present manifest lists them; an earlier view may list
-        # such a file as a local one.
+        # The current manifest's remote files, by name. An older view may still list such a file as local.
         self._remote_files: dict[str, ArchiveFile] = {}
         self._used: collections.deque[str] = collections.deque(maxlen=USES_MAX)
         memory = memory or ReaderMemory()
@@ -168,52 +171,55 @@ class ArchiveReader:
         self._decoded: SharedCache[DecodedGroup] = SharedCache(memory.decoded)
 
     def view(self, manifest: Manifest) -> ArchiveView:
-        """Return a view of the present manifest. Call it on the loop."""
+        """Return a view of the present manifest. Call it on the event loop."""
         return ArchiveView(self, manifest, self._generation)
 
     def time_bounds_of(self, manifest: Manifest) -> _TimeBounds:
-        """Return the results of `time_bounds` that the views of a manifest share: every query asks, and files grow with the months."""
+        """Return the cache of `time_bounds` results that all views of a manifest share.
+
+        Every query needs these bounds, and the number of files grows with every month.
+        """
         if self._time_bounds[0] is not manifest:
             self._time_bounds = manifest, {}
         return self._time_bounds[1]
 
     def keep(self, files: Sequence[ArchiveFile]) -> None:
-        """Keep files for present views, and for those taken before `switch`: the files are about to be removed.
+        """Map files that are about to be removed, for existing views and for views taken before `switch`.
 
         Raises:
-            ArchiveDamagedError: a file is gone already, or cut short.
+            ArchiveDamagedError: a file is already missing, or truncated.
             UnavailableError: a file can't be opened.
         """
         for listed in files:
             found = self._mapped.get(listed.name)
             if found is None:
                 if listed.is_remote:
-                    continue  # a query that needs it has it fetched
-                # It doesn't go into the cache: a file that is about to go must not push out files in use.
+                    continue  # a query that needs the file will fetch it
+                # Bypass the cache, so that a file about to be removed doesn't evict files in use.
                 found = self._remap(listed, self._generation)
             self._generation.kept[listed.name] = found
 
     def switch(self, manifest: Manifest) -> None:
-        """Begin the generation of another manifest, and forget the files that it doesn't list."""
+        """Start a new manifest's generation, and drop the cache entries of files that it doesn't list."""
         self._generation.next = Generation()
         self._generation = self._generation.next
         self._remote_files = {listed.name: listed for listed in manifest.files if listed.is_remote}
         kept = {listed.name for listed in manifest.files}
         for shelf in (self._mapped, self._indexes, self._footers, self._decoded):
-            shelf.drop_others(kept)  # erased events leave memory with their files
+            shelf.drop_others(kept)  # this also removes erased events from memory
 
     def take_used(self) -> list[str]:
-        """Return the local names of the files in remote storage that were read since the last call, in this order."""
+        """Return the local names of the remote files read since the last call, in order of use."""
         return [self._used.popleft() for _ in range(len(self._used))]
 
     # ------------------------------------------------------------ in any thread
 
     def release(self, name: str) -> None:
-        """Unmap a file as soon as no present query reads it."""
+        """Drop a file's cached mapping. It is unmapped once no running query reads it."""
         self._mapped.drop([name])
 
     def map(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
-        """Return a file, mapped, for a view of a generation.
+        """Return a mapped file for a view of the given generation.
 
         Raises:
             FileAwayError: the file is in remote storage only.
@@ -230,7 +236,7 @@ class ArchiveReader:
         return found
 
     def _remap(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
-        """Map a file, whatever the cache has."""
+        """Map a file without using the cache."""
         try:
             file = self._opened(listed)
             try:
@@ -258,7 +264,7 @@ class ArchiveReader:
         return MappedFile(listed, pa.py_buffer(data))
 
     def _opened(self, listed: ArchiveFile) -> File:
-        """Open a file by its present name."""
+        """Open a file by its current name, which changes when the file is uploaded."""
         try:
             return self._disk.open(listed.local_name)
         except FileMissingError:
@@ -277,7 +283,7 @@ class ArchiveReader:
         )
 
     def _failed(self, listed: ArchiveFile, error: Exception, why: str) -> TallymarkError:
-        """Return the error for a file that Arrow can't read. Lack of memory is no damage."""
+        """Return the error for a file that Arrow can't read. Running out of memory isn't damage."""
         if isinstance(error, (MemoryError, pa.ArrowCapacityError)):
             return UnavailableError(f"not enough memory to read the archive's file {listed.name}: {error}")
         return self.damaged(listed, why)
@@ -312,7 +318,7 @@ class ArchiveReader:
         return found
 
     def _verify(self, file: MappedFile) -> None:
-        """Compare the bytes behind a file's pages with their checksum; the whole file where the manifest has no such checksum."""
+        """Verify the checksum of a file's tail, or of the whole file if the manifest has none for the tail."""
         listed, data = file.listed, np.frombuffer(file.data, np.uint8)
         if listed.tail_bytes:
             is_right = google_crc32c.value(data[-listed.tail_bytes :]) == listed.tail_crc32c
@@ -332,7 +338,7 @@ class ArchiveReader:
             raise self._failed(file.listed, error, str(error)) from error
 
     def read(self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool) -> DecodedGroup:
-        """Return a row group with at least the named columns; `keeps` it decoded, whatever its size.
+        """Return a row group with at least the named columns. With `keeps`, cache it whatever its size.
 
         Raises ArchiveDamagedError.
         """
@@ -368,7 +374,7 @@ class RowGroups:
         self._opened: pq.ParquetFile | None = None
 
     def opened(self) -> pq.ParquetFile:
-        """Return the file, which is opened for the first column that isn't decoded yet."""
+        """Return the Parquet file, opening it on first use."""
         if self._opened is None:
             self._opened = self._reader.open(self.file)
         return self._opened
@@ -378,7 +384,7 @@ class RowGroups:
         return self._reader.read(self, group, names, keeps=keeps)
 
     def columns(self, group: int, names: Sequence[str], *, has_uids: bool) -> Columns:
-        """Return a row group as arrays for the core. A uid or an account that all rows have isn't decoded."""
+        """Return a row group as arrays for the core. A constant uid or account column isn't decoded."""
         index, wanted = self.index, ["time_ns", "offset", *names]
         uid = account = None
         if index.uid_low[group] == index.uid_high[group]:
@@ -429,7 +435,7 @@ class ArchiveView:
         self._time_bounds = reader.time_bounds_of(manifest)
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
-        """Return half-open bounds of the event times at offsets of [first, last); None where no file has such offsets."""
+        """Return half-open bounds for the event times at offsets [first, last), or None without such files."""
         key, known = (first, min(last, self.end_offset)), self._time_bounds
         if key not in known:
             if not (files := self._between(*key)):
@@ -499,7 +505,7 @@ class ArchiveView:
 
 
 class Wanted(NamedTuple):
-    """The rows that a query asks for; None: of any metric or account."""
+    """The rows that a query asks for. A `uid` or `account` of None matches all."""
 
     uid: int | None
     account: int | None
@@ -507,11 +513,14 @@ class Wanted(NamedTuple):
     ends: IntArray
     first: int
     last: int
-    last_account: int | None = None  # the accounts from `account` up to this one are wanted
+    last_account: int | None = None  # if set, the accounts from `account` up to and including this one match
 
 
 class OpenedFiles:
-    """Files of a view, each mapped when it is used: so there are few handles at a time, and none is opened on the loop."""
+    """The files that a query has selected. Each is mapped only when it is used.
+
+    Few files are therefore open at a time, and none is opened on the event loop.
+    """
 
     def __init__(self, reader: ArchiveReader, generation: Generation, files: list[ArchiveFile]) -> None:
         self._reader = reader
@@ -522,12 +531,12 @@ class OpenedFiles:
         return len(self._files)
 
     def open(self, place: int) -> RowGroups:
-        """Return the row groups of a file. Raises as `ArchiveReader.map` and `ArchiveReader.index`."""
+        """Return the row groups of a file. Raises like `ArchiveReader.map` and `ArchiveReader.index`."""
         return RowGroups(self._reader, self._reader.map(self._files[place], self._generation))
 
 
 class RowsCursor:
-    """Reads one row group after the other (`queries.scan.archived_rows.ArchivedRows`)."""
+    """Reads the matching row groups one by one (`queries.scan.archived_rows.ArchivedRows`)."""
 
     def __init__(self, files: OpenedFiles, wanted: Wanted, names: Sequence[str], appends_from: int) -> None:
         self.columns: Columns | None = None
@@ -536,8 +545,8 @@ class RowsCursor:
         self._names = names
         self._appends_from = appends_from
         self._next_file = 0
-        self._file: RowGroups | None = None  # that was opened last
-        self._groups: list[int] = []  # of this file, still to be read
+        self._file: RowGroups | None = None  # the current file
+        self._groups: list[int] = []  # its row groups yet to read
 
     def rewind(self) -> None:
         """Begin again with the first file."""

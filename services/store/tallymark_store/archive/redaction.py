@@ -33,20 +33,21 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 Mask = npt.NDArray[np.bool_]
 
-_WORDS: Final = ("dimensions", "properties", NAME_COLUMN)  # the columns whose dictionaries may be personal
+# The columns whose dictionaries may hold personal data.
+_WORDS: Final = ("dimensions", "properties", NAME_COLUMN)
 _GONE: Final = ("id", "id_kind", "properties", NAME_COLUMN)
 
 
 class Blanking(NamedTuple):
-    """What is taken out of rows. Any thread may use it."""
+    """Redacts the rows of erased accounts. Any thread may use the object."""
 
     erased: Erased
-    # By uid: keys of dimensions with the values that they declare.
+    # By metric uid: the declared (dimension key, value) pairs.
     declared: Mapping[int, frozenset[tuple[str, str]]]
 
     @classmethod
     def of(cls, erased: Erased, schemas: SchemaTable) -> Blanking:
-        """Return what the erasures of a fold take out, given its metrics."""
+        """Return the redactor for a fold's erased accounts and metrics."""
         records = (schemas.record(slot) for slot in range(schemas.count))
         return cls(
             erased,
@@ -63,7 +64,7 @@ class Blanking(NamedTuple):
         return self.erased.covers(table.column("account").to_numpy(), table.column("offset").to_numpy())
 
     def blanked(self, table: pa.Table) -> pa.Table:
-        """Return the same rows without erased content, and with dictionaries of only the words that rows use."""
+        """Return the table with erased rows redacted, and without unused dictionary entries."""
         is_erased = self.rows_of(table)
         mask = pa.array(is_erased)
         for place, field in enumerate(table.schema):
@@ -85,9 +86,9 @@ class Blanking(NamedTuple):
         return table
 
     def _declared_only(self, uids: npt.NDArray[np.uint64], sets: pa.Array) -> pa.Array:
-        """Return the dimensions of erased rows, given their metrics.
+        """Return erased rows' dimensions with undeclared values replaced. `uids` are the rows' metrics.
 
-        Python runs once for each different set.
+        Python code runs only once per distinct set.
         """
         encoded = sets.dictionary_encode()
         places = encoded.indices.fill_null(-1).to_numpy().astype(np.int64)
@@ -115,7 +116,7 @@ def _hashed(texts: pa.Array) -> pa.Array:
 
 
 def is_due(file: ArchiveFile, erased: Erased) -> bool:
-    """Return whether a file may have content of erased events, as far as its entry in the manifest tells."""
+    """Return whether a file may have data of erased events, judging by its manifest entry."""
     return file.clean_below < erased.end
 
 
@@ -128,17 +129,20 @@ def blank(
     room: DiskReserve,
     accounts: AccountTexts | None,
 ) -> ArchiveFile:
-    """Return the entry of a file without erased content: of the same file, or of a new one whose content is durable.
+    """Redact a file, and return the new manifest entry.
+
+    The entry is for the same file if nothing needed redacting, or else for a new file whose content is
+    durable.
 
     Raises:
         ArchiveError: the file is damaged.
-        DiskFullError: the disk has no room for a second file of this size.
-        DiskError: the disk refused.
+        DiskFullError: the disk has no space for a second file of this size.
+        DiskError: a disk operation failed.
     """
     clean = msgspec.structs.replace(file, erased_below=blanking.erased.end)
     with unreadable_is_damaged(file):
         opened = open_file(disk, file.local_name)
-    # A new checksum must not cover rotten bytes, and a rotten file must not pass for clean.
+    # Verify first: a new checksum must not cover damaged bytes, and a damaged file must not pass as clean.
     verify(disk, file)
     if not _has_content(opened, blanking.erased, file.clean_below, check):
         return clean
@@ -157,7 +161,10 @@ def blank(
 
 
 def _has_content(opened: pq.ParquetFile, erased: Erased, clean_below: int, check: Callable[[], None]) -> bool:
-    """Return whether a file has a row of an account that was erased from an offset on, or a word that no row uses."""
+    """Return whether a file needs rewriting.
+
+    It does if it has a row of an account erased at or after `clean_below`, or an unused dictionary entry.
+    """
     names = [name for name in _WORDS if name in opened.schema_arrow.names]
     try:
         for number in range(opened.num_row_groups):
@@ -167,7 +174,7 @@ def _has_content(opened: pq.ParquetFile, erased: Erased, clean_below: int, check
                 return True
             if any(_has_unused(chunk) for name in names for chunk in group.column(name).chunks):
                 return True
-    except (MemoryError, pa.ArrowCapacityError):  # is no damage
+    except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
         raise
     except (pa.ArrowException, OSError) as error:
         raise ArchiveError(f"an archive file cannot be read: {error}") from error

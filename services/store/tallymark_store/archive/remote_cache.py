@@ -26,10 +26,10 @@ class RemoteCache:
     """Locally cached remote files, in the order of their last use.
 
     Args:
-        bytes_max: of all files together; there may be more of them only while all others are pinned.
+        bytes_max: the limit for the total size, which only pinned files can exceed.
 
     Attributes:
-        bytes: of all files together.
+        bytes: the total size of the cached files.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -42,17 +42,17 @@ class RemoteCache:
         return key in self._files
 
     def of(self, folder: str) -> list[ArchiveFile]:
-        """Return the cached files of a folder at home."""
+        """Return the cached files of one remote folder."""
         return [cached.file for cached in self._files.values() if cached.folder == folder]
 
     def add(self, key: Key, cached: Cached) -> None:
-        """Count a file that is here, or is being fetched."""
+        """Register a file that is on the local disk, or is being fetched."""
         if key not in self._files:
             self._files[key] = cached
             self.bytes += cached.file.bytes
 
     def forget(self, key: Key) -> None:
-        """Count a file no more."""
+        """Unregister a file."""
         found = self._files.pop(key, None)
         if found is not None:
             self.bytes -= found.file.bytes
@@ -63,11 +63,11 @@ class RemoteCache:
             self._files.move_to_end(key)
 
     def pin(self, key: Key) -> None:
-        """Keep a file here until `unpin` was called as often as `pin`."""
+        """Protect a file from eviction until `unpin` was called as often as `pin`."""
         self._pins[key] += 1
 
     def unpin(self, key: Key) -> None:
-        """Take back one `pin`."""
+        """Undo one `pin`."""
         assert self._pins[key] > 0, "it was pinned"
         self._pins[key] -= 1
         if not self._pins[key]:
@@ -78,7 +78,7 @@ class RemoteCache:
         return key in self._pins
 
     def surplus(self) -> list[tuple[Key, Cached]]:
-        """Return the files that have to go, the least recently used one first.
+        """Return the files to evict to get within the limit, least recently used first.
 
         Pinned files are never among them.
         """

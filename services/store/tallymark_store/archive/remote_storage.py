@@ -1,4 +1,4 @@
-"""An archive's remote storage (`RemoteStorage`): a folder or an object store for files that will never be merged again.
+"""The archive's remote storage: a folder or an object store for files that are never merged again.
 
 Remote objects are immutable. Only the manifest, on the local disk, determines which files an archive
 contains. Each replica has its own remote folder, and an object's name includes its checksum, so writers never
@@ -23,8 +23,8 @@ from tallymark_runtime.object_stores.targets import READ_BYTES, Target
 from tallymark_store.archive.merge import verify
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
-PART: Final = ".part"  # at the end of the name of a file that is being fetched
-FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # left on the disk by fetched files, because the log comes first
+PART: Final = ".part"  # the suffix of a file that is being fetched
+FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # disk space that fetches leave free for the log
 
 
 class RemoteStorageError(Exception):
@@ -50,7 +50,7 @@ class RemoteStorage:
     Call all methods in threads; they raise `RemoteStorageError`.
 
     Args:
-        open_target: connects when that is first needed, so that a store also starts without remote storage.
+        open_target: called on first use, so that a store can start while remote storage is unreachable.
     """
 
     def __init__(self, open_target: Callable[[], Target]) -> None:
@@ -63,12 +63,12 @@ class RemoteStorage:
         return self._target
 
     def has(self, folder: str, file: ArchiveFile) -> bool:
-        """Whether remote storage has a file at this moment, in its full size."""
+        """Return whether remote storage has the file now, with the right size."""
         with _reached(f"can't check for {file.object_name}"):
             return self._reach().size(f"{folder}/{file.object_name}") == file.bytes
 
     def names(self, folder: str) -> list[str]:
-        """Return the names of a copy's objects."""
+        """Return the names of a replica's objects."""
         with _reached(f"can't list {folder}"):
             return self._reach().names(folder)
 
@@ -78,7 +78,7 @@ class RemoteStorage:
             self._reach().delete(f"{folder}/{name}")
 
     def send(self, disk: Disk, folder: str, file: ArchiveFile, check: Callable[[], None]) -> None:
-        """Copy a local file to remote storage, and verify every byte there.
+        """Upload a local file, and read it back to verify every byte.
 
         Raises:
             ArchiveError: the local file is damaged.
@@ -86,7 +86,7 @@ class RemoteStorage:
         """
         path = f"{folder}/{file.object_name}"
         if self.has(folder, file) and self._is_sound(path, file, check):
-            return  # copied before a crash
+            return  # uploaded before a crash
         verify(disk, file)
         source = disk.open(file.name)
         try:
@@ -98,9 +98,10 @@ class RemoteStorage:
                         writer.write(source.read(position, READ_BYTES).tobytes())
                     writer.commit()
                 except BaseException:
+                    # A partial object is overwritten or removed later.
                     with contextlib.suppress(
                         OSError, ValueError
-                    ):  # a remainder is overwritten, or removed later
+                    ):
                         writer.abort()
                     raise
         finally:
@@ -118,17 +119,17 @@ class RemoteStorage:
         return (size, crc) == (file.bytes, file.crc32c)
 
     def fetch(self, disk: Disk, folder: str, file: ArchiveFile, check: Callable[[], None]) -> int:
-        """Copy a file from remote storage to this disk, durably, under its cached name; return how many bytes were copied.
+        """Durably download a file under its name as a cached copy. Return the number of bytes downloaded.
 
         Raises:
-            DiskError: the disk refused.
+            DiskError: a disk operation failed.
         """
         with contextlib.suppress(FileMissingError):
             found = disk.open(file.local_name)
             size = found.size()
             found.close()
             if size == file.bytes:
-                return 0  # fetched before the last start
+                return 0  # already fetched before the last restart
         if disk.free_bytes() < file.bytes + FREE_BYTES_MIN:
             raise RemoteStorageError(f"not enough disk space to fetch the {file.bytes} bytes of {file.name}")
         part = file.local_name + PART

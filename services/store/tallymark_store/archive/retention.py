@@ -39,8 +39,8 @@ from tallymark_store.fold.metrics.schemas import SchemaTable
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 
 DAY_NS: Final = 86_400 * 10**9
-STEPS: Final = 8  # in which the cutoff passes a retention time, at most
-DUE_MAX: Final = 64  # ranges of metrics for which a file says when to look into it again
+STEPS: Final = 8  # the cutoff advances in about this many steps per retention time
+DUE_MAX: Final = 64  # the most ranges of metrics in `ArchiveFile.due`
 _FOREVER: Final = 2**63 - 1
 
 Due = tuple[tuple[int, int, int], ...]  # as in `ArchiveFile`
@@ -52,25 +52,25 @@ class Rule(NamedTuple):
     """Which events of one metric are dropped."""
 
     metric: str
-    cutoff_ns: int  # events are dropped that were timed and appended before
+    cutoff_ns: int  # an event is dropped if its event time and append time are both earlier
 
 
 class Swept(NamedTuple):
     """The result of `sweep`."""
 
-    file: ArchiveFile | None  # with the events that are left; None: there are none
+    file: ArchiveFile | None  # the file with the remaining events; None if no event remains
     dropped: tuple[Dropped, ...]  # empty: the file is unchanged
-    due: Due = ()  # of the events that are left
+    due: Due = ()  # when the remaining events are due for another scan
 
 
 def cutoff_ns(days: int, now_ns: int, day_ns: int) -> int:
-    """Return the time before which events are dropped that are kept for so many days; 0: none are yet."""
+    """Return the cutoff for events that are kept for `days` days, or 0 if none has expired yet."""
     step = max(days // STEPS, 1) * day_ns
     return max(now_ns // step * step - days * day_ns, 0)
 
 
 def rules(schemas: SchemaTable, now_ns: int, horizons: Horizons = NO_HORIZONS) -> dict[int, Rule]:
-    """Return the present rules, by the uids of metrics."""
+    """Return the retention rules as of `now_ns`, by metric uid."""
     found = {}
     for slot in range(schemas.count):
         record = schemas.record(slot)
@@ -84,7 +84,7 @@ def rules(schemas: SchemaTable, now_ns: int, horizons: Horizons = NO_HORIZONS) -
 
 
 def is_due(file: ArchiveFile, ruled: Mapping[int, Rule]) -> bool:
-    """Whether a file may hold events to be dropped, as far as its entry in the manifest tells."""
+    """Return whether a file may have expired events, judging by its manifest entry."""
     if not file.due:
         return any(file.min_time_ns < rule.cutoff_ns for rule in ruled.values())
     uids = sorted(ruled)
@@ -96,7 +96,7 @@ def is_due(file: ArchiveFile, ruled: Mapping[int, Rule]) -> bool:
 
 
 def coarse(ranges: Iterable[tuple[int, int, int]]) -> Due:
-    """Join adjacent ranges, with the lowest of their times, until there are at most DUE_MAX."""
+    """Merge adjacent ranges of uids, keeping the earliest time, until there are at most DUE_MAX."""
     known: dict[tuple[int, int], int] = {}
     for first, last, due_ns in ranges:
         known[first, last] = min(due_ns, known.get((first, last), _FOREVER))
@@ -109,7 +109,7 @@ def coarse(ranges: Iterable[tuple[int, int, int]]) -> Due:
 
 
 def old_rows(table: pa.Table, cutoffs: Mapping[int, int]) -> Mask:
-    """Return which rows were timed and appended before the cutoff of their metric."""
+    """Return a mask of the rows whose event time and append time are both before their metric's cutoff."""
     uids = np.array(sorted(cutoffs), np.uint64)
     bounds = np.array([cutoffs[uid] for uid in sorted(cutoffs)] or [0], np.int64)
     own = table.column("metric_uid").to_numpy()
@@ -130,14 +130,14 @@ def sweep(
     room: DiskReserve = NO_RESERVE,
     accounts: AccountTexts | None = None,
 ) -> Swept:
-    """Write a file again without the events to be dropped; write none where no event, or every event, is dropped.
+    """Rewrite a file without its expired events. No file is written if none or all have expired.
 
     The new file's content is durable.
 
     Raises:
         ArchiveError: the file is damaged.
-        DiskFullError: the disk has no room for a second file of this size.
-        DiskError: the disk refused.
+        DiskFullError: the disk has no space for a second file of this size.
+        DiskError: a disk operation failed.
     """
     cutoffs = {uid: rule.cutoff_ns for uid, rule in ruled.items()}
     try:
@@ -146,7 +146,7 @@ def sweep(
         told = _told(opened.metadata)
         if not is_due(msgspec.structs.replace(file, due=told), ruled):
             return Swept(file, (), told)
-        verify(disk, file)  # dropped events are gone for good
+        verify(disk, file)  # verify first, because dropped events can't be restored
         check()
         masks: list[Mask] = []
         found: dict[int, Dropped] = {}
@@ -160,7 +160,7 @@ def sweep(
             masks.append(old)
             _count(found, keys.filter(pa.array(old)), ruled)
             _take_earliest(earliest, keys.filter(pa.array(~old)))
-    except (MemoryError, pa.ArrowCapacityError):  # is no damage
+    except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
         raise
     except (pa.ArrowException, OSError) as error:
         raise ArchiveError(f"an archive file cannot be read: {error}") from error
@@ -182,7 +182,7 @@ def sweep(
 
 
 def _told(footer: pq.FileMetaData) -> Due:
-    """Return when to look into a file, by the statistics of its row groups; that may be too early, and never is too late."""
+    """Estimate from a file's statistics when it is due for a scan. The result is never too late."""
     places = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
     ranges = []
     for number in range(footer.num_row_groups):
@@ -198,12 +198,12 @@ def _told(footer: pq.FileMetaData) -> Due:
 
 
 def _take_earliest(earliest: dict[int, int], left: pa.Table) -> None:
-    """Take in, for each metric, the earliest time at which one of the remaining events may be dropped."""
+    """Update `earliest` with the first time at which each metric's remaining events can expire."""
     if not left.num_rows:
         return
     uids = left.column("metric_uid").to_numpy()
     later = np.maximum(left.column("time_ns").to_numpy(), left.column("append_time_ns").to_numpy())
-    first = np.append(0, np.flatnonzero(np.diff(uids)) + 1)  # rows are in the order of uids
+    first = np.append(0, np.flatnonzero(np.diff(uids)) + 1)  # the rows are sorted by uid
     for uid, due_ns in zip(uids[first].tolist(), np.minimum.reduceat(later, first).tolist(), strict=True):
         earliest[uid] = min(due_ns, earliest.get(uid, _FOREVER))
 
@@ -213,7 +213,7 @@ def _count(found: dict[int, Dropped], old: pa.Table, ruled: Mapping[int, Rule]) 
         return
     uids = old.column("metric_uid").to_numpy()
     times, offsets = old.column("time_ns").to_numpy(), old.column("offset").to_numpy()
-    edges = np.flatnonzero(np.diff(uids)) + 1  # rows are in the order of uids
+    edges = np.flatnonzero(np.diff(uids)) + 1  # the rows are sorted by uid
     for first, last in zip([0, *edges.tolist()], [*edges.tolist(), len(uids)], strict=True):
         uid = int(uids[first])
         item = Dropped(

@@ -11,7 +11,7 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 
 class RetentionPlan:
-    """What is known of the files of one archive under the present retention rules.
+    """Tracks which files of one archive need a scan under the current retention rules.
 
     Attributes:
         rules: by metric uid, which events are to be dropped.
@@ -19,20 +19,20 @@ class RetentionPlan:
 
     def __init__(self) -> None:
         self.rules: dict[int, retention.Rule] = {}
-        self._clean: set[str] = set()  # names of files without such events
-        # Of files with such events, and no room on the disk to write the rest.
+        self._clean: set[str] = set()  # names of the files known to have no expired events
+        # Names of the files with expired events whose rewrite failed for lack of disk space.
         self._cramped: set[str] = set()
-        self._due: dict[str, retention.Due] = {}  # by file name; the next manifest will have it
+        self._due: dict[str, retention.Due] = {}  # by file name: scan times for the next manifest to record
 
     def set_rules(self, rules: dict[int, retention.Rule]) -> None:
-        """Follow other rules, under which every file has to be looked into again."""
+        """Adopt new rules. If they differ, every file must be considered again."""
         if rules != self.rules:
             self.rules, self._clean, self._cramped = rules, set(), set()
 
     def next_file(self, files: Sequence[ArchiveFile], *, is_remote: bool) -> ArchiveFile | None:
-        """Return a file, in remote storage or not, that may hold events to be dropped; None for none.
+        """Return a remote or a local file that may have expired events, or None.
 
-        Files that the disk had no room for come last, the smallest one first.
+        Files whose rewrite failed for lack of disk space come last, smallest first.
         """
         if not self.rules:
             return None
@@ -50,33 +50,33 @@ class RetentionPlan:
         return min(cramped, key=lambda file: file.bytes, default=None)
 
     def is_cramped(self, file: ArchiveFile) -> bool:
-        """Whether the disk had no room to write the rest of a file."""
+        """Return whether rewriting the file failed for lack of disk space."""
         return file.name in self._cramped
 
     def found_no_room(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
-        """Note that the disk has no room for what these rules leave of a file."""
+        """Record that rewriting a file under these rules failed for lack of disk space."""
         if rules is self.rules:
             self._cramped.add(file.name)
 
     def found_clean(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
-        """Note that a file holds no event that these rules drop."""
+        """Record that a file has no events that expire under these rules."""
         if rules is self.rules:
             self._clean.add(file.name)
 
     def found_due(self, file: ArchiveFile, due: retention.Due) -> None:
-        """Note when to look into a file again.
+        """Record when a file is due for its next scan.
 
-        A restart before the next manifest only costs one more look.
+        A restart before the next manifest is written only costs one extra scan.
         """
         self._due[file.name] = due
 
     def with_due(self, files: Sequence[ArchiveFile]) -> tuple[ArchiveFile, ...]:
-        """Return the files of the next manifest, which say when to look into them again."""
+        """Return the files for the next manifest, with the scan times recorded since the last manifest."""
         return tuple(
             msgspec.structs.replace(file, due=self._due[file.name]) if file.name in self._due else file
             for file in files
         )
 
     def published(self) -> None:
-        """Forget what the manifest on the disk says by now."""
+        """Forget the recorded scan times, which the manifest on disk now has."""
         self._due.clear()

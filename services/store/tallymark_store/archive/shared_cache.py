@@ -25,20 +25,20 @@ def part_name(file: str, number: int) -> str:
 
 
 class CacheBudget:
-    """How much the caches of one kind may hold together, and the order in which entries were used.
+    """The size limit and the LRU order that all caches of one kind share.
 
-    For any thread.
+    Any thread may use the object.
 
     Attributes:
-        size_max: of all entries together; the last used entry stays, whatever its size.
-        size: of all entries at present.
+        size_max: the limit for the total size. The most recently used entry stays, whatever its size.
+        size: the current total size.
     """
 
     def __init__(self, size_max: int) -> None:
         self.size_max = size_max
         self.size = 0
-        self.lock = threading.Lock()  # of the budget and of all its caches
-        # By cache number and file name, the last used entry at the end: its cache and its size.
+        self.lock = threading.Lock()  # guards the budget and all its caches
+        # Maps (cache number, entry name) to the entry's cache and size, least recently used first.
         self.order: collections.OrderedDict[tuple[int, str], tuple[weakref.ref[SharedCache[Any]], int]] = (
             collections.OrderedDict()
         )
@@ -52,7 +52,7 @@ class CacheBudget:
 
 
 class SharedCache(Generic[V]):
-    """One reader's entries, as far as the budget allows. For any thread."""
+    """One reader's cache, limited by a shared budget. Any thread may use it."""
 
     def __init__(self, budget: CacheBudget) -> None:
         self._budget = budget
@@ -74,7 +74,7 @@ class SharedCache(Generic[V]):
             return found
 
     def put(self, name: str, entry: V, size: int) -> None:
-        """Replace the entry of a file, and make room for it."""
+        """Add or replace an entry, and evict other entries as needed."""
         budget = self._budget
         with budget.lock:
             removed = [self._remove(name)]
@@ -87,7 +87,7 @@ class SharedCache(Generic[V]):
                 holder = cache()
                 if holder is not None:
                     removed.append(holder._entries.pop(other))
-        del removed  # outside of the lock: freeing a mapping takes long
+        del removed  # free the entries outside the lock, because unmapping is slow
 
     def drop(self, names: Collection[str]) -> None:
         """Remove the entries of some files."""
@@ -96,7 +96,7 @@ class SharedCache(Generic[V]):
         del removed
 
     def drop_others(self, names: Collection[str]) -> None:
-        """Remove the entries of all files but these, and the entries of their parts."""
+        """Remove all entries except those of the named files and their parts."""
         self.drop([name for name in list(self._entries) if name.partition(" ")[0] not in names])
 
     def _remove(self, name: str) -> V | None:

@@ -21,31 +21,32 @@ from tallymark_store.archive.parquet_files import offsets_metadata, write_file
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import RecordCursor, RecordSource, damaged
 
-# The bounds of a slice; a single event batch may be larger. A slice takes about 200 bytes of memory an event.
-SLICE_EVENTS: Final = 500_000  # offsets
-SLICE_BYTES: Final = 32 * 1024 * 1024  # of the log
+# The limits of a slice; a single event batch may exceed them. A slice takes about 200 bytes of memory per
+# event.
+SLICE_EVENTS: Final = 500_000  # counts offsets, including rejected events
+SLICE_BYTES: Final = 32 * 1024 * 1024  # bytes of log
 SLICE_RECORDS: Final = 32_768
-RUN_EVENTS: Final = 65_536  # decoded by one call
+RUN_EVENTS: Final = 65_536  # events decoded per call into the core
 
 
 class PlannedSlice(NamedTuple):
-    """A slice whose records any thread may read, once."""
+    """The pinned records of a slice, which any thread may read once."""
 
     cursor: RecordCursor
-    events: int  # offsets that its event batches take
+    events: int  # the number of offsets in its event batches
     start_offset: int
     end_offset: int
 
 
 def plan_slice(source: RecordSource, start: int, target: int) -> PlannedSlice | None:
-    """Choose and pin the records of the next slice of [start, target); None where there is none.
+    """Choose and pin the records of the next slice of [start, target). Return None if there are none.
 
-    Call it on the loop: it reads the log's index.
+    Call it on the event loop: it reads the log's index.
     """
     window_end = min(start + SLICE_EVENTS, target)
     rows = source.rows(start, window_end)
     ends = rows.base_offset + rows.event_count
-    fits = int((ends <= target).sum())  # ends rise
+    fits = int((ends <= target).sum())  # `ends` ascends, so these records are a prefix
     taken = min(fits, SLICE_RECORDS, max(int((rows.length.cumsum() <= SLICE_BYTES).sum()), 1))
     end = int(rows.base_offset[taken]) if taken < len(ends) else max([window_end, *ends[-1:].tolist()])
     if end <= start:
@@ -64,11 +65,11 @@ def write_slice(
     check: Callable[[], None] = lambda: None,
     accounts: AccountTexts | None = None,
 ) -> ArchiveFile | None:
-    """Write a slice to a file with durable content; None, and no file, where no event was accepted.
+    """Write a slice to a file with durable content. If it has no accepted event, return None instead.
 
     Raises:
         DamagedError: a record of the log can't be read.
-        DiskError: the disk refused.
+        DiskError: a disk operation failed.
     """
     taken = Slice(partition, names, planned.events)
     while (run := planned.cursor.next_run(RUN_EVENTS)) is not None:

@@ -1,4 +1,4 @@
-"""The archive's part in snapshots and backups: pins files while they are read, and adopts the files that arrive with a snapshot.
+"""The archive's part in snapshots and backups: pins outgoing files, and adopts incoming files.
 
 A replica that installs a snapshot also receives the archive below the snapshot's offset. Until that archive
 is active, nothing else is archived for the partition. `incoming_archive` describes the steps on disk, and
@@ -22,13 +22,13 @@ from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 
 
 class SnapshotArchives:
-    """The archives of a store, for the snapshots that it sends and receives, and for its backups.
+    """Connects a store's archives to the snapshots that it sends and receives, and to its backups.
 
     Args:
-        archives: whose files go along.
-        files: the same on this disk.
-        shared: what the archives have in common.
-        report: told, in sentences, what needs attention.
+        archives: the store's archives.
+        files: their local files.
+        shared: the objects that all archives use.
+        report: called with a message for the operator.
     """
 
     def __init__(
@@ -45,13 +45,13 @@ class SnapshotArchives:
     # ------------------------------------------------------------ sending
 
     async def lend(self, reader: object, number: int, offset: int) -> Manifest | None:
-        """Archive a partition up to a committed offset, verify the files below, and keep them until `give_back`.
+        """Archive a partition up to a committed offset, then pin and verify the files below that offset.
 
-        Returns None where the archive of this copy was refused.
+        The files stay pinned until `unpin`. Return None if the replica's archive is refused.
 
         Raises:
-            DiskError: the disk refused.
-            UnavailableError: there is no such archive at present.
+            DiskError: a disk operation failed.
+            UnavailableError: the archive is unavailable or can't reach the offset now.
         """
         archives = self._archives
         async with archives.lock:
@@ -69,13 +69,13 @@ class SnapshotArchives:
             self._pinned.pin(reader, number, files)
         try:
             for file in files:
-                if not file.is_remote:  # such a file is verified when it is fetched
+                if not file.is_remote:  # a remote file is verified when it is fetched
                     await self._threads.run(verify, archive.disk, file)
         except ArchiveError as error:
             self.give_back(reader)
             async with archives.lock:
                 if archives.get(number) is archive:
-                    with contextlib.suppress(DiskError):  # what is wrong is found again
+                    with contextlib.suppress(DiskError):  # the damage will be found again
                         await archives.handle_damage(number, error)
             raise UnavailableError(f"partition {number}: {error}") from error
         except BaseException:
@@ -85,7 +85,7 @@ class SnapshotArchives:
         return manifest
 
     async def keep(self, reader: object, number: int) -> Manifest | None:
-        """Keep the files of a partition's archive, as it is, until `give_back`; None where there is no open archive."""
+        """Pin the archive's current files until `unpin`. Return its manifest, or None if it isn't open."""
         while (archive := self._archives.current(number)) is not None:
             if archive.is_switched.is_set():
                 self._pinned.pin(reader, number, archive.manifest.files)
@@ -94,14 +94,14 @@ class SnapshotArchives:
         return None
 
     def give_back(self, reader: object) -> None:
-        """Release the files that were kept for a reader, if there are any."""
+        """Release a reader's pinned files, if it has any."""
         self._pinned.unpin(reader)
 
     # ------------------------------------------------------------ receiving
 
     @contextlib.asynccontextmanager
     async def receiving(self, number: int) -> AsyncIterator[None]:
-        """Archive nothing of a partition for the time of a block, in which its archive comes in."""
+        """Pause archiving for a partition during the `with` block in which its archive is received."""
         async with self._archives.lock:
             self._archives.receiving.add(number)
         try:
@@ -110,12 +110,13 @@ class SnapshotArchives:
             self._archives.receiving.discard(number)
 
     async def files_to_fetch(self, number: int, manifest: Manifest, offset: int) -> list[int]:
-        """Return the places in an offered manifest of the files that this store lacks.
+        """Return the indexes of the offered files that this store lacks.
 
-        Offsets that the offered archive lacks are archived here first: the snapshot takes their log away.
+        Offsets that the offered archive lacks are first archived from the local log, which the snapshot will
+        replace.
 
         Raises:
-            DiskError: the disk refused.
+            DiskError: a disk operation failed.
         """
         holes = incoming_archive.holes(manifest, offset)
         await self._archive_log(number, max([high for _, high in holes], default=0))
@@ -124,11 +125,11 @@ class SnapshotArchives:
         )
 
     async def assemble(self, number: int, manifest: Manifest, offset: int) -> None:
-        """Make this copy's archive of the files that came in; `install` puts it in force.
+        """Build this replica's archive from the received files. `install` activates it.
 
         Raises:
-            ArchiveError: a file is not what the manifest says.
-            DiskError: the disk refused.
+            ArchiveError: a file doesn't match the manifest.
+            DiskError: a disk operation failed.
         """
         copy_id, disk = self._archives.copy_id(number), self._archives.folder(number)
         own = await self._threads.run(incoming_archive.own_archive, disk, number, copy_id)
@@ -149,16 +150,16 @@ class SnapshotArchives:
             )
 
     async def receive_none(self, number: int, offset: int) -> None:
-        """Prepare for a snapshot without an archive: archive this copy's log, and remove files of an earlier try.
+        """Prepare for a snapshot without an archive: archive the local log, and remove incoming files.
 
         Raises:
-            DiskError: the disk refused.
+            DiskError: a disk operation failed.
         """
         await self._archive_log(number, offset)
         await self._threads.run(incoming_archive.clear, self._archives.folder(number))
 
     async def _archive_log(self, number: int, end: int) -> None:
-        """Archive the committed part of a log below an offset, before a snapshot takes the log's place."""
+        """Archive the committed records below offset `end`, before a snapshot replaces the log."""
         if not end:
             return
         async with self._archives.lock:
@@ -169,25 +170,25 @@ class SnapshotArchives:
                     break
 
     def log_replaced(self, number: int) -> None:
-        """Note that a partition's log begins with a snapshot: the archive that came in waits for `install`."""
+        """Record that a snapshot has replaced a partition's log. The received archive awaits `install`."""
         archive = self._archives.get(number)
         if archive is not None:
-            # Queries that read the present archive go on with files that will be removed.
+            # Map the old archive's files, so that running queries can finish after the files are removed.
             with contextlib.suppress(ArchiveDamagedError):
                 archive.reader.keep(archive.manifest.files)
         self._archives.close(number)
         self._archives.awaited.add(number)
 
     def copy_discarded(self, number: int) -> None:
-        """Note that the archive of a partition's copy, and the files that came in for it, are of no use."""
+        """Record that a replica was discarded, so that its archive and incoming files get removed."""
         self._archives.awaited.discard(number)
         self._archives.abandoned.add(number)
 
     async def install(self, number: int, offset: int) -> None:
-        """Put the archive in force that came in with the snapshot that the log begins with, if there is one.
+        """Activate the archive received with the snapshot that the log begins with, if there is one.
 
         Raises:
-            DiskError: the disk refused; call it again.
+            DiskError: a disk operation failed. The call may be repeated.
         """
         archives, disk = self._archives, self._archives.folder(number)
         async with archives.lock:

@@ -12,15 +12,15 @@ if TYPE_CHECKING:
 
 
 class Archiving:
-    """What the parts of a store know of its archive.
+    """The store's shared, mutable record of whether it archives.
 
-    `checkpoints.erasure_purge` alone changes it, and only turns things on.
+    Only `checkpoints.erasure_purge` changes it, and only ever turns settings on.
 
     Attributes:
         archiver: None while there is no archive.
-        drops_log: whether the log is dropped below the checkpoints, as far as the archive has its events, if
-            there is one.
-        has_erasure: whether an erasure requires the archive, of this store and of all others.
+        drops_log: whether the log is dropped below the checkpoints. With an archive, only archived records
+            are dropped.
+        has_erasure: whether an erasure requires this store and all other stores to archive.
     """
 
     __slots__ = ("archiver", "drops_log", "has_erasure")

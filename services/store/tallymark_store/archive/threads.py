@@ -11,7 +11,7 @@ from tallymark_store.engine.ports import Offload
 
 
 class StoreClosingError(UnavailableError):
-    """The store is shutting down: a thread has left its work unfinished, and no manifest lists the result."""
+    """The store is shutting down, so a thread abandoned its work. No manifest lists the partial result."""
 
     default_code = ErrorCode.CLOSED
 
@@ -19,7 +19,7 @@ class StoreClosingError(UnavailableError):
 class Threads:
     """Runs functions in threads, and never leaves a thread running.
 
-    A thread that outlived the store would write into a folder that belongs to another process by then.
+    A thread that outlived the store could write into a folder that another process has taken over.
     """
 
     def __init__(self, offload: Offload) -> None:
@@ -30,7 +30,7 @@ class Threads:
         """Run a function in a thread. A cancelled call returns only when the function has ended.
 
         Raises:
-            StoreClosingError: another call was cancelled.
+            StoreClosingError: another call was cancelled, which means that the store is shutting down.
         """
         return await wait_despite_cancel(self._offload(function, *args), self._close)
 
@@ -38,9 +38,9 @@ class Threads:
         self._is_closing = True
 
     def check(self) -> None:
-        """Raise StoreClosingError if the store closes.
+        """Raise StoreClosingError if the store is shutting down.
 
-        Long functions call this between two pieces of work.
+        Long-running functions call this between steps.
         """
         if self._is_closing:
             raise StoreClosingError("the store is shutting down")

@@ -1,6 +1,6 @@
 """Uploads final archive files to remote storage, and deletes remote objects that no manifest lists.
 
-The keeper visits one partition at a time. It uploads a final file and then marks the file as remote in the
+The uploader visits one partition at a time. It uploads a final file and then marks the file as remote in the
 manifest. From then on the local file is only a cached copy (`local_files`).
 
 Remote storage is accessed from dedicated threads, so only readers of remote files ever wait for it. All
@@ -32,27 +32,27 @@ from tallymark_store.queries.scan.archived_files import CACHED, ArchiveFile
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 5.0  # between two looks, when there was nothing to do
-LOOKED_FOR: Final = 3  # earlier files, of which remote storage must have one before another is sent
-COPIES: Final = "HOMES.json"  # lists the copies of this store that may have objects at home
+POLL_S: Final = 5.0  # between rounds, when there was nothing to do
+LOOKED_FOR: Final = 3  # before an upload, one of this many latest uploaded files must still exist
+COPIES: Final = "HOMES.json"  # lists this store's replicas that may have remote objects
 
 
 class Uploader:
     """Manages the files of a store's archives in remote storage.
 
     Args:
-        archives: whose files they are.
-        files: the same on this disk.
-        pinned: files that somebody reads.
-        remote: where final files go.
+        archives: the store's archives.
+        files: their local files.
+        pinned: the files that are being read.
+        remote: the destination of final files.
         disk: the folder of all archives.
-        threads: run whatever waits for remote storage.
-        report: told, in sentences, what needs attention.
+        threads: run the calls to remote storage.
+        report: called with a message for the operator.
 
     Attributes:
-        sent_bytes: since the start.
-        failures: rounds in which something failed.
-        problem: what failed in the last round; "" for nothing.
+        sent_bytes: the bytes uploaded since startup.
+        failures: the number of rounds with a failure.
+        problem: what failed in the last round, or "".
     """
 
     def __init__(
@@ -74,20 +74,21 @@ class Uploader:
         self._disk = disk
         self._threads = threads
         self._report = report
-        self._copies: set[tuple[int, str]] | None = None  # as `COPIES` has them; None: not read yet
-        # Names that files would have at home, which can't be read here:
-        self._unreadable: set[str] = set()  # failed once, and are tried again
-        self._damaged: set[str] = set()  # stay here, while others are sent
-        # By partition, the copy and its files in remote storage, beside which both places have nothing else.
+        self._copies: set[tuple[int, str]] | None = None  # the content of `COPIES`; None: not read yet
+        # The remote object names of local files that couldn't be read:
+        self._unreadable: set[str] = set()  # failed once, and will be retried
+        self._damaged: set[str] = set()  # skipped, while other files are uploaded
+        # By partition: the replica id and the remote files as of the last complete cleanup, after which
+        # neither the cache nor remote storage had any other file.
         self._tidied: dict[int, tuple[str, frozenset[str]]] = {}
 
     @property
     def waiting_bytes(self) -> int:
-        """How much of the archives is still to be sent."""
+        """The bytes of final files that are waiting to be uploaded."""
         return sum(file.bytes for archive in self._archives.values() for file in _to_send(archive.manifest))
 
     def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
-        """Return whether remote storage is known to have no objects of a partition's copies here but those that a manifest lists."""
+        """Return whether this store is known to have no remote objects of a partition beyond `manifest`'s."""
         if self._copies is None:
             return False
         copies = {copy_id for partition, copy_id in self._copies if partition == number}
@@ -99,7 +100,7 @@ class Uploader:
         return self._tidied.get(number) == (manifest.copy_id, names)
 
     async def run(self) -> None:
-        """Look after the files for ever."""
+        """Upload and clean up forever."""
         try:
             while True:
                 if not await self.tend():
@@ -108,9 +109,10 @@ class Uploader:
             await self._files.close()
 
     async def tend(self) -> int:
-        """Send or rewrite one file of each partition, and tidy; return how many files that were.
+        """Run one round: upload or rewrite one file per partition, and clean up. Return the file count.
 
-        A failure is left for the next round, and holds up no other partition.
+        A failure is retried in the next round, and doesn't hold up other partitions. After a failure the
+        result is 0.
         """
         done = 0
         problems = []
@@ -119,7 +121,7 @@ class Uploader:
                 done += await self._tend_partition(number)
             except (RemoteStorageError, DiskError, ArchiveError, UnavailableError) as error:
                 problems.append(f"partition {number}: {error}")
-            except Exception as error:  # files would gather here in silence
+            except Exception as error:  # the loop must survive any error, or files would pile up unnoticed
                 _log.exception(
                     "partition %d: unexpected error; its archive's remote storage is skipped", number
                 )
@@ -160,16 +162,16 @@ class Uploader:
         return await self._sweep(archive)
 
     async def _send(self, archive: PartitionArchive, file: ArchiveFile, objects: str) -> int:
-        """Copy a file to remote storage, and note in the manifest that it is there; return 0 where that isn't possible now."""
+        """Upload a file and mark it as remote in the manifest. Return 1 if that made progress, else 0."""
         number = archive.manifest.partition
-        self._tidied.pop(number, None)  # the object may be of no use by the time it is there
+        self._tidied.pop(number, None)  # the object may be obsolete by the time it is uploaded
         await self._note_copy(number, archive.manifest.copy_id)
         await self._check_place(number)
         try:
             await self._threads.run(self._remote.send, archive.disk, objects, file, self._threads.check)
         except ArchiveError as error:
             self._found_damage(archive, file, error)
-            return 1  # there may be others
+            return 1  # other files may be waiting
         self.sent_bytes += file.bytes
         async with self._archives.lock:
             is_settled = self._archives.settled(number) is archive
@@ -181,14 +183,14 @@ class Uploader:
         return 1
 
     def _found_damage(self, archive: PartitionArchive, file: ArchiveFile, error: ArchiveError) -> None:
-        """Have the archive made anew from the log if that has the file's events; else leave the file here."""
+        """Have the archive rebuilt if the log has the damaged file's events. Otherwise skip the file."""
         number = archive.manifest.partition
         if self._archives.settled(number) is not archive or archive.listed(file) is None:
             return  # the file was about to be removed
         name = f"{objects_of(number, archive.manifest.copy_id)}/{file.object_name}"
         if isinstance(error, UnreadableError) and name not in self._unreadable:
             self._unreadable.add(name)
-            raise error  # by the next time the disk may be well
+            raise error  # the failure may be transient, so retry once
         if archive.is_in_log(file):
             self._archives.damaged(number, str(error), archive.reader)
             return
@@ -199,7 +201,7 @@ class Uploader:
         )
 
     def _last_sent(self, number: int) -> list[Cached]:
-        """Return the last files in remote storage of a partition's copy."""
+        """Return the latest uploaded files of a partition's replica."""
         archive = self._archives.current(number)
         if archive is None:
             return []
@@ -207,9 +209,9 @@ class Uploader:
         return [Cached(objects, file) for file in archive.manifest.files if file.is_remote][-LOOKED_FOR:]
 
     async def _check_place(self, number: int) -> None:
-        """See thin remote storage is the place that earlier files went to, and no empty folder where a mount is missing.
+        """Check that remote storage has earlier uploads, and so isn't an empty folder or a missing mount.
 
-        For a partition without files in remote storage, those of other partitions count.
+        For a partition without remote files, the other partitions' files are checked.
 
         Raises:
             RemoteStorageError: none of the files is there.
@@ -225,7 +227,7 @@ class Uploader:
             )
 
     async def _tidy(self, archive: PartitionArchive, objects: str) -> None:
-        """Find the cached files of a partition, and remove files and objects that its manifest doesn't list."""
+        """Register a partition's cached files, and remove cached files and objects that aren't listed."""
         number, copy_id = archive.manifest.partition, archive.manifest.copy_id
         files = [file for file in archive.manifest.files if file.is_remote]
         names = frozenset(file.object_name for file in files)
@@ -241,14 +243,14 @@ class Uploader:
             if name in local:
                 self._files.cache.add(key, Cached(objects, local[name]))
             elif self._files.cache.is_pinned(Key(number, name.removesuffix(PART))):
-                is_done = False  # somebody reads it, by an earlier manifest
+                is_done = False  # still being read through an earlier manifest
             else:
                 self._files.cache.forget(key)
                 await self._threads.run(remove_if_there, archive.disk, name)
         if (number, copy_id) in await self._known_copies():
             kept = names | {file.object_name for file in pinned}
             there = await self._threads.run(self._remote.names, objects)
-            is_done = is_done and names.issubset(there)  # else this may be an empty folder without its mount
+            is_done = is_done and names.issubset(there)  # otherwise the folder may be an empty mount point
             for name in there:
                 if name not in kept:
                     await self._threads.run(self._remote.delete, objects, name)
@@ -256,42 +258,43 @@ class Uploader:
             self._tidied[number] = copy_id, names
 
     async def _sweep(self, archive: PartitionArchive) -> int:
-        """Blank a file in remote storage, or drop its events whose time is over; return how many files were looked into."""
+        """Redact one remote file or drop its expired events. Return 1 if a file was processed, else 0."""
         number = archive.manifest.partition
         unblanked = next((file for file in archive.unblanked() if file.is_remote), None)
         file = unblanked or archive.retention.next_file(archive.manifest.files, is_remote=True)
         if file is None or not archive.has_room_to_fetch(file):
             return 0
+        # Fetch before locking, because a fetch may take long.
         async with (
             self._files.at_hand(number, file),
             self._archives.lock,
-        ):  # in this order: a fetch may take long
+        ):
             if self._archives.settled(number) is not archive or file not in archive.manifest.files:
                 return 0
             try:
                 await (archive.sweep(file) if unblanked is None else archive.blank(file))
             except ArchiveError:
-                self._files.drop(number, file)  # the local file has rotted
+                self._files.drop(number, file)  # the cached copy is damaged
                 raise
             return 1
 
-    # ------------------------------------------------------------ copies that are gone
+    # ------------------------------------------------------------ discarded replicas
 
     async def _known_copies(self) -> set[tuple[int, str]]:
-        """Return the partitions and ids of the copies that may have objects at home."""
+        """Return the partition and id of each replica that may have remote objects."""
         if self._copies is None:
             self._copies = await self._threads.run(_read_copies, self._disk)
         return self._copies
 
     async def _note_copy(self, number: int, copy_id: str) -> None:
-        """Write down that a copy may have objects at home, before it has any."""
+        """Durably record that a replica may have remote objects, before its first upload."""
         known = await self._known_copies()
         if (number, copy_id) not in known:
             await self._threads.run(_write_copies, self._disk, {*known, (number, copy_id)})
             known.add((number, copy_id))
 
     async def _forget_copies(self) -> None:
-        """Remove the objects and the cached files of copies that were discarded here."""
+        """Remove the remote objects and cached files of this store's discarded replicas."""
         known = await self._known_copies()
         for number, copy_id in sorted(known):
             if self._archives.copy_id(number) == copy_id:
@@ -303,7 +306,7 @@ class Uploader:
             for file in self._files.cache.of(objects):
                 await self._files.evict(number, file)
             if number not in self._archives:
-                await self._threads.run(_remove_cached, disk)  # no other part of the store looks after them
+                await self._threads.run(_remove_cached, disk)  # nothing else would remove them
             for name in await self._threads.run(self._remote.names, objects):
                 await self._threads.run(self._remote.delete, objects, name)
             known.discard((number, copy_id))
@@ -311,7 +314,7 @@ class Uploader:
 
 
 def has_had_objects(disk: Disk, number: int) -> bool:
-    """Return whether a copy of a partition has sent files to remote storage, given the folder of all archives."""
+    """Return whether any replica of a partition has uploaded files. `disk` is the folder of all archives."""
     return any(partition == number for partition, _ in _read_copies(disk))
 
 
@@ -326,9 +329,9 @@ def _remove_cached(disk: Disk) -> None:
 
 
 def _is_discarded(disk: Disk, copy_id: str) -> bool:
-    """Whether the archive of a copy is gone from its folder.
+    """Return whether a replica's archive is gone from its folder.
 
-    A manifest that can't be read may be its manifest.
+    An unreadable manifest may belong to the replica, so the result is False then.
     """
     try:
         file = disk.open(MANIFEST)

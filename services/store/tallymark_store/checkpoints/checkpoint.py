@@ -1,4 +1,4 @@
-"""A partition's newest checkpoint on disk: everything that a restart needs besides the log from one offset onwards.
+"""A partition's newest checkpoint on disk: its folder, manifest and file names.
 
 A partition's folder holds::
 
@@ -33,19 +33,20 @@ from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints import container
 
 FORMAT_VERSION = 3
-# Of a manifest with files of cells or alerts: software that ignores them must refuse it.
+# The version of a manifest that lists cell files or alert files, so that releases without them refuse it.
 CELLS_FORMAT_VERSION = 4
-MONTHS_FORMAT_VERSION = 5  # likewise, of a manifest with month files
-MONTH_FILES_MAX = 8_192  # of a partition, in a snapshot
-CELL_FILES_MAX = 8_192  # of a partition; more than twice the number of month keys
-ALERT_FILES_MAX = 2_048  # of a partition
-# Of each of both kinds, while a log's rules allow replicas of earlier releases, which refuse larger
-# snapshots.
+MONTHS_FORMAT_VERSION = 5  # likewise, for a manifest that lists month files
+MONTH_FILES_MAX = 8_192  # per partition, in a snapshot
+CELL_FILES_MAX = 8_192  # per partition; more than twice the number of month keys
+ALERT_FILES_MAX = 2_048  # per partition
+# The limit for cell files, and for alert files, while the log's rules version allows replicas of earlier
+# releases, which refuse snapshots with more files.
 EARLIER_FILES_MAX = 128
-# A checkpoint joins more files into one; where it has no room for that, it lists up to twice as many.
+# Above this many id files, a checkpoint merges them. Without disk space for that, it lists up to twice as
+# many.
 ID_FILES_MAX = 32
-MEMBERSHIPS_MAX = 16  # in a manifest: the last ones
-# How names of files begin.
+MEMBERSHIPS_MAX = 16  # a manifest keeps the latest memberships only
+# Prefixes of file names.
 STATE = "state-"
 IDS = "ids-"
 CELLS = "cells-"
@@ -54,7 +55,7 @@ SPILLED = (CELLS, ALERTS)
 MONTH = "month-"
 TEXTS = "texts-"
 INCOMING = "in-"
-_AGAIN = "-again"  # ends the name of a state file that replaces a rotten one of the same offset
+_AGAIN = "-again"  # the suffix of a state file that replaces a damaged file of the same offset
 _MANIFEST = "MANIFEST"
 
 
@@ -63,15 +64,16 @@ class Manifest(msgspec.Struct, frozen=True):
 
     format_version: int
     partition: int
-    offset: int  # the checkpoint holds the state of everything below; exclusive
-    last_append_ns: int  # of the last record below `offset`
+    offset: int  # the checkpoint contains the state of all records below this offset
+    last_append_ns: int  # the append time of the last record below `offset`
     state_file: str = ""
-    id_files: list[tuple[str, int, int]] = []  # name, from, to
-    epoch: int = 0  # of the last record below `offset`
-    # Memberships below `offset`, ascending: where the record lies (-1: the founding one), (node id, copy id).
+    id_files: list[tuple[str, int, int]] = []  # name, start offset, end offset
+    epoch: int = 0  # the epoch of the last record below `offset`
+    # The memberships below `offset`, ascending. Each has its record's offset (-1 for the initial membership)
+    # and its members as (node id, replica id).
     memberships: list[tuple[int, list[tuple[str, str]]]] = []
-    cell_files: list[str] = []  # cells that the state file lacks; in the order of `SpilledFiles`
-    alert_files: list[str] = []  # alert records that the state file lacks; the oldest file first
+    cell_files: list[str] = []  # spilled cells, in the order of `SpilledFiles`
+    alert_files: list[str] = []  # spilled alert records, oldest file first
     month_files: list[str] = []  # by month; the oldest file of a month first
 
 
@@ -80,7 +82,7 @@ class CheckpointError(Exception):
 
 
 class OtherVersionError(CheckpointError):
-    """The checkpoint was written by another version of this software, which can read it."""
+    """The checkpoint has a format version that this release can't read."""
 
 
 def files_of(manifest: Manifest) -> list[str]:
@@ -95,7 +97,7 @@ def files_of(manifest: Manifest) -> list[str]:
 
 
 def with_month_files(manifest: Manifest, names: list[str]) -> Manifest:
-    """Return a manifest that also lists some month files."""
+    """Return a copy of the manifest that lists these month files."""
     version = MONTHS_FORMAT_VERSION if names else manifest.format_version
     return msgspec.structs.replace(manifest, format_version=version, month_files=names)
 
@@ -106,7 +108,7 @@ def state_name(offset: int) -> str:
 
 
 def state_names(offset: int) -> tuple[str, str]:
-    """Return both names that a state file may have: the second one replaces a rotten file with the first name."""
+    """Return the two possible names of a state file. The second is for replacing a damaged file."""
     name = state_name(offset)
     return name, name + _AGAIN
 
@@ -117,17 +119,17 @@ def ids_name(start: int, end: int) -> str:
 
 
 def cells_name(token: int, number: int) -> str:
-    """Return the name of the `number`-th file of cells that a process with this token writes."""
+    """Return the name of a cell file. `token` identifies the process, and `number` counts its files."""
     return f"{CELLS}{token & (2**64 - 1):016x}-{number:08d}"
 
 
 def alerts_name(token: int, number: int) -> str:
-    """Return the name of the `number`-th file of alert records that a process with this token writes."""
+    """Return the name of an alert file. `token` identifies the process, and `number` counts its files."""
     return f"{ALERTS}{token & (2**64 - 1):016x}-{number:08d}"
 
 
 def month_file_name(month: int, offset: int, number: int, *, has_texts: bool) -> str:
-    """Return the `number`-th name for a file of a month's records that the checkpoint at an offset writes."""
+    """Return the name of a month file written by the checkpoint at `offset`. `number` makes it unique."""
     return f"{TEXTS if has_texts else MONTH}{month_name(month)}-{offset:020d}-{number}"
 
 
@@ -158,17 +160,19 @@ def read_container(disk: Disk, name: str) -> dict[str, container.Section]:
 
 
 def check_container(disk: Disk, name: str) -> None:
-    """Read a file of named parts, and keep nothing of it. Raises as `read_container`."""
+    """Verify a file of named parts without keeping its contents. Raises like `read_container`."""
     with _opened(disk, name) as file:
         container.check(file.read, file.size())
 
 
 @contextlib.contextmanager
 def opened_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[dict[str, Any]]:
-    """Yield the parts of a file. Those named in `later` are each a `StoredArray`, to be read in the block.
+    """Open a file of named parts.
+
+    The parts named in `later` are `StoredArray`s, which must be read inside the `with` block.
 
     Raises:
-        CheckpointError: the file is missing or damaged; also where the block finds that.
+        CheckpointError: the file is missing or damaged, including damage found inside the block.
     """
     with _opened(disk, name) as file:
         parts, left = container.read_parts(file.read, file.size(), later)
@@ -176,7 +180,7 @@ def opened_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[
 
 
 def open_file(disk: Disk, name: str) -> File:
-    """Open a file of a checkpoint; the caller closes it. Raises CheckpointError where it is missing."""
+    """Open a file of a checkpoint; the caller closes it. Raises CheckpointError if it is missing."""
     try:
         return disk.open(name)
     except FileMissingError:
@@ -198,7 +202,7 @@ def _opened(disk: Disk, name: str) -> Iterator[File]:
 
 
 def load_manifest(disk: Disk) -> Manifest | None:
-    """Return the newest checkpoint's manifest; None where there is no checkpoint.
+    """Return the newest checkpoint's manifest; None if there is no checkpoint.
 
     Raises:
         CheckpointError: the manifest is damaged, or of a format that this version doesn't know.
@@ -219,7 +223,7 @@ def load_manifest(disk: Disk) -> Manifest | None:
 
 
 def publish(disk: Disk, manifest: Manifest) -> None:
-    """Make a checkpoint whose files are durable the newest one, durably. The old checkpoint's files stay."""
+    """Durably make a manifest the current one. Its files must be durable. The old files aren't removed."""
     temporary = _MANIFEST + ".new"
     write_container(disk, temporary, {"manifest": msgspec.msgpack.encode(manifest)})
     disk.rename(temporary, _MANIFEST)
@@ -227,9 +231,9 @@ def publish(disk: Disk, manifest: Manifest) -> None:
 
 
 def withdraw(disk: Disk) -> None:
-    """Remove the manifest, durably, so that the next start counts everything again from the log.
+    """Durably remove the manifest, so that the next start rebuilds the partition from the log.
 
-    Its files stay.
+    The checkpoint's files aren't removed.
     """
     with contextlib.suppress(FileMissingError):
         disk.remove(_MANIFEST)
@@ -237,7 +241,7 @@ def withdraw(disk: Disk) -> None:
 
 
 def unlisted(names: Iterable[str], manifest: Manifest | None, kept: Collection[str] = ()) -> list[str]:
-    """Return which files neither a manifest nor `kept` lists; a snapshot that is coming in is none of them."""
+    """Return the names that are neither in the manifest nor in `kept`, except an incoming snapshot's."""
     listed = {_MANIFEST, *kept, *([] if manifest is None else files_of(manifest))}
     return [name for name in names if name not in listed and not name.startswith(INCOMING)]
 
@@ -253,8 +257,8 @@ def remove(disk: Disk, names: Iterable[str]) -> None:
 def discard(disk: Disk, *, keeps_incoming: bool = False, keeps_spilled: bool = False) -> None:
     """Remove the checkpoint and all other files, the manifest first.
 
-    A copy that has begun anew since may have files here, too: `keeps_incoming` leaves its snapshot that is
-    coming in, and `keeps_spilled` its files of cells and alerts.
+    A replica that was reset in the meantime may have files in this folder too: `keeps_incoming` preserves its
+    incoming snapshot, and `keeps_spilled` its cell files and alert files.
     """
     kept = ((INCOMING,) if keeps_incoming else ()) + (SPILLED if keeps_spilled else ())
     remove(disk, [_MANIFEST, *(name for name in disk.list() if not name.startswith(kept))])

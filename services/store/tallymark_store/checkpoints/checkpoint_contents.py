@@ -1,4 +1,4 @@
-"""Collects the contents of a partition's checkpoint from the judge's state and the totals, at one offset.
+"""Collects the contents of a partition's checkpoint: the judge's state and the totals at one offset.
 
 `fold.snapshots` defines what the totals consist of. Event ids are stored in separate files (`id_files`).
 `loader` loads the same contents back into a partition.
@@ -20,9 +20,10 @@ from tallymark_store.replication.ports import Membership
 def judge_parts(
     partition: Partition, memberships: Sequence[Membership] = (), *, with_outcomes: bool = True
 ) -> tuple[Manifest, dict[str, container.Section]]:
-    """Return a partition's state at its applied offset, but for event ids and totals, with the manifest to fill in.
+    """Return an incomplete manifest and the parts of the judge's state at the applied offset.
 
-    Without `with_outcomes`, the caller fills in the part "outcomes", too.
+    Event ids and totals aren't included. Without `with_outcomes`, the caller must also fill in the part
+    "outcomes".
     """
     offset, index = partition.applied, partition.index
     parts: dict[str, container.Section] = {
@@ -59,15 +60,15 @@ def totals_parts(snapshot: Mapping[str, container.Section]) -> dict[str, contain
 
 
 def without_resident_ids(manifest: Manifest, spilled_end: int) -> Manifest | None:
-    """Return which files a new checkpoint may list again, where the old one's files may have rotted.
+    """Return the id files that a new checkpoint must reuse when the old checkpoint may be damaged.
 
-    These are the files of ids that memory lacks: the ids of events below `spilled_end`. Where memory has all
-    ids, no file is taken over, and the result is None. Of the manifest that is returned only the files of ids
-    and the offset count.
+    These are the files whose ids aren't in memory: those of events below `spilled_end`. If all ids are in
+    memory, no file is reused and the result is None. Only the fields `id_files` and `offset` of the result
+    are meaningful.
     """
     if spilled_end == 0:
         return None
     kept = [entry for entry in manifest.id_files if entry[1] < spilled_end]
-    # Files may have left the window, even all of them: memory lacks their ids all the same.
+    # Files that have left the dedup window are no longer listed, but their ids aren't in memory either.
     offset = max([spilled_end, *(end for _, _, end in kept)])
     return msgspec.structs.replace(manifest, id_files=kept, offset=offset)

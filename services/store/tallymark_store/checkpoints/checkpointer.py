@@ -30,40 +30,39 @@ from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
-POLL_S = 0.25  # between two looks whether a checkpoint is due
-RETRY_S = 10.0  # after the disk has refused one
-COUNTED_AGAIN_NS = 1_000_000_000  # between attempts, while the log is kept for totals that were counted again
-STOP_LOG_BYTES = 256 * 1024  # a start folds less log than this sooner than a stop writes a checkpoint
-STOP_S = 20.0  # a stop waits no longer for its checkpoints
+POLL_S = 0.25  # between checks for due checkpoints
+RETRY_S = 10.0  # after a disk error
+# Between attempts while a partition has `needs_log`, which keeps its log from being dropped.
+COUNTED_AGAIN_NS = 1_000_000_000
+# Below this, replaying the log at startup is faster than a checkpoint at shutdown.
+STOP_LOG_BYTES = 256 * 1024
+STOP_S = 20.0  # the longest that a shutdown waits for its checkpoints
 
 
 class Checkpointer:
     """Takes checkpoints of a store's partitions.
 
     Args:
-        store: the driver.
+        store: the running store.
         disk: the folder that holds a folder for each partition.
         manifests: publishes the checkpoints.
         pins: keep log and files from being removed.
-        clock: for intervals.
-        interval_s: a partition's checkpoint is due so long after the last at the latest, if anything was
-            folded since.
-        events_max: each partition has a checkpoint in turn for so many events of all partitions; see
+        clock: measures intervals.
+        interval_s: the longest time between two checkpoints of a partition that has new records.
+        events_max: the number of events of all partitions after which each has had a checkpoint; see
             `schedule`.
-        log_bytes_max: the size at which the log is full; None: as the disk allows.
+        log_bytes_max: the size at which the log is full; None: only the disk limits it.
         id_budget: how much memory event ids may take.
-        archiving: says whether the log is dropped: only as far as the archive has its events, if there is
-            one.
-        expire: called before the log is dropped: removes the pins of readers that have asked for nothing in a
-            while.
-        offload: runs what waits for the disk.
+        archiving: says whether the log may be dropped. With an archive, only archived records are dropped.
+        expire: releases the pins of idle readers. It is called before the log is dropped.
+        offload: runs a blocking function in a thread.
 
     Attributes:
-        merger: merges files of event ids; it runs beside this.
-        count: checkpoints of all partitions that were due at a time, since the start.
-        finished_ns: when the last of them was done, or this object was made.
-        took_ns: how long the last of them took.
-        recycled_bytes: of log files that were removed.
+        merger: merges files of event ids, concurrently with checkpoints.
+        count: the number of completed rounds of checkpoints since startup.
+        finished_ns: when the last round finished; initially, when this object was created.
+        took_ns: the duration of the last round.
+        recycled_bytes: the bytes of log segments removed since startup.
     """
 
     def __init__(
@@ -107,21 +106,21 @@ class Checkpointer:
             offload=offload,
         )
         self._started_ns = clock.monotonic_ns()
-        # By partition: when its last attempt was begun, and at which offset.
+        # By partition: the start time and the offset of its last attempt.
         self._last: dict[int, tuple[int, int]] = {}
-        # By partition: since when a checkpoint is due that no attempt has published.
+        # By partition: the time since which a due checkpoint has gone unpublished.
         self._owed_ns: dict[int, int] = {}
-        # By partition: so long after the last checkpoint, any record makes another one due.
+        # By partition with a requested checkpoint: the minimum time since its last checkpoint.
         self._asked: dict[int, int] = {}
 
     def ask(self, number: int) -> None:
-        """Make a partition's checkpoint due as soon as it has a new record: files are to be deleted."""
+        """Request a checkpoint as soon as the partition has a new record, so that files can be deleted."""
         self._asked[number] = 0
 
     def note_shrunk(self, number: int) -> None:
         """Make a partition's checkpoint due early, because its state has shrunk.
 
-        Late events can cause that again and again.
+        Late events can shrink the state repeatedly, so these checkpoints keep a minimum spacing.
         """
         self._asked.setdefault(number, spacing_ns(self._interval_ns))
 
@@ -131,7 +130,7 @@ class Checkpointer:
         return now_ns - min(self._owed_ns.values(), default=now_ns)
 
     async def run(self) -> None:
-        """Take checkpoints for ever, whenever one is due."""
+        """Take checkpoints forever, whenever one is due."""
         pace = PollInterval(self._store)
         while True:
             await pace.pause(POLL_S, self.count)
@@ -141,7 +140,8 @@ class Checkpointer:
             is_idle = not any(standing.events for standing in standings.values())
             is_drop_due = not numbers and self._recycler.is_due(is_idle=is_idle)
             if is_drop_due and self._recycler.is_urgent:
-                numbers = None  # any partition's checkpoint may be what keeps the log
+                # All partitions, because any of them may be keeping the log from being dropped.
+                numbers = None
             if numbers or is_drop_due:
                 try:
                     await self.take(numbers)
@@ -149,17 +149,17 @@ class Checkpointer:
                     _log.warning("no checkpoint could be written: %s", error)
                     await asyncio.sleep(RETRY_S)
                 except Exception:
-                    # Without checkpoints each start takes longer: this loop must not end in silence.
+                    # Without checkpoints every start gets slower, so the loop must survive any error.
                     _log.exception("no checkpoint could be taken")
                     await asyncio.sleep(RETRY_S)
 
     async def take_at_stop(self) -> None:
-        """Take the checkpoints that shorten the next start. A failure only makes that start longer."""
+        """Take checkpoints at shutdown, to shorten the next start. A failure only makes that start longer."""
         numbers = [
             number
             for number, standing in self._standings().items()
             if (standing.log_bytes + standing.pending_bytes >= STOP_LOG_BYTES or number in self._asked)
-            # A leader without a majority would wait in vain for its last records to be committed.
+            # A leader without a quorum would wait in vain for its last records to be committed.
             and self._store.partitions[number].judged.end <= self._store.partitions[number].high_watermark
         ]
         if not numbers:
@@ -182,7 +182,7 @@ class Checkpointer:
         manifest = self._manifests.get(partition.partition)
         began_ns, tried = self._last.get(partition.partition, (self._started_ns, 0))
         offsets = (0 if manifest is None else manifest.offset, tried)
-        # A copy that began anew may be behind the checkpoint of the old copy.
+        # A replica that was reset may be behind its predecessor's checkpoint.
         last = max([offset for offset in offsets if offset <= partition.applied], default=0)
         fold, sizes = partition.fold, self._manifests.sizes(partition.partition)
         return Standing(
@@ -195,7 +195,7 @@ class Checkpointer:
         )
 
     def _log_bytes_from(self, partition: Partition, offset: int) -> int:
-        """Return about how much log, of all partitions, begins with a partition's record at an offset."""
+        """Estimate the size of the shared log from this partition's record at `offset` to the log's end."""
         index, wal = partition.index, self._store.wal
         number = index.find(max(offset, index.log_start))
         if number < 0:
@@ -204,7 +204,7 @@ class Checkpointer:
         return max((end.segment - row.segment) * wal.segment_bytes + end.position - row.position, 0)
 
     def _due(self, standings: dict[int, Standing]) -> list[int]:
-        """Return the partitions of which a checkpoint is due."""
+        """Return the partitions that are due for a checkpoint."""
         self._owed_ns = {number: since for number, since in self._owed_ns.items() if number in standings}
         if self._ids.is_checkpoint_due():
             return [number for number, standing in standings.items() if standing.events > 0]
@@ -231,9 +231,8 @@ class Checkpointer:
         """Take checkpoints of these partitions, or of all, and drop the log below them.
 
         Raises:
-            DiskError: the disk refuses; a partition whose checkpoint has failed keeps the old one.
-            Exception: anything else that went wrong with a partition. The other partitions have their
-                checkpoints.
+            DiskError: a disk operation failed. A partition whose checkpoint failed keeps its old checkpoint.
+            Exception: any other failure in one partition. The other partitions still get their checkpoints.
         """
         async with self._manifests.lock:
             began_ns = self._clock.monotonic_ns()
@@ -255,12 +254,12 @@ class Checkpointer:
                 except Exception as error:
                     if self._store.stopped.is_set():
                         raise
-                    if failure is None or isinstance(failure, DiskError):  # a defect is told first
+                    if failure is None or isinstance(failure, DiskError):  # report a bug before a disk error
                         failure = error
-                    # The checkpoint is still due, though no event may come. The others may be what makes room
-                    # for it.
+                    # Keep the checkpoint due even if no further event arrives. The other partitions'
+                    # checkpoints may free the space that it needs.
                     self._last[number] = (self._last[number][0], tried)
-            # Also where checkpoints have failed: the merger reads old files, and finds rot in them.
+            # Wake the merger even after failures: it reads old files, and so detects damage in them.
             self.merger.wake()
             self.recycled_bytes += await self._recycler.drop(is_repeated=failure is not None)
             if failure is not None:

@@ -27,13 +27,13 @@ import numpy as np
 import numpy.typing as npt
 
 Section = npt.NDArray[Any] | bytes
-# Returns the bytes at a position, of a length; fewer only at the file's end.
+# Takes a position and a length, and returns those bytes; fewer only at the end of the file.
 Read = Callable[[int, int], npt.NDArray[np.uint8]]
 
 _MAGIC = b"TMKFILE1"
 _HEAD = struct.Struct("<8sII")
 _PIECE_BYTES = 1024 * 1024
-_SMALL_BYTES = 16 * 1024  # a copy of so many bytes costs less than a write of their own
+_SMALL_BYTES = 16 * 1024  # up to this size, copying a part is cheaper than a separate write
 
 
 class ContainerError(Exception):
@@ -52,8 +52,8 @@ class StoredArray:
     """An array of a container that has not been read yet.
 
     Attributes:
-        shape: of the array.
-        dtype: of its elements.
+        shape: the array's shape.
+        dtype: the array's dtype.
     """
 
     def __init__(self, read: Read, position: int, entry: _SectionHeader) -> None:
@@ -66,10 +66,10 @@ class StoredArray:
         self._entry = entry
 
     def read_to(self, out: npt.NDArray[Any]) -> None:
-        """Read the array into one of the same shape and type, which is contiguous.
+        """Read the array into `out`, which must be contiguous and have the same shape and dtype.
 
         Raises:
-            ContainerError: the stored array is damaged, and `out` is of no use.
+            ContainerError: the stored array is damaged. The contents of `out` are then undefined.
         """
         assert out.shape == self.shape
         assert out.dtype == self.dtype
@@ -85,7 +85,7 @@ def _raw(part: Section) -> npt.NDArray[np.uint8]:
 def _checksum_of(raw: bytes | npt.NDArray[np.uint8]) -> int:
     """Return the CRC-32C of bytes.
 
-    It takes them in pieces, as the interpreter's lock is held for each call.
+    The bytes are processed in pieces, because each call holds the GIL.
     """
     crc = 0
     for start in range(0, len(raw), _PIECE_BYTES):
@@ -137,7 +137,9 @@ def _dtype(described: Any) -> np.dtype[Any]:
 def read_parts(
     read: Read, size: int, later: Collection[str] = ()
 ) -> tuple[dict[str, Section], dict[str, StoredArray]]:
-    """Return the parts of a container of `size` bytes, and the arrays that are named in `later`, which aren't read yet.
+    """Read a container of `size` bytes.
+
+    Return the parts that were read, and separately the unread arrays named in `later`.
 
     Raises:
         ContainerError: a part that is read is missing or damaged.
@@ -150,7 +152,7 @@ def read_parts(
 
 
 def check(read: Read, size: int) -> None:
-    """Read a container of `size` bytes, and keep nothing of it.
+    """Verify a container of `size` bytes without keeping its contents.
 
     Raises:
         ContainerError: a part is missing or damaged.

@@ -5,10 +5,10 @@ Data remains in the log up to that record, in older checkpoints, and in the arch
 redacts. Log records are never modified. Instead, the log rolls over to a new segment, all partitions are
 archived and checkpointed, and the old segments are dropped.
 
-For each erasure the store records a **mark**: the newest segment at the time when its replica had folded the
-erasure, or when it had no replica. Truncated records and records of discarded replicas are also in segments
-up to the mark. Marks are kept only in memory: after a restart the store purges its log again, so it relies on
-nothing that it did before a crash.
+For each erasure the store records a **purge boundary**: the newest log segment at the time when its replica
+had folded the erasure, or when it had no replica. Truncated records and records of discarded replicas also
+lie in segments up to that boundary. Boundaries are kept only in memory: after a restart the store purges its
+log again, so it relies on nothing that it did before a crash.
 """
 
 from __future__ import annotations
@@ -33,35 +33,35 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 0.5  # between two looks at what is left
-REST_FIRST_S: Final = 2.0  # between two purges: each one takes checkpoints of all partitions
-REST_MAX_S: Final = 8.0  # the rest doubles up to this while a purge doesn't help, as during a backup
-_LEAVE_S: Final = 2.0  # the log may take so long to begin its next segment
+POLL_S: Final = 0.5  # between checks for remaining data
+REST_FIRST_S: Final = 2.0  # between purges, each of which checkpoints all partitions
+REST_MAX_S: Final = 8.0  # the pause doubles up to this while data remains, such as during a backup
+_LEAVE_S: Final = 2.0  # how long to wait for the log to roll over to its next segment
 
 
 class _Marks(NamedTuple):
-    """The marks of one replica."""
+    """The purge boundaries of one replica."""
 
-    copy_id: str  # "": the store has no copy
-    segments: dict[int, int]  # by account
+    copy_id: str  # "": the store has no replica
+    segments: dict[int, int]  # by account: the last segment that may contain its data
 
 
 class Purger:
     """Purges a store's files; see the module's docstring.
 
     Args:
-        store: the driver.
-        requested: by partition, the accounts whose erasure the coordinator has, in the order in which they
-            came.
-        archiving: has the archiver; a store without one gets one here.
+        store: the running store.
+        requested: by partition, the accounts whose erasure is registered at the coordinator, in order of
+            arrival.
+        archiving: holds the archiver. If the store has none, the purger creates it.
         checkpointer: takes checkpoints, and drops the log.
-        manifests: of the newest checkpoints.
+        manifests: the manifests of the newest checkpoints.
         make_archiver: returns an archiver whose archives aren't open yet.
-        run_archiver: has an archiver work until the store stops.
-        is_receiving: returns whether a snapshot is coming in.
-        expire: removes the pins of readers that have asked for nothing in a while.
-        report: told, in sentences, what needs attention.
-        offload: runs what waits for the disk.
+        run_archiver: runs an archiver until the store stops.
+        is_receiving: returns whether a snapshot is being received.
+        expire: releases the pins of idle readers.
+        report: called with a message for the operator.
+        offload: runs a blocking function in a thread.
     """
 
     def __init__(
@@ -91,13 +91,13 @@ class Purger:
         self._report = report
         self._offload = offload
         self._marks: dict[int, _Marks] = {}  # by partition
-        self._due: dict[int, int] = {}  # by partition with files that may need a purge: the highest mark
+        self._due: dict[int, int] = {}  # by partition that may need a purge: its highest boundary
         self._problem = ""  # why the last purge failed; "" if it didn't
 
-    # ------------------------------------------------------------ what is left
+    # ------------------------------------------------------------ remaining data
 
     async def left_of(self, number: int, account: int) -> list[str]:
-        """Return the places at which the store may still have data of an erased account of a partition."""
+        """Return descriptions of where this store may still have data of an erased account."""
         self._mark(number)
         marks = self._marks[number]
         partition = self._store.partitions.get(number) if marks.copy_id else None
@@ -117,12 +117,15 @@ class Purger:
         return [*places, f"last purge failed: {self._problem}"] if places and self._problem else places
 
     async def _left_in_files(self, number: int, offset: int, segment: int) -> list[str]:
-        """Return what is left for the erasure at an offset, which is -1 without a copy, and whose mark is a segment."""
+        """Return which kinds of files still have data from before an erasure.
+
+        `offset` is the erasure's offset, or -1 without a replica. `segment` is its purge boundary.
+        """
         places = ["log"] if self._has_segment(segment) else []
         manifest = self._manifests.get(number) if offset >= 0 else None
         names: list[str] = await self._offload(self._manifests.folder(number).list)
         if offset >= 0:
-            # Files of cells and of alert records have numbers only.
+            # Cell files and alert files contain only numbers, so they need no purge.
             incoming = [name for name in names if name.startswith(checkpoint.INCOMING)]
             unlisted = checkpoint.unlisted(names, manifest)
             names = incoming + [name for name in unlisted if not name.startswith(checkpoint.SPILLED)]
@@ -132,7 +135,7 @@ class Purger:
         return places + (["archive"] if archiver is None else await archiver.left_of(number, offset))
 
     def _has_segment(self, segment: int) -> bool:
-        """Return whether the log has a segment, or an older one."""
+        """Return whether the log still has this segment or an older segment."""
         return min(self._store.wal.segments.numbers(), default=segment) <= segment
 
     def _copy_id(self, number: int) -> str:
@@ -140,7 +143,7 @@ class Purger:
         return "" if replica is None else replica.copy_id
 
     def _mark(self, number: int) -> None:
-        """Give marks to the erasures of a partition that its copy has folded by now."""
+        """Record purge boundaries for the erasures that the partition's replica has folded by now."""
         copy_id, marks = self._copy_id(number), self._marks.get(number)
         if marks is None or marks.copy_id != copy_id:
             marks = self._marks[number] = _Marks(copy_id, {})
@@ -156,14 +159,14 @@ class Purger:
     # ------------------------------------------------------------ purging
 
     async def run(self) -> None:
-        """Purge for ever, whenever something is left. Begin to run it with the store's first erasure."""
+        """Purge whenever erased data remains. Start this loop at the store's first erasure."""
         rest_s = REST_FIRST_S
         while True:
             try:
                 await self._turn_archive_on()
                 has_purged = await self._purge()
                 self._problem = ""
-            except Exception as error:  # an erasure must not end in silence
+            except Exception as error:  # the loop must survive any error
                 is_known = isinstance(error, DiskError | TallymarkError)
                 _log.warning("erased accounts stay in files for now: %r", error, exc_info=not is_known)
                 self._problem, has_purged = str(error) or repr(error), True
@@ -171,7 +174,10 @@ class Purger:
             rest_s = min(2 * rest_s, REST_MAX_S) if has_purged else REST_FIRST_S
 
     async def _turn_archive_on(self) -> None:
-        """Give a store without an archive one: the log can lose events only as a whole, and other accounts need theirs."""
+        """Enable archiving if it is off.
+
+        The log can only be dropped in whole segments, and the other accounts' events must be kept.
+        """
         archiving = self._archiving
         if archiving.archiver is None:
             archiver = await self._make_archiver()
@@ -186,7 +192,7 @@ class Purger:
         archiving.drops_log = archiving.has_erasure = True
 
     async def _purge(self) -> bool:
-        """Do what is due once; return whether anything was."""
+        """Run one round of purging. Return whether any erased data remained at its start."""
         store, archiver = self._store, self._archiving.archiver
         assert archiver is not None, "the archive was turned on"
         self._expire()  # an abandoned snapshot or backup must not keep files
@@ -211,9 +217,9 @@ class Purger:
         return bool(places)
 
     async def _leave_segment(self, segment: int) -> None:
-        """Have the log go on behind a segment, durably.
+        """Roll the log over to a segment after `segment`, and wait until that is durable.
 
-        A log without room stays, and a later purge tries again.
+        If the disk is full the log stays in its segment, and a later purge tries again.
         """
         store = self._store
         if store.wal.segment <= segment:

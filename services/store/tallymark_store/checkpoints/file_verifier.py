@@ -1,8 +1,8 @@
-"""Verifies a store's immutable files in the background: month files, files of cells and alert records, and the archive.
+"""Verifies a store's immutable files in the background: month, cell, alert and archive files.
 
-Nothing reads an old month for years, and a closed bill can't be computed again. Damage therefore has to be
-found while another replica or a backup still has the file. A pass begins soon after a start, and then once a
-week. It takes the files in random order, so that a store that restarts often still reaches all of them.
+An old month may go unread for years, and a closed bill can't be recomputed. Damage must therefore be found
+while another replica or a backup still has the file. A pass begins soon after startup, and then once a week.
+It visits the files in random order, so that a store that restarts often still reaches all of them.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-FIRST_PASS_S: Final = 900.0  # after the start
+FIRST_PASS_S: Final = 900.0  # after startup
 REST_S: Final = 7 * 86_400.0  # between two passes
 BYTES_A_SECOND: Final = 8 * 1024 * 1024
-_READ_ATTEMPTS: Final = 3  # after which an unreadable file counts as damaged
+_READ_ATTEMPTS: Final = 3  # after this many I/O errors, a file counts as damaged
 
 
 class FileVerifier:
     """Verifies the files of a store's replicas.
 
     Args:
-        store: whose replicas.
-        manifests: list the files.
-        archiving: has the archives.
-        rng: orders the files.
-        offload: runs what waits for the disk.
+        store: the running store.
+        manifests: list the checkpoints' files.
+        archiving: gives access to the archives.
+        rng: shuffles the files.
+        offload: runs a blocking function in a thread.
 
     Attributes:
-        verified_bytes: since the start.
+        verified_bytes: the bytes verified since startup.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class FileVerifier:
         self._offload = offload
 
     async def run(self) -> None:
-        """Verify for ever."""
+        """Verify forever."""
         await asyncio.sleep(FIRST_PASS_S)
         while True:
             await self.verify_all()
@@ -107,14 +107,14 @@ class FileVerifier:
         )
 
     async def _verify_listed(self, number: int, name: str) -> int:
-        """Verify a file of a checkpoint, unless it is gone by now. Return its size."""
+        """Verify a checkpoint's file, unless it was removed meanwhile. Return its size."""
         partition = self._served(number)
         if partition is None or name not in self._listed(number):
             return 0
         try:
             size: int = await self._offload(_verify, self._manifests.folder(number), name, number)
         except UnsoundError as error:
-            # A snapshot replaces files under their names, and a checkpoint removes merged ones.
+            # Check again under the lock: a snapshot may have replaced the file, or a checkpoint removed it.
             async with self._manifests.lock:
                 is_in_use = self._served(number) is partition and name in self._listed(number)
                 if is_in_use and (damage := damage_in_use(partition, error)) is not None:
@@ -126,7 +126,7 @@ class FileVerifier:
         return size
 
     async def _verify_archived(self, archiver: Archiver, number: int, file: ArchiveFile) -> int:
-        """Verify a file of an archive, unless it is gone by now. Return its size."""
+        """Verify an archive file, unless it was removed meanwhile. Return its size."""
         from tallymark_store.archive.merge import verify
 
         partition, archive = self._served(number), archiver.archives.settled(number)
@@ -150,7 +150,7 @@ class FileVerifier:
 
 def _verify(disk: Disk, name: str, number: int) -> int:
     """Verify a file, and return its size. Raises UnsoundError, DiskError."""
-    # Read without a mapping first: in a mapping, a bad sector would end the process.
+    # Read the file without mapping it first, because a bad sector in a mapping kills the process.
     for attempt in range(_READ_ATTEMPTS):
         try:
             size, _ = measure(disk, name)

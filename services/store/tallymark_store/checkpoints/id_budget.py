@@ -11,18 +11,18 @@ from collections.abc import Iterable, Sequence
 
 from tallymark_store.partition.dedup import DedupIndex
 
-_TABLE_BYTES = 48  # an id in a table takes at most so many
-_DUE_BYTES_MIN = 48 * 1024 * 1024  # no checkpoint is taken early for smaller tables
+_TABLE_BYTES = 48  # the most memory that an id takes in a table
+_DUE_BYTES_MIN = 48 * 1024 * 1024  # smaller tables never trigger an early checkpoint
 
 
 class IdBudget:
-    """The memory for a store's event ids. `limit_bytes` None: there is no limit."""
+    """The memory budget for a store's event ids. A `limit_bytes` of None means no limit."""
 
     def __init__(self, limit_bytes: int | None) -> None:
         self.limit_bytes = limit_bytes
 
     def is_full(self, indexes: Iterable[DedupIndex]) -> bool:
-        """Return whether ids take so much that checkpoints are due, after which ids can leave memory."""
+        """Return whether the ids use so much memory that a checkpoint is due, so that they can be spilled."""
         if self.limit_bytes is None:
             return False
         table = files = 0
@@ -32,18 +32,19 @@ class IdBudget:
         return table > max(self.limit_bytes - files, _DUE_BYTES_MIN)
 
     def is_exceeded(self, indexes: Iterable[DedupIndex]) -> bool:
-        """Return whether ids have to leave memory."""
+        """Return whether ids must be spilled."""
         return self.limit_bytes is not None and sum(x.memory_bytes for x in indexes) > self.limit_bytes
 
     def spill_end(
         self, index: DedupIndex, indexes: Iterable[DedupIndex], files: Sequence[tuple[int, int]]
     ) -> int:
-        """Return the offset below which a partition's ids have to leave memory.
+        """Return the offset below which a partition's ids must be spilled.
 
         Args:
-            index: the partition's.
-            indexes: of all partitions, this one's included.
-            files: of its checkpoint, ascending: the offset where each ends, and about how many ids it has.
+            index: the partition's dedup index.
+            indexes: the dedup indexes of all partitions, including `index`.
+            files: the end offset and approximate id count of each id file in the partition's checkpoint,
+                ascending.
         """
         end = index.spilled_end
         if self.limit_bytes is None:
@@ -64,11 +65,11 @@ class IdBudget:
 
 
 def resident_from(limit_bytes: int, files: Sequence[int]) -> int:
-    """Return the place of the first file whose ids go into memory at a start, as do the ids of all later files.
+    """Return the index of the oldest id file to load into memory at startup, with all newer files.
 
     Args:
         limit_bytes: how much memory the ids may take.
-        files: about how many ids each of a checkpoint's files has; the newest file is last.
+        files: the approximate id count of each of a checkpoint's id files, oldest first.
     """
     held = 0
     for place in range(len(files) - 1, -1, -1):

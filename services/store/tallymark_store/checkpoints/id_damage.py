@@ -21,16 +21,16 @@ class IdDamage:
     """Looks for damage in a store's files of event ids.
 
     Args:
-        store: refuses a damaged copy.
-        manifests: of the newest checkpoints.
-        offload: runs what waits for the disk.
+        store: receives the reports of damage.
+        manifests: the manifests of the newest checkpoints.
+        offload: runs a blocking function in a thread.
     """
 
     def __init__(self, store: Store, manifests: Mapping[int, checkpoint.Manifest], offload: Offload) -> None:
         self._store = store
         self._manifests = manifests
         self._offload = offload
-        self._unreadable: dict[int, str] = {}  # by partition: the file that couldn't be read the last time
+        self._unreadable: dict[int, str] = {}  # by partition: the file whose last read failed
 
     async def look(
         self,
@@ -39,7 +39,7 @@ class IdDamage:
         entries: Sequence[Entry],
         error: checkpoint.CheckpointError | DiskError,
     ) -> None:
-        """Find out which of some files is the reason of an error, and act on it."""
+        """Find out which of these files caused an error, and report the damage if the replica needs it."""
         for entry in entries:
             found = await self._damage(partition, disk, entry, error)
             newest = self._manifests.get(partition.partition)
@@ -62,12 +62,12 @@ class IdDamage:
             except UnsoundError as unsound:
                 return unsound
             return None
-        # A file with a bad sector must not be read to be checked: it is mapped then, and the read would end
-        # the process.
+        # Don't verify a file with a bad sector: verifying maps the file, and the read would kill the process.
         if error.name != name or not error.is_bad_sector:
             return None
         is_in_use = any(file.name == name for file in partition.judged.dedup.files)
         is_repeated = self._unreadable.get(partition.partition) == name
         self._unreadable[partition.partition] = name
-        # The first failure may pass: a copy that needs the file isn't given up for it.
+        # The first failure may be transient, so a replica that needs the file counts as damaged only after
+        # the second.
         return UnsoundError(name, str(error)) if is_repeated or not is_in_use else None

@@ -15,16 +15,16 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.checkpoint import CheckpointError, ids_name, open_file
 from tallymark_store.partition.dedup import IdFile, IdFileError, IdMerge, open_id_file
 
-ID_FILE_BYTES = 33  # an id in a file takes at least so many
+ID_FILE_BYTES = 33  # the minimum size of an id in a file
 
-Entry = tuple[str, int, int]  # a file as a manifest lists it: name, from, to
+Entry = tuple[str, int, int]  # a manifest's entry for a file: name, start offset, end offset
 
 
 def open_ids(disk: Disk, entries: Iterable[Entry], known: Iterable[IdFile] = ()) -> list[IdFile]:
-    """Open files of event ids; a file of `known` that covers the same offsets is taken instead.
+    """Open files of event ids. A file in `known` with the same offsets is reused.
 
     Raises:
-        CheckpointError: a file is missing, or the part of it that is read at once is damaged.
+        CheckpointError: a file is missing, or the part that opening reads is damaged.
     """
     open_files = {(file.start, file.end): file for file in known}
     try:
@@ -37,7 +37,7 @@ def open_ids(disk: Disk, entries: Iterable[Entry], known: Iterable[IdFile] = ())
 
 
 def read_ids(file: IdFile) -> npt.NDArray[Any]:
-    """Return all ids of a file. Raises CheckpointError where it is damaged."""
+    """Return all ids of a file. Raises CheckpointError if it is damaged."""
     try:
         return file.entries()
     except IdFileError as error:
@@ -45,9 +45,9 @@ def read_ids(file: IdFile) -> npt.NDArray[Any]:
 
 
 def id_counts(disk: Disk, entries: Iterable[Entry]) -> list[int]:
-    """Return about how many ids each file holds, by its length.
+    """Estimate the number of ids in each file from the file's size.
 
-    Raises CheckpointError where a file is missing.
+    Raises CheckpointError if a file is missing.
     """
     counts = []
     for name, _, _ in entries:
@@ -62,13 +62,13 @@ def id_counts(disk: Disk, entries: Iterable[Entry]) -> list[int]:
 def begin_merge(
     disk: Disk, entries: Sequence[Entry], id_floor: int, written_as: str = ""
 ) -> tuple[IdMerge, Entry]:
-    """Begin to make one file of neighbouring ones; return the work, and the entry that replaces theirs.
+    """Start merging adjacent files. Return the merge, and the manifest entry of its output.
 
     Args:
         disk: the partition's folder.
-        entries: the neighbours, ascending.
-        id_floor: ids of events below it are left out.
-        written_as: the file's name while it is written; "": the name that will be listed.
+        entries: the adjacent files, ascending.
+        id_floor: ids of events below this offset are dropped.
+        written_as: a temporary name for the output; "": write under the final name.
 
     Raises:
         CheckpointError: one of the files is missing or damaged.
@@ -79,11 +79,11 @@ def begin_merge(
 
 
 def merge_step(merge: IdMerge) -> bool:
-    """Do a part of a merge's work; return False when it is done.
+    """Run one step of a merge. Return False when the merge is complete.
 
     Raises:
         CheckpointError: one of the files is damaged.
-        DiskError: the disk refuses.
+        DiskError: a disk operation failed.
     """
     try:
         return merge.step()
@@ -92,7 +92,7 @@ def merge_step(merge: IdMerge) -> bool:
 
 
 def merged(disk: Disk, entries: Sequence[Entry], id_floor: int) -> list[Entry]:
-    """Make one file of neighbouring ones at once; return its entry, or nothing where no id is left."""
+    """Merge adjacent files in one call. Return the output's entry, or no entry if no id remains."""
     merge, entry = begin_merge(disk, entries, id_floor)
     try:
         while merge_step(merge):

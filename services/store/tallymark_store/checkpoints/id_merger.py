@@ -38,16 +38,16 @@ from tallymark_store.partition.partition import Partition
 _log = logging.getLogger(__name__)
 
 MERGED_IDS_MAX = 1 << 28
-_MERGING = "-merging"  # ends the name of a file that is being made
-_FILES = 4  # are made one
-_SMALL_IDS = 1 << 14  # a file with fewer ids counts as one with so many
+_MERGING = "-merging"  # the suffix of a merge's unfinished output
+_FILES = 4  # files per merge
+_SMALL_IDS = 1 << 14  # a smaller file counts as having this many ids
 
 
 def plan_merge(counts: Sequence[int]) -> int:
-    """Return the place of the first of four neighbouring files to make one; -1 where there are none.
+    """Return the index of the first of four adjacent files to merge, or -1 if there are none.
 
-    None of the four is larger than the others together. So an id is written again only as often as the number
-    of ids grows fourfold, and the number of files grows with the logarithm of the number of ids.
+    None of the four is larger than the other three together. An id is therefore rewritten only each time the
+    number of ids grows fourfold, and the number of files grows with the logarithm of the number of ids.
 
     Args:
         counts: how many ids each file holds.
@@ -63,34 +63,37 @@ def plan_merge(counts: Sequence[int]) -> int:
 
 
 def _may_publish(partition: Partition, manifest: Manifest) -> bool:
-    """Return whether a manifest may be written anew: no snapshot is about to take its place, and its checkpoint wasn't withdrawn."""
+    """Return whether the manifest may be republished.
+
+    It may not if a snapshot is about to replace it, or if its checkpoint was withdrawn.
+    """
     return (
         manifest.offset >= partition.index.log_start and partition.error is None and not partition.needs_log
     )
 
 
 class _Merge(NamedTuple):
-    """A merge that is to be done."""
+    """A planned merge."""
 
     partition: Partition
-    last_append_ns: int  # of the manifest that lists the files
+    last_append_ns: int  # from the manifest that lists the inputs
     inputs: list[Entry]
-    written_as: str  # the new file's name while it is written
-    bytes: int  # that the new file takes at most
+    written_as: str  # the output's temporary name
+    bytes: int  # an upper bound for the output's size
 
 
 class IdMerger:
     """Merges the files of event ids of a store's partitions.
 
     Args:
-        store: whose partitions.
+        store: the running store.
         manifests: list the files.
-        pins: keep a new file until a manifest lists it.
-        damage: told of files that can't be merged.
-        offload: runs what waits for the disk.
+        pins: protect the output until a manifest lists it.
+        damage: investigates files that can't be merged.
+        offload: runs a blocking function in a thread.
 
     Attributes:
-        count: merges that were published, since the start.
+        count: the number of merges published since startup.
     """
 
     def __init__(
@@ -104,16 +107,16 @@ class IdMerger:
         self._offload = offload
         self._room = DiskReserve(store.wal.segment_bytes)
         self._wake = asyncio.Event()
-        # By partition: a manifest whose files could not be merged. The next try waits for the next manifest,
-        # and its publishing removes what this one has left.
+        # By partition: the manifest whose files failed to merge. The next attempt waits for a new manifest,
+        # whose publication also removes the failed attempt's leftovers.
         self._failed: dict[int, Manifest] = {}
 
     def wake(self) -> None:
-        """Have `run` look for files to merge: a checkpoint has written new ones."""
+        """Tell `run` that a checkpoint has written new files."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Merge files for ever, whenever there are new ones."""
+        """Merge files forever, whenever there are new ones."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -136,7 +139,7 @@ class IdMerger:
         """Merge a few of a partition's files; return whether there were any to merge.
 
         Raises:
-            DiskError: the disk refuses; the manifest is as it was, or lists the merged file.
+            DiskError: a disk operation failed. The manifest is either unchanged or lists the merged file.
             CheckpointError: a file is damaged or missing.
         """
         disk = self._manifests.folder(number)
@@ -148,8 +151,8 @@ class IdMerger:
                     return False
                 await self._offload(self._room.check, disk, plan.written_as, plan.bytes)
                 self._pins.pin(owner, number, [plan.written_as])
-                # Ids that have left the window as of the manifest, not as of now: a start must find the
-                # others.
+                # Use the dedup window as of the manifest, not as of now: a restart from this checkpoint needs
+                # all ids in that window.
                 floor = plan.partition.dedup_floor(plan.last_append_ns)
                 merge, entry = await self._offload(_begin, disk, plan.inputs, floor, plan.written_as)
             while await self._offload(_step, disk, merge, plan.written_as):
@@ -161,8 +164,8 @@ class IdMerger:
                 await self._damage.look(plan.partition, disk, plan.inputs, error)
             raise
         except asyncio.CancelledError:
-            # The process ends, and a thread may still be in a step. If the descriptors were closed now, they
-            # might be those of another file by the time the thread writes.
+            # The process is exiting, and a thread may still be running a step. Leave the descriptors open: if
+            # they were closed and reused, the thread would write to another file.
             merge = None
             raise
         finally:
@@ -176,7 +179,7 @@ class IdMerger:
         if manifest is None or partition is None or self._failed.get(number) is manifest:
             return None
         if not _may_publish(partition, manifest):
-            return None  # the same files would be merged again and again
+            return None  # otherwise the same files would be merged over and over
         try:
             counts = await self._offload(id_counts, disk, manifest.id_files)
         except (CheckpointError, DiskError) as error:
@@ -186,7 +189,7 @@ class IdMerger:
         if place < 0:
             return None
         inputs = manifest.id_files[place : place + _FILES]
-        # A checkpoint may write a file of the same range meanwhile, so this one has another name.
+        # Use a temporary name, because a checkpoint may write a file of the same range meanwhile.
         name = ids_name(inputs[0][1], inputs[-1][2]) + _MERGING
         return _Merge(
             partition,
@@ -200,11 +203,10 @@ class IdMerger:
         return self._store.partitions.get(partition.partition) is partition
 
     async def _exchange(self, plan: _Merge, disk: Disk, merged: list[Entry]) -> None:
-        """Publish the newest manifest with the merged file, if it still lists the files that were merged."""
+        """Publish the newest manifest with the output in place of the inputs, if it still lists the inputs."""
         partition, inputs = plan.partition, plan.inputs
         if not self._is_here(partition):
-            # the files of the copy in its place, also a manifest that may be on the disk, are not this copy's
-            # to settle
+            # The replica was replaced. The folder's files and manifest now belong to its successor.
             return
         await self._manifests.settle(partition)
         manifest = self._manifests.get(partition.partition)

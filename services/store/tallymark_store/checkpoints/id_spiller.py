@@ -1,4 +1,4 @@
-"""Evicts event ids from memory when they exceed their budget, after a checkpoint has written them to files.
+"""Evicts event ids that exceed their memory budget, once a checkpoint has written them to files.
 
 The oldest ids are evicted, whole files at a time, and are looked up in the files from then on
 (`DedupIndex.spill`).
@@ -27,11 +27,11 @@ class IdSpilling:
     """Keeps the event ids of a store's partitions within their budget.
 
     Args:
-        store: whose partitions.
+        store: the running store.
         manifests: list the files that have the ids.
         budget: how much memory event ids may take.
-        damage: told of files that can't be opened.
-        offload: runs what waits for the disk.
+        damage: investigates files that can't be opened.
+        offload: runs a blocking function in a thread.
     """
 
     def __init__(
@@ -44,11 +44,11 @@ class IdSpilling:
         self._offload = offload
 
     def is_checkpoint_due(self) -> bool:
-        """Return whether ids take so much memory that checkpoints are due, after which ids can leave it."""
+        """Return whether the ids use so much memory that a checkpoint is due, so that they can be spilled."""
         return self._budget.is_full([partition.judged.dedup for partition in self._store.partitions.values()])
 
     async def relieve(self, partition: Partition, manifest: Manifest) -> None:
-        """Have a partition's ids leave memory as far as they must; `manifest` was published a moment ago.
+        """Evict a partition's ids as far as the budget requires. `manifest` was just published.
 
         Raises:
             DiskError: a file can't be read.
@@ -56,7 +56,7 @@ class IdSpilling:
         dedup = partition.judged.dedup
         before = dedup.spilled_end
         await self._spill(partition, manifest)
-        # Sweeping gives back the memory of ids that have left the window, were renewed, or are in files only.
+        # Sweeping frees the memory of ids that have left the dedup window, were renewed, or were spilled.
         floor = partition.committed_floor()
         if dedup.spilled_end > before or floor > dedup.keep_offset or dedup.has_renewals:
             at_once, pause_s = dedup.shards_per_iteration(), dedup.pause_s()
@@ -76,11 +76,11 @@ class IdSpilling:
                 end = self._budget.spill_end(dedup, indexes, list(zip(ends, counts, strict=True)))
             if end == 0:
                 return
-            # Also where no more ids leave memory: files that have left the window are let go.
+            # Update the list even if no more ids are spilled, to release files that have left the window.
             listed = [entry for entry in manifest.id_files if entry[1] < end]
             files = await self._offload(open_ids, disk, listed, dedup.files)
         except (CheckpointError, DiskError) as error:
-            # Memory still has the ids of these files: the next checkpoint writes them to a new one.
+            # These files' ids are still in memory, so the next checkpoint writes them to a new file.
             await self._damage.look(partition, disk, resident, error)
             if isinstance(error, DiskError):
                 raise

@@ -10,8 +10,8 @@ Publishing renames the files to the names in the manifest, and writes the manife
     state-<X> ids-... in-COMPLETE MANIFEST
     state-<X> ids-... MANIFEST
 
-An offer comes from another store and isn't trusted: its file names may only express what a checkpoint's file
-names express.
+An offer comes from another store and isn't trusted: only the file names that a checkpoint can have are
+accepted.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ _MONTHS = re.compile(r"(month|texts)-\d{4}-\d\d-\d{20}-\d{1,6}")
 
 class _Complete(msgspec.Struct, frozen=True):
     manifest: checkpoint.Manifest
-    files: list[tuple[str, int, int]]  # name, bytes and CRC-32C, in the order of their places
+    files: list[tuple[str, int, int]]  # name, size and CRC-32C, in the offer's order
 
 
 def incoming_name(place: int) -> str:
-    """Return the name that the file at a place of the offer has while it comes in."""
+    """Return the temporary name of the offer's file with this index."""
     return f"{checkpoint.INCOMING}{place}"
 
 
@@ -72,7 +72,7 @@ def manifest_of(offer: Offer) -> checkpoint.Manifest:
     cell_files: list[str] = []
     alert_files: list[str] = []
     month_files = list(dict.fromkeys(name for name, _, _ in others if _MONTHS.fullmatch(name)))
-    # Month files come last. Any other order leaves one of them to the loop, which refuses it.
+    # Month files must come last. In any other order, the loop meets a month file and refuses it.
     for name, _, _ in others[: len(others) - len(month_files)]:
         if _CELLS.fullmatch(name) and not alert_files and name not in cell_files:
             cell_files.append(name)
@@ -124,9 +124,9 @@ def _check_numbers(offer: Offer) -> None:
 
 
 def measure(disk: Disk, name: str) -> tuple[int, int]:
-    """Return the length and the CRC-32C of a file, which is read whole.
+    """Read a whole file, and return its size and CRC-32C.
 
-    Raises CheckpointError where it is missing.
+    Raises CheckpointError if it is missing.
     """
     file = checkpoint.open_file(disk, name)
     try:
@@ -139,14 +139,14 @@ def measure(disk: Disk, name: str) -> tuple[int, int]:
 
 
 def check_offered(disk: Disk, offer: Offer) -> None:
-    """See that the files that have come in have the offer's lengths and checksums. Raises CheckpointError."""
+    """Verify that the received files have the offer's sizes and checksums. Raises CheckpointError."""
     for place, (_, size, crc) in enumerate(offer.files):
         if measure(disk, incoming_name(place)) != (size, crc):
             raise checkpoint.CheckpointError(f"file {place} of the snapshot doesn't match the offer")
 
 
 def staged(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
-    """Return the manifest with the names that its files have while they come in."""
+    """Return the manifest with its files' temporary names."""
     names = (incoming_name(place) for place, _ in enumerate(checkpoint.files_of(manifest)))
     return msgspec.structs.replace(
         manifest,
@@ -159,8 +159,8 @@ def staged(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
 
 
 def clear(disk: Disk) -> None:
-    """Remove all files that have come in."""
-    # The note goes first, and durably: without it these files are never taken for a whole snapshot.
+    """Remove all files of an incoming snapshot."""
+    # Remove `in-COMPLETE` first, durably, so that the remaining files never pass for a whole snapshot.
     names = [name for name in disk.list() if name.startswith(checkpoint.INCOMING)]
     if _COMPLETE in names:
         checkpoint.remove(disk, [_COMPLETE])
@@ -173,7 +173,7 @@ def clear(disk: Disk) -> None:
 
 
 def complete(disk: Disk, manifest: checkpoint.Manifest, offer: Offer) -> None:
-    """Note durably that all files are here, synced and sound."""
+    """Durably write `in-COMPLETE`, which says that all files are received, synced and verified."""
     note = msgspec.msgpack.encode(_Complete(manifest, list(offer.files)))
     temporary = f"{_COMPLETE}.new"
     checkpoint.write_container(disk, temporary, {"complete": note})
@@ -182,9 +182,9 @@ def complete(disk: Disk, manifest: checkpoint.Manifest, offer: Offer) -> None:
 
 
 def is_complete(disk: Disk, manifest: checkpoint.Manifest) -> bool:
-    """Return whether all files of a snapshot are still here, and noted as complete.
+    """Return whether `in-COMPLETE` and all of the snapshot's files still exist.
 
-    Their bytes aren't read again.
+    The files' contents aren't verified again.
     """
     names = set(disk.list())
     return _COMPLETE in names and all(
@@ -193,14 +193,15 @@ def is_complete(disk: Disk, manifest: checkpoint.Manifest) -> bool:
 
 
 def is_noted(disk: Disk) -> bool:
-    """Return whether a snapshot is here that was noted as complete."""
+    """Return whether `in-COMPLETE` exists."""
     return _COMPLETE in disk.list()
 
 
 def finish(disk: Disk, partition: int, offset: int) -> checkpoint.Manifest | None:
-    """Publish the complete snapshot of `offset` that is here; return its manifest, or None where there is none.
+    """Publish the complete snapshot of `offset`. Return its manifest, or None if there is none.
 
-    This does what a process did not get to between emptying the log and publishing, and may do it again.
+    This finishes an installation that was interrupted between resetting the log and publishing. It is
+    idempotent.
     """
     if not is_noted(disk):
         return None
@@ -224,8 +225,8 @@ def publish(disk: Disk, manifest: checkpoint.Manifest) -> None:
     """Make a complete snapshot the partition's newest checkpoint, durably.
 
     Raises:
-        DiskError: the disk refuses; `finish` does it later.
-        CheckpointError: a file has neither the name that it came in with nor its own; nothing is published.
+        DiskError: a disk operation failed. `finish` can complete the publication later.
+        CheckpointError: a file exists under neither its temporary nor its final name. Nothing is published.
     """
     names = disk.list()
     for place, name in enumerate(checkpoint.files_of(manifest)):

@@ -22,10 +22,10 @@ from tallymark_store.wal import DamagedError
 
 
 class UnsoundError(checkpoint.CheckpointError):
-    """A checkpoint's file is not as it was written.
+    """A checkpoint's file is missing or differs from what was written.
 
     Attributes:
-        name: of the file.
+        name: the file's name.
     """
 
     def __init__(self, name: str, message: str) -> None:
@@ -34,10 +34,10 @@ class UnsoundError(checkpoint.CheckpointError):
 
 
 def check_files(disk: Disk, manifest: checkpoint.Manifest) -> None:
-    """Read all files of a checkpoint, to see that they are as they were written.
+    """Verify every byte of a checkpoint's files.
 
     Raises:
-        UnsoundError: a file isn't, or is missing.
+        UnsoundError: a file is damaged or missing.
         DiskError: a file can't be read.
     """
     try:
@@ -55,14 +55,14 @@ def check_files(disk: Disk, manifest: checkpoint.Manifest) -> None:
 
 
 def opener_of(name: str) -> Callable[[Disk, str, int], Any]:
-    """Return the function that opens a listed file of cells, alert records or month records."""
+    """Return the function that opens a listed cell file, alert records or month records."""
     if name.startswith((checkpoint.MONTH, checkpoint.TEXTS)):
         return open_month_file
     return open_alerts if name.startswith(checkpoint.ALERTS) else open_cells
 
 
 def check_blocks(disk: Disk, name: str, number: int, open_one: Callable[[Disk, str, int], Any]) -> None:
-    """Read a whole file of cells, alert records or month records. Raises as `check_files`."""
+    """Verify every byte of a cell file, alert file or month file. Raises like `check_files`."""
     try:
         file = open_one(disk, name, number)
     except checkpoint.CheckpointError as error:
@@ -73,7 +73,7 @@ def check_blocks(disk: Disk, name: str, number: int, open_one: Callable[[Disk, s
 
 
 def check_ids(disk: Disk, entry: Entry) -> None:
-    """Read a whole file of event ids, to see that it is as it was written. Raises as `check_files`."""
+    """Verify every byte of a file of event ids. Raises like `check_files`."""
     try:
         (ids,) = open_ids(disk, [entry])
         ids.verify(0, len(ids.fences))
@@ -82,9 +82,9 @@ def check_ids(disk: Disk, entry: Entry) -> None:
 
 
 def damage_in_use(partition: Partition, error: checkpoint.CheckpointError) -> DamagedError | None:
-    """Return the damage that an unsound file means for a copy; None where memory has everything that was in it.
+    """Return the error to report for a damaged file, or None if the replica can do without the file.
 
-    Then another checkpoint is due at once.
+    If memory has all of the file's contents, this sets `needs_log`, which makes a new checkpoint due at once.
     """
     if not isinstance(error, UnsoundError):
         return None

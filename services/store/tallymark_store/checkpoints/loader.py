@@ -21,7 +21,7 @@ from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.refusals import Refusals
 
-# Nearly all bytes of a state file: these parts are read to their place at once.
+# These parts are nearly all of a state file, so they are read directly into the fold's arrays.
 _TABLES = frozenset({"fold.cells", "fold.members", "fold.threshold_rows", "fold.alerts"})
 
 
@@ -31,16 +31,16 @@ def restore(
     """Load a checkpoint into a new partition.
 
     Args:
-        partition: has the log's index, and no state.
+        partition: a partition with the log's index and no state yet.
         disk: the partition's folder.
-        manifest: of the checkpoint.
-        salt: of the tables.
-        id_bytes: the newest event ids go into memory as far as they fit into so many bytes, and the others
-            are looked up in their files; None: all ids go into memory.
+        manifest: the checkpoint's manifest.
+        salt: the seed for hash tables.
+        id_bytes: the memory for event ids. The newest ids are loaded up to this size, and older ids are
+            looked up in their files. None loads all ids.
 
     Raises:
         CheckpointError: files are missing or damaged, or are of another partition or offset.
-        RemoteProtocolError: a file is whole, but its content makes no sense.
+        RemoteProtocolError: a file's checksums are correct, but its content is invalid.
     """
     number = partition.partition
     with checkpoint.opened_container(disk, manifest.state_file, later=_TABLES) as state:
@@ -56,7 +56,7 @@ def restore(
         )
     month_files = [open_month_file(disk, name, number) for name in manifest.month_files]
     partition.fold.month_records = MonthRecords(month_files, partition.fold.erased)
-    # The judge's schemas go ahead of the fold's from here on. At the checkpoint they are the same.
+    # The judge needs its own copy of the schemas, because it runs ahead of the fold from here on.
     partition.judged.schemas = partition.fold.schemas.copy()
     partition.judged.rules = partition.fold.rules
     partition.judged.erased = partition.fold.erased
@@ -105,12 +105,12 @@ def _restore_ids(
         dedup.spill(id_files[resident - 1][2], open_ids(disk, id_files[:resident]))
     if not id_files:
         return
-    # The table gets its size at once, with room for the ids that the log has: to enlarge a full one takes
-    # longer than to fill it.
+    # Size the table up front, including an estimate for the ids in the log after the checkpoint. Growing a
+    # full table is slower than filling it.
     _, start, end = id_files[-1]
     ahead = max(partition.index.log_end - manifest.offset, 0) * min(counts[-1] / (end - start), 1.0)
     dedup.reserve(sum(counts[resident:]) + int(ahead))
-    # One file at a time: its ids are in memory twice while they are loaded.
+    # Load one file at a time, because a file's ids are in memory twice while they are loaded.
     for entry in id_files[resident:]:
         (file,) = open_ids(disk, [entry])
         dedup.load(read_ids(file))

@@ -22,17 +22,17 @@ from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import PartitionIndex, Wal
 
-DROP_NS = 5_000_000_000  # the log is dropped no more often, unless a checkpoint is taken
+DROP_NS = 5_000_000_000  # the minimum interval between drops that no checkpoint triggers
 
 
 def recycle_floor(indexes: Mapping[int, PartitionIndex], needed: Mapping[int, int], end: int) -> int:
     """Return the lowest segment that is needed.
 
     Args:
-        indexes: of all partitions in the log.
+        indexes: the index of each partition in the log.
         needed: by partition, the lowest offset that is needed; a partition that is missing here needs all its
             records.
-        end: the segment that is written to.
+        end: the segment that is being written.
     """
     floor = end
     for number, index in indexes.items():
@@ -44,9 +44,9 @@ def recycle_floor(indexes: Mapping[int, PartitionIndex], needed: Mapping[int, in
 
 
 def trim_log(wal: Wal, partitions: Mapping[int, Partition], floor: int) -> None:
-    """Have a log forget the records below a segment.
+    """Remove the records below segment `floor` from the log's indexes.
 
-    Their partitions keep the times by which event ids are forgotten.
+    Each partition first saves the append times that it needs to expire event ids.
     """
     for number, index in wal.partitions.items():
         rows = int(index.column("segment").searchsorted(floor, side="left"))
@@ -57,18 +57,18 @@ def trim_log(wal: Wal, partitions: Mapping[int, Partition], floor: int) -> None:
 
 
 class Recycler:
-    """Saves the state that the next recovery of the log begins at, and drops the log below checkpoints and archives.
+    """Saves the log's state for the next recovery, and drops the log below checkpoints and archives.
 
     Args:
-        store: the driver.
-        disk: the folder that the log's state goes to.
-        manifests: of the newest checkpoints.
-        pins: on the log.
-        clock: for intervals.
-        archiving: says whether the log is dropped, and has the archive, which is the only other home of raw
-            events.
-        expire: removes the pins of readers that have asked for nothing in a while.
-        offload: runs what waits for the disk.
+        store: the running store.
+        disk: the folder in which the log's state is saved.
+        manifests: the manifests of the newest checkpoints.
+        pins: protect parts of the log.
+        clock: measures intervals.
+        archiving: says whether the log may be dropped, and gives access to the archive, which is the only
+            other copy of raw events.
+        expire: releases the pins of idle readers.
+        offload: runs a blocking function in a thread.
     """
 
     def __init__(
@@ -91,19 +91,19 @@ class Recycler:
         self._archiving = archiving
         self._expire = expire
         self._offload = offload
-        self._tried_ns = clock.monotonic_ns()  # when the log was dropped the last time, as far as it could be
-        self._archived = 0  # events in the archive then
+        self._tried_ns = clock.monotonic_ns()  # the time of the last attempt to drop the log
+        self._archived = 0  # the number of archived events at that time
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the log is full, or has no room to note that a copy was discarded."""
+        """Whether the log is full, or lacks the space to record that a replica was discarded."""
         return self._store.wal.full or bool(self._store.replicating.discarded)
 
     def is_due(self, *, is_idle: bool) -> bool:
-        """Return whether more of the log may go than the last time, and no checkpoint is near that drops it as well.
+        """Return whether to drop the log now, without waiting for the next checkpoint.
 
-        The archive may catch up long after the last event. A full log takes no event before some of it is
-        dropped, and its pins may be gone by now.
+        That is needed in two cases. The archive may catch up long after the last event, when no checkpoint is
+        coming. And a full log accepts no event until part of it is dropped, so expired pins must be noticed.
 
         Args:
             is_idle: no partition has events beyond its checkpoint.
@@ -125,7 +125,7 @@ class Recycler:
             is_repeated: a checkpoint has failed, so the next try is due in any case.
 
         Raises:
-            DiskError: the disk refuses.
+            DiskError: a disk operation failed.
         """
         self._tried_ns = self._clock.monotonic_ns()
         self._archived = (
@@ -134,8 +134,8 @@ class Recycler:
         if is_repeated:
             self._archived = -1
         is_sound = all(partition.error is None for partition in self._store.partitions.values())
-        # With damage in the log, each start has to read it again from before, to say where the damage lies.
-        # But a discarded copy must not stay because of that.
+        # If the log is damaged, keep the old start state, so that every startup rereads the log and reports
+        # the damage. The exception is a discarded replica, whose records must go.
         if not is_sound and not self._store.replicating.discarded:
             return 0
         wal = self._store.wal
@@ -147,7 +147,7 @@ class Recycler:
         return removed
 
     def _trim(self) -> int:
-        """Have the indexes forget what no partition needs any more; return the lowest segment that is left."""
+        """Remove unneeded records from the indexes, and return the lowest segment that is still needed."""
         self._expire()
         wal = self._store.wal
         needed = {number: self._pins.lowest(number, self._needed(number)) for number in wal.partitions}
@@ -156,7 +156,7 @@ class Recycler:
         return floor
 
     def _needed(self, number: int) -> int:
-        """Return the lowest offset of a partition that only its log has."""
+        """Return the lowest offset of a partition that its checkpoint or its archive doesn't cover."""
         if number in self._store.replicating.discarded:
             return self._store.wal.log_end(number)
         manifest, partition = self._manifests.get(number), self._store.partitions[number]

@@ -27,10 +27,10 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
 
     Args:
         disk: the folder that holds a folder for each partition.
-        partitions: the copies that are here, as they are replaced.
-        found: the manifests that recovery has found.
-        pins: on files that are needed though no manifest lists them.
-        offload: runs what waits for the disk.
+        partitions: a live view of the store's partitions.
+        found: the manifests that recovery found.
+        pins: protect files that are in use although no manifest lists them.
+        offload: runs a blocking function in a thread.
 
     Attributes:
         lock: hold it to publish a checkpoint, and to write or remove its files.
@@ -50,7 +50,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         self._newest = dict(found)
         self._pins = pins
         self._offload = offload
-        # By partition: a manifest whose publishing has failed. The disk has this manifest or the old one.
+        # By partition: a manifest whose publication failed. The disk has either this manifest or the old one.
         self._unsure: dict[int, tuple[Partition, checkpoint.Manifest]] = {}
         # By partition: the manifest that was last measured, and the bytes of its files by name.
         self._sizes: dict[int, tuple[checkpoint.Manifest, dict[str, int]]] = {}
@@ -74,7 +74,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
     # ------------------------------------------------------------ sizes
 
     async def measure(self) -> None:
-        """Have a thread find the sizes of newly listed files.
+        """Look up the sizes of newly listed files, in a thread.
 
         A listed file never changes, so each is opened once.
         """
@@ -88,19 +88,22 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
                 )
 
     def sizes(self, number: int) -> Mapping[str, int]:
-        """Return by name the bytes of a partition's files at the last `measure`, without those that couldn't be opened."""
+        """Return the sizes of a partition's files by name, as of the last `measure`.
+
+        Files that couldn't be opened are missing.
+        """
         return self._sizes[number][1] if number in self._sizes else {}
 
     # ------------------------------------------------------------ publishing
 
     async def publish(self, partition: Partition, manifest: checkpoint.Manifest) -> bool:
-        """Make a checkpoint whose files are durable the newest one; call `remove_unlisted` next.
+        """Make a manifest the current one. Its files must be durable. Call `remove_unlisted` next.
 
         Returns:
-            False where the copy began anew meanwhile: then the checkpoint is gone again.
+            False if the replica was reset meanwhile. The checkpoint is then removed again.
 
         Raises:
-            DiskError: the disk refuses. Call `settle` before anything else is written for this partition.
+            DiskError: a disk operation failed. Call `settle` before writing anything else for this partition.
         """
         number, disk = partition.partition, self.folder(partition.partition)
         try:
@@ -110,19 +113,19 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             self._pins.pin(partition, number, checkpoint.files_of(manifest))
             raise
         if not self._is_here(partition):
-            # A snapshot that is coming in by now is for the new copy, and so may be files of cells.
+            # An incoming snapshot and spilled files may already belong to the new replica.
             checkpoint.discard(disk, keeps_incoming=True, keeps_spilled=True)
             return False
         self._newest[number] = manifest
         return True
 
     async def settle(self, partition: Partition) -> None:
-        """Where publishing has failed the last time, learn from the disk which manifest it has.
+        """After a failed `publish`, find out which manifest is on disk.
 
-        Files of that manifest must not be written again.
+        That manifest's files must not be overwritten.
 
         Raises:
-            DiskError: the disk refuses again.
+            DiskError: a disk operation failed again.
         """
         number, disk = partition.partition, self.folder(partition.partition)
         if number not in self._unsure:
@@ -134,7 +137,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         except checkpoint.CheckpointError:
             found = None
         if found == written and found != self._newest.get(number):
-            if whose is not partition:  # the copy began anew since
+            if whose is not partition:  # the replica was reset in the meantime
                 checkpoint.discard(disk, keeps_incoming=True, keeps_spilled=True)
             elif self._is_here(partition):
                 self._newest[number] = written
@@ -146,20 +149,20 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
     async def publish_snapshot(
         self, partition: Partition, manifest: checkpoint.Manifest | None = None
     ) -> checkpoint.Manifest | None:
-        """Make the snapshot that a copy has begun with its newest checkpoint; return its manifest.
+        """Publish an installed snapshot as the replica's newest checkpoint, and return its manifest.
 
         Args:
-            partition: the copy. The log that begins at the snapshot's offset is durable.
-            manifest: of the snapshot, whose files have been checked; None: they are checked now, and the
-                manifest was noted with them.
+            partition: the replica. Its log, which begins at the snapshot's offset, must be durable.
+            manifest: the snapshot's manifest, if its files are already verified. With None, the manifest is
+                read from `in-COMPLETE` and the files are verified now.
 
         Returns:
-            None where no whole snapshot is there.
+            None if there is no complete snapshot.
 
         Raises:
-            DiskError: the disk refuses; call it again.
+            DiskError: a disk operation failed. The call may be repeated.
             CheckpointError: a file is missing.
-            UnavailableError: the copy began anew meanwhile.
+            UnavailableError: the replica was reset meanwhile.
         """
         number, disk = partition.partition, self.folder(partition.partition)
         found, error = manifest, None
@@ -184,13 +187,13 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
     # ------------------------------------------------------------ removing
 
     async def remove_unlisted(self, partition: Partition) -> None:
-        """Remove files that neither the newest checkpoint, nor the copy's memory, nor a pin needs.
+        """Remove the files that aren't listed by the newest checkpoint, used by the fold, or pinned.
 
-        Hold `lock`. The next call removes what the disk refuses to remove now.
+        Hold `lock`. Files that can't be removed now are left for the next call.
         """
         number, disk = partition.partition, self.folder(partition.partition)
         with contextlib.suppress(DiskError):
-            # Listed before anything else: files that are created from now on are not among them.
+            # List the folder first, so that files created from now on aren't candidates.
             names: list[str] = await self._offload(disk.list)
             if not self._is_here(partition):
                 return
@@ -203,23 +206,23 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             }
             left = checkpoint.unlisted(names, manifest, needed)
             if manifest is None:
-                # There may be a checkpoint that only another version can read: the way back, should the log
-                # be damaged.
+                # The folder may hold a checkpoint that only another release can read. Keep it as a fallback
+                # in case the log is damaged.
                 left = [name for name in left if name.startswith(checkpoint.SPILLED)]
             if left:
                 await self._offload(checkpoint.remove, disk, left)
 
     async def withdraw(self, number: int) -> None:
-        """Have the next start count a partition again from its log, which is whole: the checkpoint can't be trusted.
+        """Withdraw an untrustworthy checkpoint, so that the next start folds the partition's whole log.
 
         Raises:
-            DiskError: the disk refuses.
+            DiskError: a disk operation failed.
         """
         async with self.lock:
             await wait_despite_cancel(self._offload(checkpoint.withdraw, self.folder(number)))
 
     def discard(self, number: int) -> None:
-        """Remove a partition's checkpoint and all files beside it: the copy is discarded.
+        """Remove all files in a discarded replica's checkpoint folder.
 
         Raises DiskError.
         """
@@ -227,9 +230,9 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         self._newest.pop(number, None)
 
     def forget(self, number: int) -> None:
-        """List no checkpoint of a partition, whose log begins with a snapshot from now on.
+        """Forget a partition's manifest, because its log was reset to begin at a snapshot.
 
-        Files stay until then.
+        The files stay until the snapshot is published.
         """
         self._newest.pop(number, None)
 

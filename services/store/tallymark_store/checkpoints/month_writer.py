@@ -1,9 +1,9 @@
 """Writes a partition's new month records to month files, in a thread, as a part of its checkpoint.
 
-Each month with new records gets a new file. That file also replaces the month's newest files, as long as each
-is at most twice as large as what it is merged with. A month therefore has few files, and a late adjustment
-leaves its large file alone. Files of different months are never merged: a backup stores an ended month once,
-and retention deletes whole files.
+Each month with new records gets a new file. The month's newest files are merged into that file, as long as
+each is at most twice as large as everything merged so far. A month therefore has few files, and a late
+adjustment doesn't rewrite its large file. Files of different months are never merged, so that a backup stores
+an ended month once and retention deletes whole files.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tallymark_store.fold.month_records import FileGroup, Flush
 
 _log = logging.getLogger(__name__)
 
-SMALL_BYTES: Final = 16 * 1024  # of records: a file with fewer is always merged
+SMALL_BYTES: Final = 16 * 1024  # a file with at most this many bytes of records is always merged
 
 
 class MonthFileWriter:
@@ -74,8 +74,7 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
     taken, written = set(disk.list()), list[str]()
 
     def rewrite(group: FileGroup, kept_count: int) -> list[MonthFile]:
-        # A name is never used again while its file exists, because a manifest or a reader may still need that
-        # file.
+        # Never reuse the name of an existing file, which a manifest or a reader may still need.
         names = (
             checkpoint.month_file_name(group.month, offset, number, has_texts=group.has_texts)
             for number in itertools.count()
@@ -95,7 +94,8 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
             except MonthFileDamagedError as error:
                 if group in purged or error.file_name in written:
                     raise
-                # The month's new records are safe in a file of their own, so old damage stops no checkpoint.
+                # Write the new records without merging, so that damage in an old file doesn't block
+                # checkpoints.
                 _log.error("%s", error.message)
                 found[group] = rewrite(group, len(found[group]))
         disk.sync_dir()
@@ -107,7 +107,7 @@ def write_months(disk: Disk, partition: int, offset: int, flush: Flush) -> dict[
 
 
 def _kept_count(files: Sequence[MonthFile], new_bytes: int) -> int:
-    """Return how many of a month's files, the oldest first, aren't merged with its new records."""
+    """Return how many of a month's oldest files stay out of the merge with its new records."""
     count = len(files)
     while count and files[count - 1].record_bytes <= max(2 * new_bytes, SMALL_BYTES):
         count -= 1

@@ -42,8 +42,8 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
-_RELEASE_FROM_BYTES = 8 * 1024 * 1024  # of a partition's cells
-FULL_WAIT_S = 2.0  # how long a checkpoint waits for commits before it looks whether the log is full
+_RELEASE_FROM_BYTES = 8 * 1024 * 1024  # release freed memory after a checkpoint if the cells take this much
+FULL_WAIT_S = 2.0  # how long a checkpoint waits for commits before it checks whether the log is full
 
 
 class _LeadershipGivenUpError(UnavailableError):
@@ -51,12 +51,12 @@ class _LeadershipGivenUpError(UnavailableError):
 
 
 class _State(NamedTuple):
-    """A partition's state at one offset, but for its event ids."""
+    """A partition's state at one offset, except for its event ids."""
 
-    manifest: checkpoint.Manifest  # without the names of files of state and ids
+    manifest: checkpoint.Manifest  # still without the state file and the id files
     parts: dict[str, container.Section]
-    id_floor: int  # ids of events below it have left the dedup window
-    fold: Fold  # that the totals are from
+    id_floor: int  # ids of events below this offset have left the dedup window
+    fold: Fold  # the fold that was copied
     month_records: Flush
 
 
@@ -64,11 +64,11 @@ class PartitionCheckpoints:
     """Takes checkpoints of single partitions. Hold `Manifests.lock` meanwhile.
 
     Args:
-        store: the driver.
+        store: the running store.
         manifests: publishes the checkpoints.
-        ids: takes event ids out of memory afterwards.
+        ids: spills event ids after a checkpoint.
         archiving: publishes a snapshot's archive before its checkpoint.
-        offload: runs what waits for the disk.
+        offload: runs a blocking function in a thread.
     """
 
     def __init__(
@@ -90,18 +90,19 @@ class PartitionCheckpoints:
         """Take a checkpoint of a partition, if it has changed since the last one.
 
         Raises:
-            DiskError: the disk refuses; the checkpoint before stays the newest.
+            DiskError: a disk operation failed. The previous checkpoint remains the newest.
         """
         try:
             try:
                 await self._take(partition)
             except _LeadershipGivenUpError:
-                await self._take(partition)  # everything that is left in the log is committed
+                await self._take(partition)  # all remaining records are committed now
             if partition.fold.state.cell_bytes() >= _RELEASE_FROM_BYTES:
-                await self._offload(release_memory)  # `malloc` would keep the memory of the state's copy
+                # Otherwise `malloc` would keep the memory of the copied state.
+                await self._offload(release_memory)
         except UnavailableError as error:
-            # A leadership has ended, or the copy was discarded: the gathered state is of no use, and the next
-            # turn is near.
+            # A leadership ended, or the replica was discarded. The collected state is useless, and the next
+            # attempt comes soon.
             if self._store.stopped.is_set():
                 raise
             _log.info("no checkpoint of partition %d: %s", partition.partition, error)
@@ -111,7 +112,7 @@ class PartitionCheckpoints:
         await publish_late(store, manifests, self._archiving, partition)
         await manifests.settle(partition)
         previous = manifests.get(number)
-        is_renewed = partition.needs_log  # the last checkpoint's files may have rotted
+        is_renewed = partition.needs_log  # the last checkpoint's files may be damaged
         if partition.applied == (0 if previous is None else previous.offset) and not is_renewed:
             await manifests.remove_unlisted(partition)
             return
@@ -133,7 +134,7 @@ class PartitionCheckpoints:
         await store.committer.wait_durable(partition, offset)
         if not await manifests.publish(partition, written):
             return
-        if is_renewed and partition.fold is state.fold:  # else the totals were counted again meanwhile
+        if is_renewed and partition.fold is state.fold:  # otherwise the totals were recounted meanwhile
             partition.needs_log = False
         await manifests.remove_unlisted(partition)
         await self._ids.relieve(partition, written)
@@ -152,7 +153,7 @@ class PartitionCheckpoints:
         return _State(manifest, parts, id_floor, fold, flush)
 
     async def _write_months(self, partition: Partition, state: _State) -> _State:
-        """Write the new month records to files, from which the fold then reads them.
+        """Write the new month records to files, and switch the fold to reading them from there.
 
         Return the state that lists the files.
         """
@@ -178,8 +179,8 @@ class PartitionCheckpoints:
         for shard in range(0, SHARD_COUNT, at_once):
             parts.append(dedup.entries(shard, since, offset, shards=at_once).view(np.uint64))
             await asyncio.sleep(pause_s)
-        # Joined as plain numbers: numpy compares the fields of structs, array by array. A million ids take 30
-        # ms.
+        # Concatenate as plain integers: for structured arrays numpy compares the fields of each array. A
+        # million ids take 30 ms.
         joined = transient_rows(np.uint64, sum(map(len, parts)))
         await self._offload(np.concatenate, parts, 0, joined)
         return joined.view(ENTRY_DTYPE)
@@ -192,7 +193,7 @@ class PartitionCheckpoints:
         ids: npt.NDArray[Any],
         rotten: str,
     ) -> checkpoint.Manifest | None:
-        """Write the checkpoint's files; return None where older files are damaged that only the disk has."""
+        """Write the checkpoint's files. Return None if an id file is damaged and its ids aren't in memory."""
 
         async def write(previous: checkpoint.Manifest | None, ids: npt.NDArray[Any]) -> checkpoint.Manifest:
             written: checkpoint.Manifest = await self._offload(
@@ -216,16 +217,16 @@ class PartitionCheckpoints:
                     partition, DamagedError(f"partition {number}: {error}", partition=number)
                 )
                 return None
-            # The damage was found while files were joined, and memory has all ids that are still needed.
+            # Merging id files found the damage, but all ids that are still needed are in memory.
             _log.warning("rewriting all event ids of partition %d: %s", number, error)
         return await write(None, await self._gather_ids(partition, state.id_floor, state.manifest.offset))
 
     async def _wait_seen(self, partition: Partition, seen: int, generation: int) -> None:
-        """Wait until all records that the judge had seen are committed.
+        """Wait until the records below `seen`, the judge's offset at collection time, are committed.
 
-        Where the log is full, other stores' logs may be full of the same records, and have no room for these:
-        each store would wait for the others, and none would drop anything. So the leadership is given up
-        then, and with it the records that aren't committed.
+        If this log is full, the followers' logs may be full too and unable to accept these records. Each
+        store would then wait for the others, and none would drop any log. To break that deadlock the leader
+        resigns, which discards the uncommitted records.
 
         Raises:
             UnavailableError: the leadership has ended.

@@ -14,14 +14,14 @@ from typing import NamedTuple
 
 class _Pin(NamedTuple):
     partition: int
-    log_start: int | None  # offset from which on the log stays; None: the log isn't pinned
-    files: frozenset[str]  # names of checkpoint files that stay
+    log_start: int | None  # the log is kept from this offset on; None: the log isn't pinned
+    files: frozenset[str]  # the names of the pinned checkpoint files
 
 
 class Pins:
     """The pins on a store's partitions.
 
-    Each has an owner, which is any object, and an owner has one pin at most.
+    Any object can own a pin, and each owner has at most one.
     """
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Pins:
     def pin(
         self, owner: object, number: int, files: Iterable[str] = (), *, log_start: int | None = None
     ) -> None:
-        """Keep these checkpoint files of a partition, and its log from an offset on, until `unpin`."""
+        """Protect a partition's checkpoint `files`, and its log from `log_start` on, until `unpin`."""
         self._pins[owner] = _Pin(number, log_start, frozenset(files))
 
     def unpin(self, owner: object) -> None:
@@ -41,7 +41,7 @@ class Pins:
     def pinned(
         self, number: int, files: Iterable[str] = (), *, log_start: int | None = None
     ) -> Iterator[None]:
-        """Pin for the time of a block."""
+        """Hold a pin for the duration of a `with` block."""
         owner = object()
         self.pin(owner, number, files, log_start=log_start)
         try:

@@ -1,4 +1,7 @@
-"""Distributes more records of cells than memory holds among numbered bins, through a temporary file."""
+"""Splits legacy cell files, which mix several months, into one bin of records for each month key.
+
+The bins lie in a temporary file, because the records may not fit in memory.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +19,16 @@ Ints = npt.NDArray[np.int64]
 
 
 class RecordBins:
-    """Bins of records in an empty file, which the caller closes and removes.
+    """Numbered bins of records, stored in an initially empty file that the caller closes and removes.
 
     A bin keeps the order of its records.
     """
 
     def __init__(self, file: File) -> None:
         self._file = file
-        self._count = 0  # of all records
-        self._runs: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)  # by bin: first record, count
+        self._count = 0  # the total number of records
+        # By bin: each run's first record and length.
+        self._runs: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
 
     @property
     def numbers(self) -> list[int]:
@@ -32,7 +36,7 @@ class RecordBins:
         return sorted(self._runs)
 
     def add(self, numbers: Ints, records: Ints) -> None:
-        """Put each record into the bin of its number. Raises DiskError."""
+        """Append each record to the bin given by the same row of `numbers`. Raises DiskError."""
         order = np.argsort(numbers, kind="stable")
         self._file.write(self._count * CELL_BYTES, [records[order].reshape(-1).view(np.uint8)])
         found, counts = np.unique(numbers, return_counts=True)

@@ -1,4 +1,4 @@
-"""Recovers partitions from a data directory: opens the log, loads checkpoints, and replays the committed records after them.
+"""Recovers partitions at startup: opens the log, loads checkpoints, and replays committed records.
 
 The log is the source of truth. If a partition's log is complete, a missing, damaged or unreadable checkpoint
 only costs time: the partition is folded again from its first record. If the log begins later, only the
@@ -34,8 +34,8 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError, Recovery, Wal, WalConfig, open_wal
 
-# The newest 5 million event ids go into memory at a start. Filling a table takes 150 ns an id; a look into
-# four files takes 100 ns more than one into the table.
+# Startup loads only the newest 5 million event ids into memory. Loading costs 150 ns per id, while a lookup
+# in four files costs only 100 ns more than a lookup in the table.
 START_ID_BYTES = 256 * 1024 * 1024
 
 _log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
     wal: Wal
     partitions: dict[int, Partition]
-    manifests: dict[int, checkpoint.Manifest]  # of the newest checkpoints
+    manifests: dict[int, checkpoint.Manifest]  # the newest checkpoint of each partition
     recovery: Recovery
     records_replayed: int
 
@@ -72,17 +72,17 @@ def recover(
 
     Args:
         disk: the data directory.
-        partition_count: of the cluster.
-        dedup_window_ns: for so long event ids are remembered.
-        wal_config: of the log.
+        partition_count: the cluster's number of partitions.
+        dedup_window_ns: how long event ids are remembered.
+        wal_config: the log's settings.
         new_log_id: 16 random bytes, the log's id if there is no log yet.
-        salt: of this process's tables.
-        report: told, in sentences, about damage. Any of the threads may call it.
-        committed_end: returns below which offset a partition's log is known to be committed; None: all of it
-            is. Any of the threads may call it.
-        id_bytes: memory for the event ids of all partitions; None: no bound. From checkpoints no more than
-            `START_ID_BYTES` go into memory in any case.
-        threads: how many partitions are loaded and folded side by side.
+        salt: the seed for this process's hash tables.
+        report: called with a message for the operator about damage, from any of the threads.
+        committed_end: returns the offset below which a partition's log is known to be committed. It is called
+            from any of the threads. None: the whole log is committed.
+        id_bytes: the memory for the event ids of all partitions; None: no limit. At most `START_ID_BYTES` are
+            loaded from checkpoints in any case.
+        threads: how many partitions are loaded and folded in parallel.
 
     Raises:
         DiskError: the disk cannot be read or written.
@@ -90,8 +90,8 @@ def recover(
         MixedLogError: the log's folder holds segments of several logs.
     """
     checkpoints = disk.at("checkpoints")
-    # The process before may have been killed between a file's renaming and its folder's sync. Recovery relies
-    # on that file and removes others, so the file must still be there when the power goes.
+    # The previous process may have been killed between renaming a file and syncing its folder. Recovery
+    # relies on that file and removes others, so the rename must be made durable first.
     for place in (
         disk,
         disk.at("wal"),
@@ -124,7 +124,7 @@ def recover(
 
     numbers = range(partition_count)
     if threads > 1 and partition_count > 1:
-        # The partitions with most to fold go first, so that all threads end at about the same time.
+        # Start with the partitions that have the most to fold, so that all threads finish together.
         behind = {number: _behind(checkpoints.at(folder(number)), wal, number) for number in numbers}
         with ThreadPoolExecutor(threads, "recovery") as pool:
             running = {
@@ -144,7 +144,7 @@ def recover(
 
 
 def _behind(disk: Disk, wal: Wal, number: int) -> int:
-    """Return how many offsets of a partition are to be folded, if its checkpoint can be used."""
+    """Return how many offsets of a partition must be replayed, assuming its checkpoint is usable."""
     try:
         manifest = checkpoint.load_manifest(disk)
     except (checkpoint.CheckpointError, DiskError):
@@ -152,7 +152,7 @@ def _behind(disk: Disk, wal: Wal, number: int) -> int:
     return wal.log_end(number) - (0 if manifest is None else manifest.offset)
 
 
-_Found = tuple[Partition, checkpoint.Manifest | None, int]  # the last one: how many records were folded
+_Found = tuple[Partition, checkpoint.Manifest | None, int]  # the int is the number of replayed records
 
 
 def _recover_partition(
@@ -194,21 +194,21 @@ def _recover_partition(
         except DamagedError:
             if manifest is None or not manifest.cell_files or partition.index.log_start > 0:
                 raise
-            # A file of cells may be damaged: most of its blocks are read only when a record needs them. The
-            # log has all.
+            # The damage may be in a cell file, whose blocks are read only when a record needs them. The log
+            # is complete, so try again without the checkpoint.
             report(f"partition {number}: perhaps the checkpoint cannot be used, folding the log again")
             again = Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt)
             replayed = replay(wal, again, upto)
-            # The log is whole, so the checkpoint was damaged.
+            # Replaying the log alone worked, so the checkpoint was damaged.
             checkpoint.discard(disk.at("checkpoints").at(folder(number)))
             partition, manifest = again, None
     except DamagedError as error:
-        if not isinstance(error, _UnreadableError):  # else the next start tries again
+        if not isinstance(error, _UnreadableError):  # an unreadable file gets another try at the next start
             wal.mark_damaged(number)
         partition.error = _error(f"{error.message}; {DAMAGE_ADVICE}")
         report(partition.error.message)
     except RemoteProtocolError as error:
-        # The bytes are as they were written, and make no sense: a later version wrote them, or a defect did.
+        # The checksums are correct but the content is invalid: a later release or a bug wrote it.
         partition.error = _error(f"partition {number} cannot be read back: {error.message}; {DAMAGE_ADVICE}")
         report(partition.error.message)
     partition.high_watermark = partition.applied
@@ -259,8 +259,8 @@ def _load(
             _remove_unlisted(disk, None)
             return partition, None
         if foreign:
-            # The checkpoint is most probably that log's, too. A wrong total that nobody notices is the worst
-            # that can happen.
+            # The checkpoint probably belongs to that other log too. Refuse it rather than risk silently wrong
+            # totals.
             raise checkpoint.CheckpointError("the saved start state (wal-start) belongs to another log")
         if manifest.offset > partition.log_end:
             # A checkpoint is published only when its records are durable, so the log has lost acknowledged
@@ -278,7 +278,7 @@ def _load(
     except Exception as error:
         if isinstance(error, DiskError) and not error.is_bad_sector:
             raise
-        # Whatever is wrong with the checkpoint, or with the code that reads it: the log has everything.
+        # Whether the checkpoint or its reader is at fault, a complete log can rebuild the state.
         sentence = str(error)
         if not isinstance(error, (checkpoint.CheckpointError, RemoteProtocolError, DiskError)):
             _log.exception("partition %d: restoring the checkpoint failed", number)
@@ -293,7 +293,7 @@ def _load(
             ) from error
         report(f"partition {number}: the checkpoint cannot be used, folding the log again: {sentence}")
         if not isinstance(error, checkpoint.OtherVersionError):
-            # A checkpoint of another version stays until the next one: the way back, should the log be
+            # Keep another release's checkpoint until the next checkpoint, as a fallback if the log is
             # damaged.
             checkpoint.discard(disk)
         return Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt), None
@@ -303,9 +303,9 @@ def _load(
 def _newest(
     root: Disk, disk: Disk, number: int, start: int, report: Callable[[str], None]
 ) -> checkpoint.Manifest | None:
-    """Return the manifest of the newest checkpoint, which must reach the log's start; None where there is none.
+    """Return the newest checkpoint's manifest, or None. The checkpoint must reach the log's start.
 
-    A snapshot that had come in is published where no checkpoint reaches the log's start.
+    If no checkpoint reaches the log's start, a completely received snapshot is published.
     """
     reason = "there is no checkpoint"
     try:
@@ -332,7 +332,7 @@ def _newest(
 
 
 def _finish_archive(root: Disk, number: int, start: int, report: Callable[[str], None]) -> None:
-    """Publish the archive that came in with a snapshot, if there is one.
+    """Publish the archive that was received with a snapshot, if there is one.
 
     The snapshot's checkpoint is published last.
     """
@@ -340,13 +340,13 @@ def _finish_archive(root: Disk, number: int, start: int, report: Callable[[str],
     try:
         incoming_archive.finish(disk, number, start)
     except ArchiveError as error:
-        # The state doesn't need the archive, and nothing is added to an archive that ends below the log.
+        # The totals don't need the archive. An archive that ends below the log's start is never extended.
         report(f"partition {number}: the archive received with the snapshot is skipped: {error}")
         incoming_archive.clear(disk)
 
 
 def _remove_unlisted(disk: Disk, manifest: checkpoint.Manifest | None) -> None:
-    """Remove the files that the last process has left, and that the newest checkpoint doesn't list."""
+    """Remove the previous process's leftover files, which the newest checkpoint doesn't list."""
     try:
         if names := checkpoint.unlisted(disk.list(), manifest):
             checkpoint.remove(disk, names)

@@ -7,12 +7,12 @@ due:
 - when the store's log has grown by a tenth of the store's state files since the first of these records, but
   at most once a minute. The whole log counts, because all partitions share its segments, and a quiet
   partition would keep them all;
-- when the month records that wait for their files take a tenth of that size, and at least `PENDING_BYTES`;
+- when the month records that aren't in files yet take a tenth of that size, and at least `PENDING_BYTES`;
 - after the configured interval, an hour by default;
 - once per N events, where N is the number of cells in memory or a configured number, whichever is larger. At
   most about a hundred bytes are then written per event.
 
-Checkpoints by events are staggered. The partition that is due has its full share of the N events after its
+Checkpoints by events are staggered. The partition that is due has its full fraction of the N events after its
 checkpoint, the next partition somewhat fewer, and the most recently checkpointed partition hardly any. With
 many partitions, this halves the events to replay compared with checkpointing all partitions at once, for the
 same number of bytes written.
@@ -25,39 +25,39 @@ from typing import Final
 
 import msgspec
 
-STATE_SHARE: Final = 10  # a log of this part of the state's size makes a checkpoint due
-PENDING_BYTES: Final = 64 * 1024 * 1024  # of the month records of all partitions
+STATE_SHARE: Final = 10  # a checkpoint is due once the log is 1/10 of the state's size
+PENDING_BYTES: Final = 64 * 1024 * 1024  # the unwritten month records of all partitions
 _SPACING_NS: Final = 60_000_000_000
-_SPACINGS: Final = 60  # in an interval, at most: a long interval asks for few checkpoints
+_SPACINGS: Final = 60  # at most this many checkpoints per interval, so a long interval means few checkpoints
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """How far a partition is ahead of its checkpoint."""
+    """The work that has built up since a partition's last checkpoint."""
 
-    events: int  # beyond its last checkpoint, or the last attempt at one
-    waited_ns: int  # since that was begun
+    events: int  # since the last checkpoint or attempt
+    waited_ns: int  # since that checkpoint or attempt began
     cells: int  # in memory
-    log_bytes: int = 0  # of the store's log, from the first record that the checkpoint lacks
-    state_bytes: int = 0  # of the checkpoint's state file
-    pending_bytes: int = 0  # of month records that are in memory only
+    log_bytes: int = 0  # the size of the shared log from the first record after the checkpoint
+    state_bytes: int = 0  # the size of the checkpoint's state file
+    pending_bytes: int = 0  # the size of the month records that aren't in files yet
 
 
 def spacing_ns(interval_ns: int) -> int:
-    """Return the least time between two checkpoints that the log's size makes due."""
+    """Return the minimum time between two checkpoints that are triggered by the log's size."""
     return min(interval_ns, max(_SPACING_NS, interval_ns // _SPACINGS))
 
 
 def due(
     partitions: Mapping[int, Standing], *, interval_ns: int, events_max: int, log_bytes_max: int | None = None
 ) -> list[int]:
-    """Return the numbers of the partitions whose turn it is.
+    """Return the numbers of the partitions that are due for a checkpoint.
 
     Args:
-        partitions: those that are served, by number.
-        interval_ns: after so long a partition's turn has come, if it has any new event.
-        events_max: of all partitions together, between two turns of the same one, where there are fewer
-            cells.
-        log_bytes_max: the size at which the log is full; None: as the disk allows.
+        partitions: the backlog of each served partition, by number.
+        interval_ns: after this time, any partition with a new event is due.
+        events_max: the events of all partitions between two checkpoints of the same partition, unless memory
+            has more cells than that.
+        log_bytes_max: the size at which the log is full; None: only the disk limits it.
     """
     enough_bytes = sum(standing.state_bytes for standing in partitions.values()) // STATE_SHARE
     if sum(standing.pending_bytes for standing in partitions.values()) >= max(enough_bytes, PENDING_BYTES):

@@ -25,7 +25,7 @@ async def publish_snapshot(
     partition: Partition,
     manifest: checkpoint.Manifest | None = None,
 ) -> checkpoint.Manifest | None:
-    """Publish a copy's snapshot. Arguments, result and errors are those of `Manifests.publish_snapshot`."""
+    """Publish a replica's snapshot. For arguments, result and errors, see `Manifests.publish_snapshot`."""
     start = partition.index.log_start
     await store.committer.wait_durable(partition, start)
     if archiving.archiver is not None:
@@ -36,14 +36,14 @@ async def publish_snapshot(
 async def publish_late(
     store: Store, manifests: Manifests, archiving: Archiving, partition: Partition
 ) -> None:
-    """Publish the snapshot that a copy has begun with, where that has failed before.
+    """Retry publishing the snapshot that a replica installed, if an earlier attempt failed.
 
-    Hold `manifests.lock`, and call this before any file of a checkpoint is written or removed: new files may
-    have the names of the snapshot's.
+    Hold `manifests.lock`, and call this before writing or removing any checkpoint file: new files could have
+    the same names as the snapshot's files.
 
     Raises:
-        DiskError: the disk refuses again.
-        UnavailableError: the copy was discarded meanwhile.
+        DiskError: a disk operation failed again.
+        UnavailableError: the replica was discarded meanwhile.
     """
     number, start = partition.partition, partition.index.log_start
     newest = manifests.get(number)

@@ -2,9 +2,9 @@
 
 Files of different months are never merged, so a backup stores an ended month once, and retention deletes
 whole files. While a month's files are being written, adjacent files of similar size are merged, smallest
-first (`merge`). An ended month is brought down to a large file and a few much smaller ones (`settle`). After
-a disk error the merge is retried, with a delay that grows with each failure. Meanwhile smaller files are
-still merged, and spilling continues.
+first (`merge`). An ended month is compacted to a large file and a few much smaller files
+(`compact_old_months`). After a disk error the merge is retried, with a delay that grows with each failure.
+Meanwhile smaller files are still merged, and spilling continues.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
-RETRY_TURNS = 40  # after the disk has refused a merge for the first time
+RETRY_TURNS = 40  # polls to wait after a merge's first disk error
 RETRY_TURNS_MAX = 2_400
 MERGED_ALERTS_MAX = 1 << 24
 
-_Key = tuple[int, str]  # a partition and a kind of files
+_Key = tuple[int, str]  # a partition, and "cells" or "alerts"
 
 
 class SpillMerger:
-    """Merges files of cells and alert records.
+    """Merges cell files and alert files.
 
     Args:
         writer: writes the merged files.
-        on_unavailable: told why a partition's files can't be merged: the copy was discarded, or a file is
-            damaged.
-        offload: runs what waits for the disk.
+        on_unavailable: called with the reason if a partition's files can't be merged: the replica was
+            discarded, or a file is damaged.
+        offload: runs a blocking function in a thread.
 
     Attributes:
-        count: merges since the start.
+        count: the number of merges since startup.
     """
 
     def __init__(
@@ -59,12 +59,11 @@ class SpillMerger:
         self._on_unavailable = on_unavailable
         self._offload = offload
         self._turns = 0
-        # The turn from which a failed merge is tried again, how often it has failed, and how many records it
-        # has.
+        # For each failed merge: the poll at which to retry, the number of failures, and its record count.
         self._failures: dict[_Key, tuple[int, int, int]] = {}
 
     async def merge(self, partitions: Sequence[Partition]) -> None:
-        """Merge the partitions' files, while there are enough neighbours of about one size."""
+        """Merge each partition's files as long as there are enough adjacent files of similar size."""
         self._turns += 1
         for partition in partitions:
             for kind, work in (("cells", self._merge_cells), ("alerts", self._merge_alerts)):
@@ -118,11 +117,11 @@ class SpillMerger:
     # ------------------------------------------------------------ ended months
 
     async def settle(self, partition: Partition, cut: Ints) -> None:
-        """Give the months that have left memory by a cut of `Ages` their lasting files.
+        """Compact the files of the months that a cutoff from `Ages.cut` has spilled.
 
         Raises:
-            DiskError: the disk refuses; the files that were finished stay.
-            UnavailableError: the copy was discarded meanwhile, or a file is damaged.
+            DiskError: a disk operation failed. Files that were already finished are kept.
+            UnavailableError: the replica was discarded meanwhile, or a file is damaged.
         """
         state, alerts = partition.fold.state, partition.fold.alerts
         if unsorted := state.spilled.unsorted:
@@ -141,9 +140,10 @@ class SpillMerger:
                 await self._join_alerts(partition, month)
 
     async def _remove_dropped(self, partition: Partition) -> None:
-        """Remove the units below the floors from files.
+        """Remove the cell groups below the retention floors from the files.
 
-        A month goes as a whole, or no older copy of a unit would be counted.
+        All files of a month are processed together, so that a group with copies in several files is counted
+        once.
         """
         number, state = partition.partition, partition.fold.state
         floors = state.floors
@@ -165,7 +165,7 @@ class SpillMerger:
     # ------------------------------------------------------------ failures
 
     def _may_try(self, key: _Key, records: int) -> bool:
-        """Return whether no merge of so few records has failed a short time ago."""
+        """Return False while backing off after a failure, unless this merge is smaller than the failed one."""
         turn, _, least = self._failures.get(key, (0, 0, 0))
         return self._turns >= turn or records < least
 
@@ -176,7 +176,7 @@ class SpillMerger:
 
 
 def _next_cells(spilled: SpilledFiles) -> list[SpilledFile]:
-    """Return the files of cells to merge next: the smallest run of any month."""
+    """Return the cell files to merge next: the smallest mergeable run of any month."""
     is_crowded = len(spilled.files) >= checkpoint.CELL_FILES_MAX // 2
     if spilled.month_files_max < spilled_files.MERGED_FILES and not is_crowded:
         return []
@@ -190,7 +190,7 @@ def _next_cells(spilled: SpilledFiles) -> list[SpilledFile]:
 def _next_alerts(files: Sequence[AlertFile]) -> list[AlertFile]:
     """Return the files of alert records to merge next.
 
-    Only where they are too many, they may be of several months.
+    Files of different months are merged only if there are too many files.
     """
     is_crowded = len(files) >= checkpoint.ALERT_FILES_MAX // 2
     for some in [files] if is_crowded else _by_month(files):
@@ -211,7 +211,7 @@ def _by_month(files: Sequence[AlertFile]) -> list[list[AlertFile]]:
 
 
 def merged_alerts(files: Sequence[AlertFile]) -> Iterator[Ints]:
-    """Yield the records of neighbouring files, some at a time.
+    """Yield the records of adjacent files, in batches.
 
     Raises DamagedError where a file is damaged.
     """

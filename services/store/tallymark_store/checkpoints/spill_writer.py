@@ -1,4 +1,4 @@
-"""Writes new files of cells and alert records, and pins each from its first byte until the fold reads from it.
+"""Writes new cell files and alert files, and pins each until the fold has taken it over.
 
 Both spilling and merging write such files while the store is serving.
 """
@@ -25,19 +25,19 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
-F = TypeVar("F")  # a file as it is read
+F = TypeVar("F")  # the type of an opened file
 
 
 class SpillWriter:
-    """Writes files of cells and alert records.
+    """Writes cell files and alert files.
 
     Args:
-        partitions: the copies that are here, as they are replaced.
+        partitions: a live view of the store's partitions.
         disk: the folder that holds a folder for each partition's checkpoint.
-        pins: keep a new file until the fold has it.
-        token: of this process: no two lives of a store give their files the same names.
-        reserve_bytes: of the disk, that are left to others.
-        offload: runs what waits for the disk.
+        pins: protect a new file until the fold uses it.
+        token: unique to this process, so that file names never repeat after a restart.
+        reserve_bytes: the disk space to leave free for other writers.
+        offload: runs a blocking function in a thread.
     """
 
     def __init__(
@@ -56,13 +56,13 @@ class SpillWriter:
         self._token = token
         self._room = DiskReserve(reserve_bytes)
         self._offload = offload
-        self._count = 0  # of names given
+        self._count = 0  # the number of names issued
 
     def check(self, partition: Partition) -> None:
-        """See that a partition's copy was not replaced during an await.
+        """Check that the partition's replica wasn't replaced during an await.
 
         Raises:
-            UnavailableError: the copy was discarded, or is refused.
+            UnavailableError: the replica was discarded, or is damaged.
         """
         if self._partitions.get(partition.partition) is not partition or partition.error is not None:
             raise UnavailableError(f"this replica of partition {partition.partition} was discarded")
@@ -70,14 +70,14 @@ class SpillWriter:
     def cells(
         self, partition: Partition, *what: Any, is_warm: bool = False
     ) -> contextlib.AbstractAsyncContextManager[SpilledFile]:
-        """Write a file of units, and yield it; `what` are the last arguments of `write_cells`.
+        """Write a cell file and yield it. `arguments` are the records and counts for `write_cells`.
 
-        The block gives the file to the fold, before its first await.
+        The `with` block must hand the file to the fold before its first await.
 
         Raises:
-            DiskError: the disk refuses.
+            DiskError: a disk operation failed.
             DamagedError: a file that is merged is damaged.
-            UnavailableError: the copy was discarded meanwhile.
+            UnavailableError: the replica was discarded meanwhile.
         """
 
         def write(*arguments: Any) -> SpilledFile:
@@ -92,9 +92,9 @@ class SpillWriter:
     async def cells_by_month(
         self, partition: Partition, files: Sequence[SpilledFile]
     ) -> AsyncIterator[list[SpilledFile]]:
-        """Write the units of some files, the newest first, to a file for each month, and yield these.
+        """Split legacy cell files, given newest first, into one file for each month key, and yield these.
 
-        As `cells`.
+        The obligations and errors are those of `cells`.
         """
         number = partition.partition
 
@@ -133,9 +133,9 @@ class SpillWriter:
         return name_of(self._token, self._count)
 
     def alerts(self, partition: Partition, *what: Any) -> contextlib.AbstractAsyncContextManager[AlertFile]:
-        """Write a file of alert records, and yield it; `what` are the last arguments of `write_alerts`.
+        """Write an alert file and yield it. `arguments` are the start, parts and count for `write_alerts`.
 
-        As `cells`.
+        The obligations and errors are those of `cells`.
         """
         return self._written(partition, alerts_name, write_alerts, *what)
 
@@ -152,8 +152,8 @@ class SpillWriter:
                 await partition.totals_lock.wait()
                 self.check(partition)
             except DamagedError:
-                # Files are also missing because the copy began anew meanwhile: that is no damage, least of
-                # all to the new one.
+                # A reset of the replica also makes files disappear. That isn't damage, least of all to the
+                # new replica.
                 self.check(partition)
                 raise
             yield file
@@ -162,7 +162,7 @@ class SpillWriter:
 def _discard(disk: Disk, scratch: File, names: list[str]) -> None:
     """Close a temporary file, and remove files.
 
-    A file that can't be removed goes with the other unlisted files.
+    A file that can't be removed now is removed later, as an unlisted file.
     """
     scratch.close()
     for name in names:

@@ -1,8 +1,8 @@
 """Writes and opens files of spilled cells and alert records, and chooses which to merge.
 
-`fold.unit_files` and `fold.alert_files` define the formats. A file that can't be completed is removed
-immediately, and no file is started without enough free space for it: failed attempts must not keep a full
-disk full.
+`fold.files.cell_files` and `fold.files.alert_files` define the formats. A file that can't be completed is
+removed immediately, and no file is started without enough free space for it: failed attempts must not keep a
+full disk full.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from tallymark_store.fold.files.file_headers import SpilledFileError
 from tallymark_store.fold.files.month_files import MonthFile
 
 Ints = npt.NDArray[np.int64]
-F = TypeVar("F")  # a file as it is read
+F = TypeVar("F")  # the type of an opened file
 
-MERGED_FILES = 8  # neighbours of about one size are merged when there are so many
-_SIZES = 8  # files are of about one size up to this factor
-_ABSORBED_SHARE = 4  # an ended month's file is written again when newer files have this part of its size
-_SMALL_RECORDS = 256  # a file with no more records is always written again
+MERGED_FILES = 8  # the number of adjacent files of similar size that triggers a merge
+_SIZES = 8  # sizes count as similar up to this factor
+_ABSORBED_SHARE = 4  # an ended month's file is rewritten once the newer files reach 1/4 of its size
+_SMALL_RECORDS = 256  # a file with at most this many records is always merged
 
 
 def write_cells(
@@ -44,20 +44,20 @@ def write_cells(
     group_count: int,
     room: DiskReserve = NO_RESERVE,
 ) -> SpilledFile:
-    """Write and sync a file of units, and open it.
+    """Write, sync and open a cell file.
 
     Args:
         disk: the partition's folder.
-        name: of the file.
-        partition: whose cells.
-        records: of the units, in parts.
-        record_count: at most so many records come.
-        group_count: at most so many units.
-        room: of the disk that is left to others.
+        name: the file's name.
+        partition: the partition's number.
+        records: the sorted records, in batches.
+        record_count: an upper bound for the number of records.
+        group_count: an upper bound for the number of cell groups.
+        reserve: the disk space to leave free.
 
     Raises:
-        DiskError: the disk refuses; nothing of the file stays.
-        DamagedError: a file that the records are read from is damaged; nothing of the new file stays.
+        DiskError: a disk operation failed. The file is removed.
+        DamagedError: a file that supplies the records is damaged. The new file is removed.
     """
     room.check(disk, name, cell_files.file_bytes_max(record_count, group_count))
     buffers = cell_files.encode(partition, records, record_count, group_count)
@@ -73,9 +73,9 @@ def write_alerts(
     count: int,
     room: DiskReserve = NO_RESERVE,
 ) -> AlertFile:
-    """Write and sync a file of `count` alert records from a position on, and open it.
+    """Write, sync and open an alert file of `count` records, numbered from `start`.
 
-    Raises as `write_cells`.
+    Raises like `write_cells`.
     """
     room.check(disk, name, alert_files.file_bytes(count))
     return _write(
@@ -110,17 +110,17 @@ def _write(
 
 
 def open_cells(disk: Disk, name: str, partition: int) -> SpilledFile:
-    """Open a file of units. Raises CheckpointError where it is missing or damaged."""
+    """Open a cell file. Raises CheckpointError if it is missing or damaged."""
     return _open(disk, name, lambda file: SpilledFile(name, file.map(), partition, file.read))
 
 
 def open_alerts(disk: Disk, name: str, partition: int) -> AlertFile:
-    """Open a file of alert records. Raises CheckpointError where it is missing or damaged."""
+    """Open a file of alert records. Raises CheckpointError if it is missing or damaged."""
     return _open(disk, name, lambda file: AlertFile(name, file.map(), partition, file.read))
 
 
 def open_month_file(disk: Disk, name: str, partition: int) -> MonthFile:
-    """Open a month file. Raises CheckpointError where it is missing or damaged."""
+    """Open a month file. Raises CheckpointError if it is missing or damaged."""
     return _open(disk, name, lambda file: MonthFile(name, file.map(), partition))
 
 
@@ -137,30 +137,30 @@ def _open(disk: Disk, name: str, kind: Callable[[File], F]) -> F:
 def mergeable(
     files: Sequence[F], size: Callable[[F], int], *, files_max: int = 2**63, total_max: int = 2**63
 ) -> list[F]:
-    """Return neighbours that are to be merged; none where there are not enough of about one size.
+    """Return a run of adjacent files to merge, or no files if too few have similar sizes.
 
-    A merged file is about as large as its older neighbours or larger, so a record is written again once for
-    each power of `MERGED_FILES` that there are.
+    A merged file is about as large as its older neighbours or larger, so a record is rewritten once each time
+    the data grows by the factor `MERGED_FILES`.
 
     Args:
-        files: of one partition, by age; of cells, those of one month.
-        size: how many records a file has.
-        files_max: how many files there may be. Half of that, and neighbours of any size are merged.
-        total_max: how many records a merged file may have.
+        files: one partition's files in order of age. Cell files must all be of one month.
+        size: returns a file's number of records.
+        files_max: the limit on files. From half of the limit on, files of any size are merged.
+        total_max: the most records that a merged file may have.
     """
     runs = [files[first : first + MERGED_FILES] for first in range(len(files) - MERGED_FILES + 1)]
     alike = [run for run in runs if _is_alike([size(file) for file in run], total_max)]
     if not alike and len(files) >= files_max // 2:
         alike = runs
-    # The smallest run first: where the disk has no room for a large merge, small ones go on.
+    # Smallest run first, so that small merges continue when the disk has no space for a large one.
     return list(min(alike, key=lambda run: sum(size(file) for file in run), default=[]))
 
 
 def settling(files: Sequence[SpilledFile]) -> list[SpilledFile]:
-    """Return the newest files of an ended month that are to be merged; none where the files can stay.
+    """Return the newest files of an ended month to merge, or no files if none need merging.
 
-    Afterwards each file is several times as large as all newer ones together. So a month has few files, and
-    late events don't make a backup store its large file again.
+    Afterwards each file is several times as large as all newer files together. A month therefore has few
+    files, and late events don't make a backup store its large file again.
     """
     newer = end = 0
     for place, file in enumerate(files):

@@ -1,16 +1,14 @@
-"""Spills cells and alert records from memory to files, so that memory use is bounded however long the history is.
+"""Spills cells and alert records to files, so that memory use is bounded however long the history is.
 
-A month's cells and alert records are spilled some time after its end (`cell_months.Ages`), on every replica
-and whatever the memory. That is looked at after a start, and then once a day.
+A month's cells and alert records are spilled some time after the month ends (`cell_months.Ages`), on every
+replica and regardless of free memory. This is checked at startup, and then once a day.
 
 All partitions of a store also share one budget. When their cells exceed it, the coldest cells are spilled
 until usage is down to 80 % of the budget, in steps of limited size (ADR 12):
 
-1. cold units are copied to a buffer, in slices, yielding to the event loop in between;
-2. a thread sorts them, writes a file for each of their months next to the partition's checkpoint, and syncs
-   it;
-3. the fold receives the files, and the units that haven't changed meanwhile are evicted from memory, in
-   slices.
+1. cold cell groups are copied to a buffer in slices, yielding to the event loop in between;
+2. a thread sorts them, and writes and syncs one file for each month next to the partition's checkpoint;
+3. the fold receives the files, and evicts the groups that haven't changed meanwhile, again in slices.
 
 A spilled cell takes about 100 bytes of disk and 2 bytes of memory until its month is old.
 
@@ -48,45 +46,45 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
-POLL_S = 0.25  # between two looks at the memory that is taken
-RETRY_S = 10.0  # after the disk has refused
-SPILL_TO = 0.8  # of the budget
-HOT_ALERTS = 1 << 16  # the newest records of a partition stay in memory, if they fit
-_CELLS_LEAST = 0.25  # of the budget: so much stays for cells, whatever sets and files take
-GROWTH = 1.05  # cells that can't spill are tried again when they take so much more
-WAITS_MAX = 240  # or after so many turns: some of them may be of periods that have ended
-SLICE_ROWS = 1 << 15  # are looked at between two turns of the loop
-SLICE_RECORDS = 1 << 14  # leave memory between two turns of the loop
-AGING_RETRY_NS = 60_000_000_000  # after the disk has refused the files of an old month
+POLL_S = 0.25  # between checks of memory use
+RETRY_S = 10.0  # after a disk error
+SPILL_TO = 0.8  # the fraction of the budget to spill down to
+HOT_ALERTS = 1 << 16  # this many of a partition's newest records stay in memory, if they fit
+_CELLS_LEAST = 0.25  # the fraction of the budget that cells keep, however much sets and files use
+GROWTH = 1.05  # if spilling couldn't reach the budget, retry once usage has grown by this factor
+WAITS_MAX = 240  # or after this many polls, because periods may have ended meanwhile
+SLICE_ROWS = 1 << 15  # rows scanned per iteration of the event loop
+SLICE_RECORDS = 1 << 14  # records evicted per iteration of the event loop
+AGING_RETRY_NS = 60_000_000_000  # after a disk error while spilling by age
 
 
 class Aging(NamedTuple):
-    """How a store spills by age."""
+    """The settings for spilling by age."""
 
     ages: cell_months.Ages
     clock: Clock
-    on_shrunk: Callable[[int], None]  # told the number of a partition whose next checkpoint is smaller
+    on_shrunk: Callable[[int], None]  # called with the number of a partition whose in-memory state has shrunk
 
 
 class Spilling:
     """Keeps the cells and alert records of a store's partitions within a budget.
 
     Args:
-        partitions: the copies that are here, as they are replaced.
+        partitions: a live view of the store's partitions.
         disk: the folder that holds a folder for each partition's checkpoint.
-        pins: keep a new file until the fold has it.
+        pins: protect a new file until the fold uses it.
         budget_bytes: for the cells of all partitions; None: no bound.
-        alert_budget_bytes: for their alert records; None: no bound.
-        token: of this process: no two lives of a store give their files the same names.
-        offload: runs what waits for the disk.
-        on_damage: told that a partition's file is damaged.
-        aging: None: only budgets make anything spill.
-        reserve_bytes: of the disk, that are left to others.
+        alert_budget_bytes: for the alert records of all partitions; None: no bound.
+        token: unique to this process, so that file names never repeat after a restart.
+        offload: runs a blocking function in a thread.
+        on_damage: called when a partition's file is damaged.
+        aging: the settings for spilling by age; None: spill only to meet the budgets.
+        reserve_bytes: the disk space to leave free for other writers.
 
     Attributes:
         merger: merges the files.
-        spilled_groups: since the start.
-        spilled_alerts: since the start.
+        spilled_groups: the number of cell groups spilled since startup.
+        spilled_alerts: the number of alert records spilled since startup.
     """
 
     def __init__(
@@ -110,31 +108,31 @@ class Spilling:
         self.merger = SpillMerger(self._writer, self._on_unavailable, offload)
         self._aging = aging
         self._offload = offload
-        self._lock = asyncio.Lock()  # of all changes of files
-        # By partition: the fold that was last spilled by age, the interval of that time, and its cut.
+        self._lock = asyncio.Lock()  # held for every change to the files
+        # By partition: the fold, the interval number and the cutoff of its last spill by age.
         self._aged: dict[int, tuple[Fold, int, list[int]]] = {}
         self._aging_retry_ns = 0
         self._partitions = partitions
         self._budget_bytes = budget_bytes
         self._alert_budget_bytes = alert_budget_bytes
         self._on_damage = on_damage
-        self._stuck_bytes = 0  # more than the budget, which the last turn could not spill
-        self._waits = 0  # turns that have left them where they are
-        self._is_short = False  # whether a partition has too many files for more
+        self._stuck_bytes = 0  # the usage after a spill that couldn't reach the budget, else 0
+        self._waits = 0  # polls skipped since that spill
+        self._is_short = False  # whether a spill stopped because a partition has too many files
 
     async def run(self, pace: PollInterval) -> None:
-        """Keep within the budget for ever."""
+        """Poll forever, spilling and merging as needed."""
         while True:
             await pace.pause(POLL_S, self.spilled_groups + self.spilled_alerts + self.merger.count)
             has_failed = False
             for step in (self.relieve, self.relieve_alerts, self._shed_old, self._merge):
-                try:  # a failure stops no other step
+                try:  # one step's failure doesn't skip the others
                     async with self._lock:
                         await step()
                 except DiskError as error:
                     _log.warning("cells could not be spilled: %s", error)
                     has_failed = True
-                except Exception:  # without spilling, memory grows: this loop must not end in silence
+                except Exception:  # without spilling memory grows, so the loop must survive any error
                     _log.exception("cells could not be spilled")
                     has_failed = True
             if has_failed:
@@ -153,11 +151,14 @@ class Spilling:
             _log.info("partition %d: nothing is spilled: %s", partition.partition, error)
 
     def use_budgets(self, cell_bytes: int, alert_bytes: int) -> None:
-        """Go by other budgets: they shrink as the state grows that can't spill."""
+        """Change the budgets, which shrink as the unspillable state grows."""
         self._budget_bytes, self._alert_budget_bytes = cell_bytes, alert_bytes
 
     async def _each(self, work: Callable[[Partition], Awaitable[None]]) -> None:
-        """Do something for each partition; a disk that refuses for one is told after the others had their turn."""
+        """Run `work` for each served partition.
+
+        A DiskError is raised only after all partitions were tried.
+        """
         refused: DiskError | None = None
         for partition in self._served():
             try:
@@ -172,7 +173,7 @@ class Spilling:
     # ------------------------------------------------------------ by age
 
     async def catch_up(self) -> None:
-        """Spill at once what is old by now. A test clock asks for that."""
+        """Spill by age immediately. This is called when a test clock moves forward."""
         async with self._lock:
             await self._shed_old()
 
@@ -202,12 +203,12 @@ class Spilling:
 
         try:
             await self._each(shed)
-        except DiskError as error:  # not raised: spilling for memory must not pause
+        except DiskError as error:  # not re-raised, so that spilling for the budget doesn't pause
             _log.warning("ended months could not be spilled: %s", error)
             self._aging_retry_ns = aging.clock.monotonic_ns() + AGING_RETRY_NS
 
     async def _shed(self, partition: Partition, cut: cold_groups.Ints) -> None:
-        """Spill a partition's old months, settle their files, and keep the filters of the other months only."""
+        """Spill and compact a partition's old months, and keep only the recent months' files warm."""
         fold = partition.fold
         await self.spill_below(partition, cut, is_warm=False)
         while count := fold.alerts.oldest_month(int(cut[Cutoff.PERIODS_UNTIL])):
@@ -223,24 +224,25 @@ class Spilling:
             fold.state.replace_files([file], changed or file)
 
     def _files_max(self, partition: Partition, files_max: int) -> int:
-        """Return how many files of a kind a partition may have: another store could not be sent more."""
+        """Return the limit on files of one kind, so that every other store accepts the snapshot."""
         is_mixed = self._aging is not None and partition.fold.rules.version < rules.V13_FILES_BY_MONTH
         return min(files_max, checkpoint.EARLIER_FILES_MAX) if is_mixed else files_max
 
     # ------------------------------------------------------------ cells
 
     async def relieve(self) -> None:
-        """Take the coldest cells out of memory, if cells take more than they may.
+        """Spill the coldest cells if the cells exceed their budget.
 
         Raises:
-            DiskError: the disk has refused for some partition, whose cells are all still in memory or in
-                whole files.
+            DiskError: a disk operation failed for a partition. All its cells are still in memory or in
+                complete files.
         """
         if self._budget_bytes is None:
             return
         cells, sets = self._taken()
         taken = cells + sets
-        in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served())  # by files
+        # By warm files.
+        in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served())
         budget = max(self._budget_bytes - in_use, int(_CELLS_LEAST * self._budget_bytes))
         if taken <= budget:
             return
@@ -249,7 +251,7 @@ class Spilling:
             return
         self._waits = 0
         self._is_short = False
-        # Large open sets stay in memory: the cells that are in use must not go in their place.
+        # Large sets of running periods can't be spilled. Don't make up for them by spilling active cells.
         least = min(_CELLS_LEAST * self._budget_bytes, budget)
         fraction = 1.0 - max(SPILL_TO * budget / taken, min(least / max(cells, 1), 1.0))
         await self._each(lambda partition: self.spill(partition, fraction))
@@ -257,25 +259,25 @@ class Spilling:
         self._stuck_bytes = left if left > budget and not self._is_short else 0
 
     def _taken(self) -> tuple[int, int]:
-        """Return the bytes of memory that cells and sets take."""
+        """Return the bytes of memory used by cells, and by sets."""
         folds = [partition.fold for partition in self._served()]
         return sum(fold.state.cell_bytes() for fold in folds), sum(fold.state.set_bytes() for fold in folds)
 
     async def spill(self, partition: Partition, fraction: float) -> None:
-        """Take about a fraction of a partition's cells out of memory, the coldest.
+        """Spill about this fraction of a partition's cells, the coldest first.
 
         Raises:
-            DiskError: the disk refuses.
-            UnavailableError: the copy was discarded meanwhile.
+            DiskError: a disk operation failed.
+            UnavailableError: the replica was discarded meanwhile.
         """
         await self.spill_below(
             partition, cold_groups.coldest(partition.fold, fraction, partition.judged.last_append_ns)
         )
 
     async def spill_below(self, partition: Partition, cut: cold_groups.Ints, *, is_warm: bool = True) -> None:
-        """Take the cells below a cut out of memory.
+        """Spill the cells below a cutoff.
 
-        `is_warm`: events are expected for their months. Raises as `spill`.
+        Pass `is_warm` if events are still expected for these months. Raises like `spill`.
         """
         fold = partition.fold
         floors = fold.state.floors
@@ -291,14 +293,14 @@ class Spilling:
                 row = cold_groups.collect(fold, batch, row, end, set_sizes)
                 await self._pause(partition)
                 if row < end:
-                    break  # the piece is full
+                    break  # the batch is full
             if not batch.group_count:
                 continue
             months = await self._offload(batch.months)
             if len(fold.state.spilled.files) + len(months) > self._files_max(
                 partition, checkpoint.CELL_FILES_MAX
             ):
-                self._is_short = True  # the next turn goes on, if files could be merged
+                self._is_short = True  # the next poll continues, once files have been merged
                 return
             for _ in cold_groups.collect_sets(fold, batch):
                 await self._pause(partition)
@@ -306,23 +308,23 @@ class Spilling:
                 what = batch.sorted_records(groups), int(groups[:, CellGroup.LENGTH].sum()), len(groups)
                 async with self._writer.cells(partition, *what, is_warm=is_warm) as file:
                     if fold.state.floors is not floors:
-                        return  # the file may have units that retention has deleted meanwhile
+                        return  # the file may have groups that retention deleted meanwhile
                     fold.state.add_file(file)
             await self._evict(partition, batch)
 
     async def _pause(self, partition: Partition) -> None:
-        """Let the loop run. Raises UnavailableError where the copy was discarded meanwhile."""
+        """Yield to the event loop. Raises UnavailableError if the replica was discarded meanwhile."""
         await asyncio.sleep(0)
         self._writer.check(partition)
 
     async def _evict(self, partition: Partition, batch: SpillBatch) -> None:
         fold = partition.fold
-        # Rankings wait until the whole piece has left memory: if each came in between, memory would shrink
-        # slice by slice.
+        # Hold off rankings until the whole batch is evicted. If one ran between every two slices, memory
+        # would be freed very slowly.
         async with partition.totals_lock.exclusive():
             first = 0
             while first < batch.group_count:
-                await partition.totals_lock.wait()  # for an erasure's scan
+                await partition.totals_lock.wait()  # an erasure's scan may be reading the totals
                 self._writer.check(partition)
                 end = batch.end_of_slice(first, SLICE_RECORDS)
                 self.spilled_groups += cold_groups.evict(fold, batch, first, end)
@@ -333,9 +335,9 @@ class Spilling:
     # ------------------------------------------------------------ alert records
 
     async def relieve_alerts(self) -> None:
-        """Take the oldest alert records out of memory, if they take more than they may.
+        """Spill the oldest alert records if the records exceed their budget.
 
-        Raises as `relieve`.
+        Raises like `relieve`.
         """
         budget, served = self._alert_budget_bytes, self._served()
         if budget is None or sum(partition.fold.alerts.record_bytes() for partition in served) <= budget:
@@ -349,7 +351,7 @@ class Spilling:
         await self._each(spill)
 
     async def _spill_alerts(self, partition: Partition, count: int) -> bool:
-        """Spill so many of the oldest records in memory; return False where there are none, or too many files."""
+        """Spill the `count` oldest records. Return False if `count` isn't positive or files are too many."""
         self._writer.check(partition)
         fold = partition.fold
         if count <= 0 or len(fold.alerts.files.files) >= self._files_max(
@@ -364,11 +366,11 @@ class Spilling:
 
 
 def _has_dropped(fold: Fold) -> bool:
-    """Return whether files wait to be removed, or written again, for retention."""
+    """Return whether any file must still be removed or rewritten for retention."""
     files = fold.alerts.files.files
     return fold.state.has_dropped or (bool(files) and files[0].end <= fold.alerts.first)
 
 
 def hot_alerts(budget_bytes: int, partitions: int) -> int:
-    """Return how many of its newest alert records a partition keeps in memory when some have to go."""
+    """Return how many of a partition's newest alert records stay in memory during a spill."""
     return min(HOT_ALERTS, budget_bytes // (2 * max(partitions, 1) * ALERT_BYTES))

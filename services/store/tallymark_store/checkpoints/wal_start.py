@@ -1,4 +1,4 @@
-"""Saves and loads the log's state at a synced position, so that recovery reads only the log after that position.
+"""Saves and loads the log's state at a synced position, so that recovery can start reading there.
 
 The file is stored next to the partitions' folders, and is independent of their checkpoints: neither needs the
 other. Once part of the log is dropped, only this file records where each partition's log begins, and no
@@ -15,9 +15,9 @@ WAL_STARTS = ("wal-start", "wal-start-copy")
 
 
 def write_wal_start(disk: Disk, start: WalStart) -> None:
-    """Have the next recovery begin at a synced state of the log.
+    """Durably save a synced state of the log as the starting point of the next recovery.
 
-    Log files that the state before needs may be removed only after that.
+    Segments that the previous state needs may be removed only afterwards.
     """
     name, copy = WAL_STARTS
     _write(disk, name, start)
@@ -36,7 +36,7 @@ def _write(disk: Disk, name: str, start: WalStart) -> None:
 
 
 def load_wal_start(disk: Disk) -> WalStart | None:
-    """Return the state of the log that recovery begins at; None where there is none.
+    """Return the log's saved state, or None if there is none.
 
     Raises:
         CheckpointError: all copies of it are damaged.
@@ -57,7 +57,7 @@ def load_wal_start(disk: Disk) -> WalStart | None:
 
 
 def read_wal_start(disk: Disk, name: str) -> WalStart | None:
-    """Return what one of the files `WAL_STARTS` holds; None where it is missing. Raises CheckpointError."""
+    """Read one of the files in `WAL_STARTS`, or return None if it is missing. Raises CheckpointError."""
     if name not in disk.list():
         return None
     arrays = {part: data for part, data in read_container(disk, name).items() if not isinstance(data, bytes)}

@@ -35,19 +35,18 @@ def write(
 
     Args:
         disk: the partition's folder.
-        previous: the checkpoint before; its id files are listed again as far as they are needed.
-        manifest: the new one, without the names of its files of state and ids.
+        previous: the previous checkpoint. Its id files are listed again if they are still needed.
+        manifest: the new manifest, still without the state file and the id files.
         state: the parts of the state file.
         new_ids: remembered ids of events in [previous.offset, manifest.offset).
-        id_floor: ids of events below it have left the dedup window.
-        rotten: the newest checkpoint's state file, if it is damaged. Where the new one is of the same offset,
-            it gets another name: a start may still find the old manifest, which goes with other files of
-            cells.
+        id_floor: ids of events below this offset have left the dedup window.
+        damaged_state_file: the name of the newest checkpoint's state file, if that is damaged. A new state
+            file of the same offset then gets another name, because a restart may still find the old manifest,
+            which lists other cell files.
 
     Raises:
         DiskError: the disk refuses; nothing that was written stays.
-        CheckpointError: an id file that was to be joined is damaged. Then write again, with `previous` None
-            and all ids.
+        CheckpointError: an id file to be merged is damaged. Write again, with `previous` None and all ids.
     """
     with _nothing_left_on_failure(disk):
         since = previous.offset if previous else 0
@@ -64,8 +63,8 @@ def write(
             return previous
         with _replacing(disk, state_file) as temporary:
             checkpoint.write_container(disk, temporary, state)
-        # Last, with the room that is left: many files are better than no checkpoint, as long as they can be
-        # sent.
+        # Merge last, with the space that remains: many id files are better than no checkpoint, as long as a
+        # snapshot can still carry them.
         most = checkpoint.ID_FILES_MAX
         if len(listed) > most and (len(listed) > 2 * most or _has_room(disk, listed)):
             listed = merged(disk, listed, id_floor)
@@ -75,7 +74,7 @@ def write(
 
 @contextlib.contextmanager
 def _nothing_left_on_failure(disk: Disk) -> Iterator[None]:
-    """Remove the files that a block has written, if it fails.
+    """If the `with` block fails, remove the state and id files that it wrote.
 
     The disk may be nearly full, and files that no manifest lists would stay until a checkpoint succeeds.
     """
@@ -92,9 +91,9 @@ def _nothing_left_on_failure(disk: Disk) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _replacing(disk: Disk, name: str) -> Iterator[str]:
-    """Yield the name to write a file under.
+    """Yield the name under which to write a file.
 
-    A file that has its name already is replaced when the new one is whole.
+    If the file exists, the name is temporary, and the new file replaces the old file once it is complete.
     """
     if name not in disk.list():
         yield name
@@ -105,5 +104,5 @@ def _replacing(disk: Disk, name: str) -> Iterator[str]:
 
 
 def _has_room(disk: Disk, entries: list[Entry]) -> bool:
-    """Return whether one file of all these fits, and leaves the log as much room."""
+    """Return whether the merged file would fit on the disk, and leave as much space again for the log."""
     return disk.free_bytes() >= 2 * ID_FILE_BYTES * sum(id_counts(disk, entries))

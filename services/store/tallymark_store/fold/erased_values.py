@@ -51,7 +51,7 @@ def erase(
     """Apply the record at `offset`, which erases accounts.
 
     Raises:
-        DamagedError: a file of cells is damaged; the fold is unchanged.
+        DamagedError: a cell file is damaged; the fold is unchanged.
         WouldScanError: only without `may_wait`; the fold is unchanged. Call again after the error's `wait`.
     """
     assert not fold.state.held, HELD

@@ -60,7 +60,7 @@ class FoldState:
         rows: the totals at which thresholds fire next; see `thresholds`.
         alerts: the alert records in memory.
         counters: `layouts.Counters`.
-        spilled: the files of cells.
+        spilled: the cell files.
         floors: by slot; see `cell_floors`. The array is replaced, never modified in place.
         has_dropped: whether files may still contain cell groups below the floors.
         arrays: all of the above, for the core. The object is replaced when an array is reallocated.

@@ -44,12 +44,12 @@ OTHER: Final = (
 
 
 def cluster_file(path: str, cluster_id: str) -> str:
-    """Return advice for a damaged CLUSTER file: it only has the cluster's id, which the coordinator knows, too."""
+    """Return advice for a damaged CLUSTER file. It holds only the cluster id, which the coordinator has."""
     return f"no server starts without {path}: write {cluster_id} into it, without a trailing newline; nothing is lost"
 
 
 def refused(partition: int) -> str:
-    """Return advice for a copy whose log is damaged, or whose checkpoint is damaged while the log's beginning is gone."""
+    """Return advice for a damaged log, or for a damaged checkpoint whose earlier log was dropped."""
     return (
         f"partition {partition} is refused, from the next start on or as soon as the damage is read, and the "
         "others are "
@@ -60,7 +60,7 @@ def refused(partition: int) -> str:
 
 
 def counted_again(partition: int) -> str:
-    """Return advice for a damaged checkpoint beside a whole log."""
+    """Return advice for a damaged checkpoint when the log is complete."""
     return (
         f"partition {partition}: nothing is lost, as its log is complete. Move its folder "
         f"checkpoints/p-{partition:04d} out of "
@@ -69,7 +69,7 @@ def counted_again(partition: int) -> str:
 
 
 def checkpoint_file_lost(partition: int) -> str:
-    """Return advice for a damaged file of old months, totals or alerts, if the log's beginning is gone."""
+    """Return advice for a damaged month, cell or alert file when the start of the log was dropped."""
     return (
         f"partition {partition}: a backup may have each damaged file, as "
         f"objects/checkpoint-{partition:04d}/<checksum>-<length>-<name>: copy it here under its name while "
@@ -79,7 +79,7 @@ def checkpoint_file_lost(partition: int) -> str:
 
 
 def archived_again(partition: int) -> str:
-    """Return advice for a damaged archive beside a whole log."""
+    """Return advice for a damaged archive when the log is complete."""
     return (
         f"partition {partition}: nothing is lost, as its log is complete. Move its folder "
         f"archive/p-{partition:04d} out of this "
@@ -98,7 +98,7 @@ def _archive_given_up(partition: int) -> str:
 
 
 def archive_file_lost(partition: int) -> str:
-    """Return advice for a damaged file that is the only place of old raw events."""
+    """Return advice for a damaged archive file that is the only copy of its raw events."""
     return (
         f"partition {partition}: its totals are correct, but old raw events can't be read. A backup may have "
         "the file, as "

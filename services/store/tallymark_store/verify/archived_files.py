@@ -36,13 +36,13 @@ from tallymark_store.verify.findings import Report
 from tallymark_store.verify.row_hashes import row_hashes
 from tallymark_store.wal import DamagedError
 
-NAMED_MAX: Final = 5  # differing offsets that a finding names
+NAMED_MAX: Final = 5  # the most differing offsets that one finding lists
 
 
 class _Edges(NamedTuple):
-    """The events that the log has for a file, by slices: their number, and the sum of their hashes."""
+    """For each slice of the log within a file's range: the number of events and the sum of their hashes."""
 
-    starts: npt.NDArray[np.int64]  # of slices, ascending
+    starts: npt.NDArray[np.int64]  # the first offset of each slice, ascending
     rows: npt.NDArray[np.int64]
     sums: npt.NDArray[np.uint64]
 
@@ -51,16 +51,16 @@ class ArchiveFiles:
     """Verifies one partition's archive.
 
     Args:
-        disk: its folder.
+        disk: the archive's folder.
         folder: the folder's path in the data directory, for findings.
-        number: of the partition.
-        report: takes the findings.
-        rules: of the partition, which say under which number each event was stored; None: they aren't known.
+        number: the partition's number.
+        report: collects the findings.
+        rules: the partition's rules, which give the partition that first stored each event; None if unknown.
 
     Attributes:
-        manifest: None where there is none, or it can't be read.
-        away: names of files that are in remote storage only.
-        is_sound: whether nothing was found.
+        manifest: the archive's manifest, or None if it is missing or unreadable.
+        remote_only: the names of the files that are only in remote storage.
+        is_damaged: whether a file is missing or damaged.
     """
 
     def __init__(
@@ -75,8 +75,10 @@ class ArchiveFiles:
         self._number = number
         self._report = report
         self._found_before = report.count
-        self._cutoffs: dict[int, int] = {}  # by uid: earlier events may have been dropped
-        # By uid: how many such events the log has that the archive lacks, at the compared offsets.
+        # By metric uid: retention may have dropped events before this time.
+        self._cutoffs: dict[int, int] = {}
+        # By metric uid: how many of those events are in the log but not in the archive, at the compared
+        # offsets.
         self._gone: Counter[int] = Counter()
         self._blanking = Blanking(NOBODY, {})
         names = disk.list()
@@ -115,7 +117,7 @@ class ArchiveFiles:
 
     @property
     def is_sound(self) -> bool:
-        """Whether nothing was found."""
+        """Whether there has been no finding about this archive."""
         return self._report.count == self._found_before
 
     def _find(self, name: str, sentence: str, *, expected: object = "", found: object = "") -> None:
@@ -132,10 +134,10 @@ class ArchiveFiles:
         self.is_damaged = True
         self._find(name, sentence, expected=expected, found=found)
 
-    # ------------------------------------------------------------ files by themselves
+    # ------------------------------------------------------------ each file on its own
 
     def check_files(self) -> None:
-        """Verify every file of the manifest by itself."""
+        """Verify each file that the manifest lists, without the log."""
         if self.manifest is None:
             return
         for place, file in enumerate(self.manifest.files):
@@ -215,8 +217,8 @@ class ArchiveFiles:
     ) -> None:
         """Compare the files with the log, where the log still has their offsets.
 
-        Call it only if the files are sound. Erased events are compared by what they keep, but for their
-        dimensions.
+        Call it only if `is_sound`. Erased events are compared by the fields that an erasure keeps, except for
+        their dimensions.
         """
         self._blanking = Blanking(erased, {})
         manifest = self.manifest
@@ -241,7 +243,8 @@ class ArchiveFiles:
         self._check_empty(source, names, max(at, source.log_start), manifest.end_offset)
         for item in manifest.dropped:
             gone = self._gone[item.metric_uid]
-            # The manifest's number is exact where all offsets were compared, and a maximum otherwise.
+            # The manifest's count must match exactly if all offsets were compared. Otherwise it is an upper
+            # bound.
             is_all = source.log_start <= item.start_offset and not item.is_at_most and not self.away
             if gone > item.events or (is_all and gone < item.events):
                 self._find(
@@ -253,7 +256,11 @@ class ArchiveFiles:
                 )
 
     def _without_old(self, table: pa.Table, sign: int) -> pa.Table:
-        """Return the events that must be on both sides, and count the others."""
+        """Return the table without the events that retention may have dropped.
+
+        Those events are counted in `_gone` with `sign`: 1 for the log, -1 for the archive, 0 to not count
+        them.
+        """
         if self._blanking.rows_of(table).any():
             table = self._blanking.blanked(table)
         if not self._cutoffs:
@@ -266,7 +273,7 @@ class ArchiveFiles:
         return table.filter(pa.array(~old))
 
     def _check_empty(self, source: RecordSource, names: MetricNames, start: int, end: int) -> None:
-        """The log accepted nothing where no file is."""
+        """Verify that the log accepted no event in a range of offsets that no file covers."""
         for first, tables in log_tables(source, names, self._number, start, end):
             rows = sum(self._without_old(table, 1).num_rows for table in tables)
             if rows:
@@ -337,10 +344,10 @@ class ArchiveFiles:
 def log_tables(
     source: RecordSource, names: MetricNames, number: int, start: int, end: int
 ) -> Iterator[tuple[int, Iterator[pa.Table]]]:
-    """Yield the accepted events of [start, end) in slices: where each begins, and its sorted rows.
+    """Yield the accepted events of [start, end) in slices: each slice's first offset and sorted tables.
 
     Raises:
-        DamagedError: a record can't be read, or makes no sense.
+        DamagedError: a record is unreadable or malformed.
     """
     while start < end:
         planned = plan_slice(source, start, end)
@@ -360,7 +367,7 @@ def log_tables(
 
 
 def tables_of(file: pq.ParquetFile) -> Iterator[pa.Table]:
-    """Yield the rows of a file, a row group at a time, without the names of accounts: the log's events have no names."""
+    """Yield a file's row groups as tables, without account names, which the log's events don't have."""
     for group in range(file.num_row_groups):
         table = file.read_row_group(group, use_threads=False)
         if NAME_COLUMN in table.column_names:

@@ -1,4 +1,4 @@
-"""Reports the totals that differ between two states of a partition at the same offset, by account, metric and time."""
+"""Reports the totals that differ between two states of a partition at the same offset."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.verify.findings import Report
 from tallymark_store.verify.recount import Difference, all_cells, compare, is_share, running_totals
 
-NAMED_MAX = 20  # differences of one kind that are named
+NAMED_MAX = 20  # the most differences of one kind that are listed
 _TOTALS = "totals, sets, thresholds or alerts"
-PASS_CELLS = 1_000_000  # compared at a time
+PASS_CELLS = 1_000_000  # cells compared per pass
 
 
 def report_differences(running: Partition, recounted: Partition, folder: str, report: Report) -> None:
-    """Add a finding for each difference between two states at one applied offset, whose digests differ.
+    """Add a finding for each difference between two states with the same offset and different digests.
 
     Args:
         running: the checkpoint's state.
         recounted: the state folded from the log's first record.
-        folder: of the checkpoint, in the data directory.
-        report: takes the findings.
+        folder: the checkpoint's path within the data directory.
+        report: collects the findings.
     """
     number = running.partition
     before = report.count
@@ -62,7 +62,7 @@ def report_differences(running: Partition, recounted: Partition, folder: str, re
 
 
 def _digests(partition: Partition) -> dict[str, str]:
-    """Return the digests of a partition's state by what they are of."""
+    """Return the digest of each component of a partition's state, by the component's name."""
     judged = partition.judged.digests(partition.fold, partition.index)
     return {part: f"{digest:032x}" for part, digest in {_TOTALS: digest_of(partition.fold), **judged}.items()}
 
@@ -97,7 +97,7 @@ _Key = tuple[int, int, int, tuple[str, ...]]
 
 
 def _days(fold: Fold, share: tuple[int, int]) -> dict[_Key, list[int]]:
-    """Return the day cells of some accounts, by account, metric, day and dimension values."""
+    """Return the day cells of one shard of the accounts, by account, slot, day and dimension values."""
     dims = fold.dimensions.arrays
     texts: dict[int, tuple[str, ...]] = {}
     found: dict[_Key, list[int]] = {}

@@ -1,13 +1,14 @@
-"""Verifies a stopped store's data directory: every byte is as it was written, and every total matches its events.
+"""Verifies a stopped store's data directory: files match their checksums, and totals their events.
 
 It checks CLUSTER and REPLICAS, the log files byte by byte (`log_files`), and the result of recovering the log
 (`overlay_disk`). Then, for each partition, it checks the checkpoint and the archive files (`archived_files`),
 and recounts the totals.
 
 If the log still holds a partition's first record, the recount folds the whole log and compares the entire
-state with the newest checkpoint. Cells that don't fit in memory are spilled (`scratch_room`). If the start of
-the log was dropped, the recount covers only billing period totals, from the archive and the log (`recount`).
-Day cells, dimension sets and the ids of dropped records are then taken from the checkpoint unchecked.
+state with the newest checkpoint. Cells that don't fit in memory are spilled (`scratch_files`). If the start
+of the log was dropped, the recount covers only billing period totals, from the archive and the log
+(`recount`). Day cells, dimension sets and the ids of dropped records are then taken from the checkpoint
+unchecked.
 
 Nothing on disk is changed. Damage is reported as a finding, never raised; only an unreadable disk raises
 DiskError.
@@ -40,7 +41,8 @@ _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
 _OWN = frozenset(
     {REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", "COORDINATOR", reserved.NAME, "CAPACITY", "CAPACITY.new"}
 )
-_SCRATCH_LOG = WalConfig(segment_bytes=1 << 20)  # of the segment that opening a log may begin, in memory
+# Opening a log may create a segment, which the overlay keeps in memory.
+_SCRATCH_LOG = WalConfig(segment_bytes=1 << 20)
 
 
 class StoreDirectory:
@@ -48,11 +50,11 @@ class StoreDirectory:
 
     Args:
         disk: the store's folder.
-        report: takes the findings.
-        cluster: the cluster's constants, where they are known.
+        report: collects the findings.
+        cluster: the cluster's constants, if they are known.
         prefix: the folder's path in the data directory, for findings; "" or ending in a slash.
-        dedup_window_ns: the cluster's, where its constants are not known.
-        scratch: takes the cells of a recount that memory has no room for; None: they stay in memory.
+        dedup_window_ns: the cluster's dedup window, used if `cluster` is None.
+        scratch: temporary space for recounted cells that don't fit in memory; None: they stay in memory.
     """
 
     def __init__(
@@ -71,8 +73,8 @@ class StoreDirectory:
         self._cluster = cluster
         self.prefix = prefix
         self.window_ns = dedup_window_ns if cluster is None else cluster.dedup_window_ns
-        self.copies: dict[int, str] = {}  # copy ids by partition, as REPLICAS has them
-        self._refused: set[int] = set()  # partitions that a start refuses
+        self.copies: dict[int, str] = {}  # replica ids by partition, from the file REPLICAS
+        self._refused: set[int] = set()  # the partitions that startup would refuse
 
     def verify(self) -> None:
         """Verify the folder.
@@ -117,7 +119,7 @@ class StoreDirectory:
             report.advise(advice.TAIL if files.has_open_end else advice.UNNEEDED)
 
     def refuse(self, partition: int) -> None:
-        """Note that a start refuses a copy, and advise what to do."""
+        """Record that startup would refuse a replica, and add the advice for that."""
         self._refused.add(partition)
         self.report.advise(advice.refused(partition))
 
@@ -223,7 +225,7 @@ class StoreDirectory:
             )
 
     def numbers(self, wal: Wal) -> list[int]:
-        """Return the partitions that the log, the promises or the cluster know."""
+        """Return the partitions known from the log, the file REPLICAS or the cluster."""
         known = {*wal.partitions, *self.copies}
         if self._cluster is not None:
             known |= set(range(self._cluster.partition_count))

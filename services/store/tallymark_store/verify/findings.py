@@ -10,16 +10,16 @@ from collections.abc import Callable
 
 import msgspec
 
-FINDINGS_MAX = 1_000  # findings that are kept; all are counted
+FINDINGS_MAX = 1_000  # the most findings to keep; all are counted
 
 
 class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
     """One difference between the found and the expected data."""
 
-    sentence: str  # for a person
+    sentence: str  # a description for the operator
     file: str = ""  # path in the data directory
-    position: int = -1  # byte in the file; -1: the file as a whole, or none
-    partition: int = -1  # -1: of no one partition
+    position: int = -1  # the byte position in the file; -1: the whole file, or no file
+    partition: int = -1  # -1: not about a single partition
     expected: str = ""
     found: str = ""
 
@@ -28,12 +28,12 @@ class Report:
     """Collects findings while a verification runs.
 
     Args:
-        progress: told, in a few words, what is verified now.
+        progress: called with a short description of the current step.
 
     Attributes:
-        findings: the first FINDINGS_MAX ones.
+        findings: the first FINDINGS_MAX findings.
         count: the number of all findings.
-        notes: sentences that are no findings.
+        notes: remarks that don't fail the verification.
         advice: what to do about the findings, in sentences.
         counted: how many files, records and totals were verified, by kind.
     """
@@ -68,15 +68,15 @@ class Report:
             self.notes.append(sentence)
 
     def advise(self, sentence: str) -> None:
-        """Say what to do about findings; the same sentence is kept once."""
+        """Add advice on what to do about findings. Repeated advice is kept once."""
         if sentence not in self.advice:
             self.advice.append(sentence)
 
     def looked_at(self, what: str, count: int = 1) -> None:
-        """Count verified things of a kind."""
+        """Add to the count of verified items of one kind."""
         self.counted[what] = self.counted.get(what, 0) + count
 
     def looked_at_partition(self, number: int) -> None:
-        """Count a partition once, however many stores know it."""
+        """Count a partition as verified, once even if several stores have it."""
         self._partitions.add(number)
         self.counted["partitions"] = len(self._partitions)

@@ -39,20 +39,20 @@ class LogFiles:
     Args:
         disk: the log's folder.
         folder: its path in the data directory, for findings.
-        report: takes the findings.
+        report: collects the findings.
     """
 
     def __init__(self, disk: Disk, folder: str, report: Report) -> None:
         self._disk = disk
         self._folder = folder
         self._report = report
-        self._expected = -1  # number of the next group; -1: not known
-        # File and position of bytes that are no group: a torn tail, unless a group follows.
+        self._expected = -1  # the expected number of the next group; -1: unknown
+        # The file and position of unreadable bytes. They are a torn tail, unless a valid group follows.
         self._open_end: tuple[str, int] | None = None
 
     @property
     def has_open_end(self) -> bool:
-        """Whether `check` has found bytes at the log's end that are no whole group."""
+        """Whether `check` found bytes at the log's end that aren't a complete group."""
         return self._open_end is not None
 
     def check(self) -> None:
@@ -136,7 +136,7 @@ class LogFiles:
                 group = self._next(salt, data, number, max(position + ALIGN, bad // ALIGN * ALIGN), limit)
                 self._closed()
                 if group is None:
-                    # Most probably the header of the group that begins there is damaged.
+                    # Most likely the header of a group that begins here is damaged.
                     self._open_end = (f"{self._folder}/{segment_name(number)}", bad)
                     return
                 self._find(
@@ -150,7 +150,7 @@ class LogFiles:
             position = group.header.end
 
     def _closed(self) -> None:
-        """Report unreadable bytes as damage: they are no torn tail, because a group follows."""
+        """Report pending unreadable bytes as damage: more data follows, so they aren't a torn tail."""
         if self._open_end is not None:
             name, position = self._open_end
             self._report.find("the rest of the segment cannot be read", file=name, position=position)
@@ -169,7 +169,7 @@ class LogFiles:
     def _group(self, number: int, data: ByteArray, group: FoundGroup) -> None:
         header = group.header
         if self._expected >= 0 and header.number != self._expected:
-            # An earlier start has skipped damage here. Recovery says which copies that concerns.
+            # An earlier startup skipped damage here. Recovery reports which replicas are affected.
             self._report.note(
                 f"{self._folder}/{segment_name(number)} at {header.position}: group {header.number} follows "
                 "group "

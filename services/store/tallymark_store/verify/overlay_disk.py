@@ -1,4 +1,4 @@
-"""A disk overlay that keeps all changes in memory, so that recovery can run on a log without modifying it.
+"""A disk overlay that keeps changes in memory, so that recovery can run without modifying the log.
 
 New files exist only in memory. Removals and renames are visible only through this object. Writes to files on
 the real disk are discarded: recovery only rewrites existing bytes, zeros a torn tail and writes markers, and

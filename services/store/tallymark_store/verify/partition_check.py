@@ -1,4 +1,4 @@
-"""Verifies one partition of a stopped store: checks its checkpoint and archive files, and recounts its totals. See `directory`."""
+"""Verifies one partition of a stopped store: its checkpoint, its archive and its totals."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ _PASS_CELLS = 4_000_000  # totals that are recounted in one pass over the archiv
 
 
 class PartitionCheck:
-    """Checkpoint, archive and recount of one partition."""
+    """Checks one partition's checkpoint and archive, and recounts its totals; see `directory`."""
 
     def __init__(self, directory: StoreDirectory, wal: Wal, found: Recovery, number: int) -> None:
         self._directory = directory
-        self._report = directory.report  # this class is a part of that one
+        self._report = directory.report
         self._wal = wal
         self._number = number
         self._scratch = directory.scratch
         self._is_damaged = found.is_damaged(number)
-        self._corrupt_blocks = 0  # in files that never change, so that a backup's copy can replace them
+        self._corrupt_blocks = 0  # counts only immutable files, which a backup's copy can replace
         self._disk = directory.disk
         self._checkpoints = f"{directory.prefix}checkpoints/{folder(number)}"
         self._archive = f"{directory.prefix}archive/{folder(number)}"
@@ -79,7 +79,7 @@ class PartitionCheck:
         elif is_mendable and index is not None and index.log_start > 0:
             self._report.advise(advice.checkpoint_file_lost(self._number))
         elif self._is_damaged or not is_sound or (running is None and index is not None):
-            # Where a checkpoint can be used, it says that the log has lost something.
+            # The checkpoint and the log don't give a complete state, so startup would refuse the replica.
             self._directory.refuse(self._number)
         newest = recounted
         if newest is None and running is not None and not self._is_damaged and index is not None:
@@ -107,11 +107,11 @@ class PartitionCheck:
             )
 
     def _lost_archive(self, names: set[str]) -> str:
-        """Return what shows that a partition without a manifest had an archive; "" where nothing does.
+        """Return the evidence that a partition without an archive manifest had an archive, or "".
 
-        The log of a copy that began with a snapshot begins late, too. If archiving is on, a manifest says
-        where the archive begins. If archiving never was on, there is no archive at all, and no file of the
-        log was ever removed.
+        A log also begins late if its replica started from a snapshot. With archiving on, a manifest then says
+        where the archive begins. If archiving was never on, there is no archive at all, and no log segment
+        was ever removed.
         """
         if manifests.LACKS in names:
             return "it was not in the backup that this was restored from"
@@ -128,7 +128,7 @@ class PartitionCheck:
     # ------------------------------------------------------------ checkpoint
 
     def _restored(self) -> Partition | None:
-        """Return the state of the newest checkpoint, after all of its files were verified; None where there is none, or it is damaged."""
+        """Verify and load the newest checkpoint. Return None if it is missing or damaged."""
         disk = self._disk.at("checkpoints").at(folder(self._number))
         report, number = self._report, self._number
         names = disk.list()
@@ -169,7 +169,7 @@ class PartitionCheck:
             return None
         except (DiskError, MemoryError):
             raise
-        except Exception as error:  # damaged bytes may fail anywhere
+        except Exception as error:  # damaged bytes can cause any exception
             report.find(
                 f"the checkpoint cannot be read: {type(error).__name__} {error}",
                 file=self._checkpoints,
@@ -206,7 +206,7 @@ class PartitionCheck:
     # ------------------------------------------------------------ the log from its first record
 
     def _fold(self, partition: Partition, upto: int) -> bool:
-        """Fold up to an offset; False where a record can't be folded, which is a finding."""
+        """Fold the log up to an offset. If a record can't be folded, add a finding and return False."""
         columns = np.zeros(COLUMNS, dtype=np.int64)
         index = partition.index
         while partition.applied < upto:
@@ -242,7 +242,7 @@ class PartitionCheck:
         return True
 
     def _recounted(self, running: Partition | None) -> Partition | None:
-        """Return the state after folding the whole log; compare it with the checkpoint at the checkpoint's offset."""
+        """Fold the whole log and return the state, comparing it with the checkpoint at that one's offset."""
         partition = self._partition()
         end = partition.index.log_end
         stop = end if running is None else min(running.applied, end)
@@ -264,7 +264,7 @@ class PartitionCheck:
         self._report.looked_at("totals compared", recounted.fold.state.cell_count)
 
     def _replayed(self, running: Partition) -> Partition | None:
-        """Return the state of the checkpoint and the log behind it. `running` stays as it is."""
+        """Return the checkpoint's state with the later log applied. `running` is unchanged."""
         disk = self._disk.at("checkpoints").at(folder(self._number))
         manifest = checkpoint.load_manifest(disk)
         assert manifest is not None, "it was restored a moment ago"
@@ -274,7 +274,7 @@ class PartitionCheck:
         return partition if self._fold(partition, partition.index.log_end) else None
 
     def _check_rows(self, start: int, end: int) -> None:
-        """Compare records that are not folded with the log's index."""
+        """Compare the records that the recount doesn't fold with the log's index."""
         index = self._wal.partitions[self._number]
         first, last = index.rows_of(start, end)
         for row in range(first, last):
@@ -329,7 +329,10 @@ class PartitionCheck:
     def _count_archive(
         self, files: ArchiveFiles, manifest: manifests.Manifest, newest: Partition, running: Partition | None
     ) -> None:
-        """Compare a sound archive with the log, and where the log's beginning is gone, totals with both."""
+        """Compare an intact archive with the log.
+
+        If the start of the log was dropped, also recount the totals from the archive and the log.
+        """
         from tallymark_store.archive.metric_names import MetricNames
         from tallymark_store.archive.parquet_files import open_file
         from tallymark_store.verify.archived_files import log_tables, tables_of

@@ -3,7 +3,7 @@
 This is used for partitions whose first record was dropped from the log. Event tables arrive in the sort order
 of an archive file. Each table is split wherever the metric, account or period changes, and the partial sums
 are merged with the earlier sums. Memory use therefore depends on the number of totals, not of events. Several
-passes, each over a share of the accounts, reduce it further.
+passes, each over a shard of the accounts, reduce it further.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ from tallymark_store.queries.scan.archived_files import Dropped
 Ints = npt.NDArray[np.int64]
 Words = npt.NDArray[np.uint64]
 
-# A total: (slot, account, start), what is counted, and the words of a cell; the sum in halves of 32 bits
-# until it is told.
+# A total: its key (slot, account, start) and the statistics of a cell. Until `result`, `low` and `high` are
+# the separate sums of the values' low and high 32 bits, so that they can't overflow.
 TOTAL: Final = np.dtype(
     [
         ("slot", "<i8"), ("account", "<u8"), ("start", "<i8"), ("count", "<i8"), ("low", "<i8"), ("high", "<i8"),
@@ -54,7 +54,7 @@ MEMBER: Final = np.dtype(
         ("offset", "<i8"), ("removed", "<i8"),
     ]
 )  # fmt: skip
-_MERGE_FROM: Final = 1 << 16  # rows that wait before they are merged with the earlier ones
+_MERGE_FROM: Final = 1 << 16  # the minimum number of pending rows to merge
 _GOLDEN: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -75,9 +75,9 @@ class PeriodTotals:
     Args:
         schemas: the metrics, as of that offset.
         upto: events at and above it don't count.
-        share: (which share of the accounts is counted, of how many).
-        rules: of the log, as of that offset.
-        out: ascending offsets of the events that corrections have taken out.
+        shard: the shard of the accounts to count, as (index, number of shards).
+        rules: the log's rules as of that offset.
+        excluded: the sorted offsets of the events that corrections exclude.
     """
 
     def __init__(
@@ -90,16 +90,17 @@ class PeriodTotals:
     ) -> None:
         self._rules = rules
         self._out = out
-        self.taken_out: int = 0  # how many such events there were
+        self.taken_out: int = 0  # how many excluded events were encountered
         self._schemas = schemas
         self._upto = upto
         self._share = share
         self._slots = {int(uid): slot for slot, uid in enumerate(schemas.uids[: schemas.count].tolist())}
         self._totals: list[npt.NDArray[Any]] = []
         self._members: list[npt.NDArray[Any]] = []
+        # For amounts over time: by slot, account and period, the sum of value times time.
         self._moments: Counter[tuple[int, int, int]] = (
             Counter()
-        )  # of metrics over time, by slot, account and period
+        )
         self.unknown: set[int] = set()  # uids of metrics that are not among the schemas
 
     def take(self, table: pa.Table) -> None:
@@ -175,22 +176,25 @@ class PeriodTotals:
         self._settle()
 
     def _settle(self) -> None:
-        """Merge waiting rows, once there are as many as earlier ones."""
+        """Merge the pending rows once they are as many as the merged rows."""
         for parts, merge in ((self._totals, self._merged), (self._members, self._newest)):
             waiting = sum(len(part) for part in parts[1:])
             if len(parts) > 1 and waiting >= max(len(parts[0]), _MERGE_FROM):
                 parts[:] = [merge(np.concatenate(parts))]
 
     def result(self) -> npt.NDArray[Any]:
-        """Return all totals by slot, account and period; `low` and `high` are the words of the sum, or of the set's size."""
+        """Return all totals, sorted by slot, account and period.
+
+        `low` and `high` are now the two 64-bit words of the sum, or of a set's size.
+        """
         totals = self._merged(np.concatenate([np.zeros(0, TOTAL), *self._totals]))
         low, high = totals["low"].copy(), totals["high"].copy()
         wide = (high.view(np.uint64) << np.uint64(32)) + low.view(np.uint64)
-        # `low` is a sum of numbers below 2^32: its high half is carried.
+        # `low` is a sum of 32-bit halves: carry its upper half into `high`.
         totals["low"] = wide.view(np.int64)
         totals["high"] = (high + (low >> 32)) >> 32
         for row, key in enumerate(totals[["slot", "account", "start"]].tolist() if self._moments else ()):
-            if key in self._moments:  # as a cell has it, in place of three statistics
+            if key in self._moments:  # a cell stores the moment in place of min, max and last value
                 words = np.frombuffer(self._moments[key].to_bytes(24, "little", signed=True), "<i8")
                 totals["min"][row], totals["max"][row], totals["value"][row] = words
         members = self._newest(np.concatenate([np.zeros(0, MEMBER), *self._members]))
@@ -206,7 +210,10 @@ class PeriodTotals:
         return totals
 
     def _in_order(self, times: Ints, offsets: Ints) -> tuple[npt.NDArray[Any], ...]:
-        """Return keys for `np.lexsort` that put the latest event last; `times` are order times (`fold.event_order`)."""
+        """Return `np.lexsort` keys that put the latest event last.
+
+        `times` are order times (`event_order`).
+        """
         is_early = offsets < self._rules.ordered_from
         bounded = np.where(is_early, np.minimum(times, self._rules.ordered_since), times)
         return offsets, times, ~is_early, bounded
@@ -223,14 +230,15 @@ class PeriodTotals:
         keys = self._in_order(totals["time"], totals["offset"])
         totals = totals[np.lexsort((*keys, totals["start"], totals["account"], totals["slot"]))]
         first = np.flatnonzero(_groups(totals, ("slot", "account", "start")))
+        # The last row has the latest event.
         merged: npt.NDArray[Any] = totals[
             np.append(first[1:], len(totals)) - 1
-        ].copy()  # the last one has the last event
+        ].copy()
         for name, reduce in (
             ("count", np.add), ("low", np.add), ("high", np.add), ("min", np.minimum), ("max", np.maximum)
         ):  # fmt: skip
             merged[name] = reduce.reduceat(totals[name], first)
-        # Sums of low halves would grow with every merge.
+        # Carry now, or the sums of the low halves would grow with every merge.
         merged["high"] += merged["low"] >> 32
         merged["low"] &= 0xFFFFFFFF
         return merged
@@ -248,12 +256,12 @@ class PeriodTotals:
 
 
 class Gone:
-    """The totals that can't be recounted, because raw events of their periods may have been dropped.
+    """Tracks the totals that can't be recounted, because retention may have dropped their raw events.
 
     Attributes:
         skipped: how many totals were left out of the comparison.
-        unseen: events that corrections have taken out, and that no recount has met. They are dropped, and no
-            total misses them.
+        unseen: the number of events that corrections exclude and that the recount hasn't encountered. They
+            were dropped from the archive, but no total counts them.
     """
 
     def __init__(
@@ -261,10 +269,11 @@ class Gone:
     ) -> None:
         self.unseen = taken_out
         self.skipped = 0
-        self._upto = upto  # offsets from here on were not counted
+        self._upto = upto  # offsets from here on weren't counted
+        # By slot: the manifest's entry, and the starts of the first and last affected periods.
         self._periods: dict[
             int, tuple[Dropped, int, int]
-        ] = {}  # by slot: starts of the first and the last period
+        ] = {}
         self._missing: dict[int, int] = {}
         slots = {int(uid): slot for slot, uid in enumerate(schemas.uids[: schemas.count].tolist())}
         for item in dropped:
@@ -282,7 +291,7 @@ class Gone:
         return gone
 
     def count(self, running: npt.NDArray[Any], recounted: npt.NDArray[Any]) -> None:
-        """See how many events are missing."""
+        """Add up by how many events the recounted totals fall short of the running totals."""
         for slot in self._missing:
             for sign, totals in ((1, running), (-1, recounted)):
                 self._missing[slot] += sign * int(totals["count"][totals["slot"] == slot].sum())
@@ -293,10 +302,10 @@ class Gone:
         return totals[~self._is_gone(totals)]
 
     def differences(self) -> list[tuple[Dropped, int]]:
-        """Return the metrics whose missing events differ from the manifest's number of dropped ones, with the missing number.
+        """Return each metric whose missing events disagree with the manifest, with the number missing.
 
-        More missing events always are a difference. Fewer are none where some dropped events lie behind the
-        counted offsets, or where the manifest's number is a maximum.
+        More missing events than the manifest lists as dropped are always a difference. Fewer are acceptable
+        if some dropped events lie after the counted offsets, or if the manifest's number is an upper bound.
         """
         found = []
         for slot, (item, _, _) in sorted(self._periods.items()):
@@ -310,7 +319,7 @@ class Gone:
 def without_deleted(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
     """Return totals without the periods that retention has deleted.
 
-    An archive may still have events of these.
+    The archive may still have events of these periods.
     """
     floors = [
         fold.schemas.period_of(slot, periods_ns)[0]
@@ -321,7 +330,10 @@ def without_deleted(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray[Any]:
 
 
 def dropped_of_kept(dropped: Sequence[Dropped], fold: Fold) -> list[Dropped]:
-    """Return the dropped events as far as kept totals miss them: events of deleted periods make their number a maximum."""
+    """Return the manifest's dropped events, adjusted for periods whose totals retention has deleted.
+
+    No total misses the events of those periods, so the affected counts become upper bounds.
+    """
     start_ns = fold.rules.horizons.start_ns
     return [
         msgspec.structs.replace(one, is_at_most=True) if one.start_ns < start_ns else one for one in dropped
@@ -329,7 +341,7 @@ def dropped_of_kept(dropped: Sequence[Dropped], fold: Fold) -> list[Dropped]:
 
 
 def leave_erased_sets(totals: npt.NDArray[Any], schemas: SchemaTable, erased: Erased) -> None:
-    """Set the size of erased accounts' sets to 0 in totals: their strings are gone, and only their operations can be counted."""
+    """Zero the set sizes of erased accounts. Their strings are gone, so only operations can be counted."""
     is_set = schemas.agg_types[totals["slot"]] == AggType.COUNT_UNIQUE
     totals["low"][is_set & (erased.offsets_of(totals["account"]) >= 0)] = 0
 
@@ -383,27 +395,27 @@ def period_cell_count(fold: Fold) -> int:
 
 def _are_of_periods(cells: Ints) -> npt.NDArray[np.bool_]:
     found: npt.NDArray[np.bool_] = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF == c.PERIOD
-    # Only a whole log says what own months and level cells have.
+    # Leave out accounts' billing months and level cells, which only a complete log can verify.
     found &= (cells[:, Cell.START] > OWN_MONTH // 2) & (cells[:, Cell.START] != LEVEL_START)
     return found
 
 
 def all_cells(fold: Fold) -> Iterator[Ints]:
-    """Yield all cells of a fold, first those in memory, then those in files only.
+    """Yield all cells of a fold: first those in memory, then those that are only in files.
 
-    Each array is valid until the next one.
+    Each array is valid only until the next iteration.
 
     Raises:
         DamagedError: a file is damaged.
     """
-    state = fold.state.arrays  # read-only, and as bulky as it is
+    state = fold.state.arrays
     cells = state.cells[: int(state.counters[Counters.CELLS])]
     yield cells[cells[:, Cell.KEY] != c.FREE]
     for copy in spilled_copies(fold):
         yield copy.cells[: int(copy.counters[Counters.CELLS])]
 
 
-# Fields that mean nothing for an aggregation.
+# The fields that each aggregation doesn't use.
 _MEANINGLESS: Final = {
     AggType.COUNT: ("low", "high", "min", "max", "value"),
     AggType.COUNT_UNIQUE: ("high", "min", "max", "value", "time", "offset"),
@@ -444,7 +456,7 @@ def _told(agg: AggType, row: tuple[int, ...]) -> str:
 
 
 def is_share(accounts: Words, share: tuple[int, int]) -> npt.NDArray[np.bool_]:
-    """Return which accounts belong to a share: (which one, of how many)."""
+    """Return a mask of the accounts in a shard, given as (index, number of shards)."""
     part, of = share
     if of == 1:
         return np.ones(len(accounts), np.bool_)
@@ -458,7 +470,7 @@ def _ordered(totals: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 
 def _groups(rows: npt.NDArray[Any], names: tuple[str, ...]) -> npt.NDArray[np.bool_]:
-    """Return which of the sorted rows are the first ones with their keys."""
+    """Return a mask of the sorted rows that start a new key."""
     is_first = np.ones(len(rows), np.bool_)
     is_first[1:] = False
     for name in names:
@@ -467,7 +479,7 @@ def _groups(rows: npt.NDArray[Any], names: tuple[str, ...]) -> npt.NDArray[np.bo
 
 
 def _members_of(table: pa.Table, uid: int) -> tuple[Ints, Ints]:
-    """Return the two words by which the fold knows each row's value in a set."""
+    """Return the two words under which the fold stores each row's value in a set."""
     plain = table.column("value").fill_null(0).to_numpy()
     lo, hi = plain.copy(), np.zeros(len(plain), np.int64)
     texts = table.column("value_text")

@@ -1,4 +1,4 @@
-"""Computes a 64-bit hash of each archived event, so that two sets of events can be compared by the sums of their hashes.
+"""Hashes archived events, so that two sets of events can be compared by the sums of their hashes.
 
 The hash depends on an event's values, not on their encoding: dictionary entries are hashed as strings. It
 detects bugs and corruption, but does not resist deliberate collisions.

@@ -24,19 +24,19 @@ class Scratch:
 
     Args:
         disk: an empty folder that may be written to.
-        cell_bytes: for the cells and sets of one partition.
-        alert_bytes: for its alert records.
+        cell_bytes: the memory budget for one partition's cells and sets.
+        alert_bytes: the memory budget for its alert records.
     """
 
     def __init__(self, disk: Disk, *, cell_bytes: int, alert_bytes: int) -> None:
         self._disk = disk
         self._cell_bytes = cell_bytes
         self._alert_bytes = alert_bytes
-        self._lives = 0  # partitions so far: the names of their files contain the number
+        self._lives = 0  # counts the partitions, to make their file names unique
         self._counted: _Counted | None = None
 
     def relieve(self, partition: Partition) -> None:
-        """Move the coldest cells to files, if the partition takes more memory than it may.
+        """Spill the coldest cells and oldest alert records if the partition exceeds a budget.
 
         Raises:
             DiskError: the folder can't be written to.
@@ -53,11 +53,11 @@ class Scratch:
             _finish(self._counted.relieve())
 
     def manifests(self, partitions: dict[int, Partition], pins: Pins) -> Manifests:
-        """Return the manifests that remove a recounted partition's files once nobody reads them."""
+        """Return a `Manifests` that removes a recounted partition's files once they are unused."""
         return Manifests(self._disk, partitions, {}, pins, _inline)
 
     def spilling(self, partitions: dict[int, Partition], pins: Pins) -> Spilling:
-        """Return the spilling that moves a recounted partition's cells to files."""
+        """Return a `Spilling` that moves a recounted partition's cells to files."""
         return Spilling(
             partitions,
             self._disk,
@@ -87,13 +87,13 @@ class _Counted:
 
 
 def spill_what_is_over(partition: Partition, disk: Disk) -> None:
-    """Move the cells of all periods and days that have ended to files, in the partition's folder below `disk`. Raises DiskError."""
+    """Spill all ended periods and days to the partition's folder under `disk`. Raises DiskError."""
     spilling = Scratch(disk, cell_bytes=0, alert_bytes=0).spilling({partition.partition: partition}, Pins())
     _finish(spilling.spill_below(partition, cutoff_for_ended(partition.judged.last_append_ns)))
 
 
 def _finish(work: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine to its end that yields to others, but never waits."""
+    """Run a coroutine to completion without an event loop. It may yield, but must never really wait."""
     with contextlib.suppress(StopIteration):
         while True:
             work.send(None)

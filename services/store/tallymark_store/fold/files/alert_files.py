@@ -161,7 +161,7 @@ class AlertFiles:
         self.end = file.end
 
     def replace(self, old: Sequence[AlertFile], new: AlertFile) -> None:
-        """Replace neighbouring files by the file that they were merged into."""
+        """Replace adjacent files by the file that they were merged into."""
         at = self.files.index(old[0])
         assert self.files[at : at + len(old)] == list(old)
         assert (new.start, new.end) == (old[0].start, old[-1].end)

@@ -129,7 +129,7 @@ class SpilledFile:
 
     @property
     def mapped_index(self) -> Bytes:
-        """The index in the file, which look-ups read while the file is cold."""
+        """The index in the file, which lookups read while the file is cold."""
         start, end, _ = self._tables[0]
         return self.data[start:end]
 
@@ -277,7 +277,7 @@ class SpilledFiles:
 
 
 class TotalsDamagedError(DamagedError):
-    """A file of cells or alert records is damaged. The log may still have the events to rebuild it."""
+    """A cell file or alert records is damaged. The log may still have the events to rebuild it."""
 
 
 def damage(partition: int, name: str) -> TotalsDamagedError:

@@ -272,7 +272,7 @@ class Dimensions:
     def restore(cls, parts: dict[str, npt.NDArray[Any]], *, seed: int = 0) -> Dimensions:
         """Restore the dimensions from a snapshot.
 
-        Raises ValueError where a key or a value lies outside the string data.
+        Raises ValueError if a key or a value lies outside the string data.
         """
         self = cls(seed=seed)
         combos, values, pool = parts["combos"], parts["dimension_values"], parts["dimension_pool"]
