@@ -27,14 +27,14 @@ def spilling_all_the_time(monkeypatch):
     spilled = []
     monkeypatch.setattr(spiller, "POLL_S", 0.002)
     monkeypatch.setattr(history, "Scene", SpillingScene)
-    relieve = spiller.Spilling.relieve
+    enforce_budget = spiller.Spilling.enforce_budget
 
     async def counted(self):
-        before = self.spilled_units
-        await relieve(self)
-        spilled.append(self.spilled_units - before)
+        before = self.spilled_groups
+        await enforce_budget(self)
+        spilled.append(self.spilled_groups - before)
 
-    monkeypatch.setattr(spiller.Spilling, "relieve", counted)
+    monkeypatch.setattr(spiller.Spilling, "enforce_budget", counted)
     yield
     assert sum(spilled) > 100
     assert sum(units > 0 for units in spilled) > 4

@@ -144,7 +144,7 @@ async def test_events_are_counted_while_the_remote_storage_is_away(
         with pytest.raises(
             UnavailableError, match="in the archive's remote storage, which can't be read now"
         ) as caught:
-            async with archiver.files.at_hand(number, file):
+            async with archiver.files.local_copy(number, file):
                 pass
         assert caught.value.retriable
         while not node._store.archiver.uploader.waiting_bytes:

@@ -27,8 +27,9 @@ from tallymark_store.archive import parquet_files, slices
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
-from tallymark_store.archive.reader import ArchiveReader, ArchiveView
+from tallymark_store.archive.reader import ArchiveReader
 from tallymark_store.archive.slices import plan_slice, write_slice
+from tallymark_store.archive.view import ArchiveView
 from tallymark_store.fold import Fold
 from tallymark_store.fold.rules import RaiseVersion
 from tallymark_store.queries.answers import Reads
@@ -95,7 +96,7 @@ class Log:
         return Reads(self.fold, self.source, uniques_max=self.uniques_max, archive=self.view)
 
     def view(self) -> ArchiveView | None:
-        return None if self.reader is None else self.reader.view(self.manifest)
+        return None if self.reader is None else ArchiveView(self.reader, self.manifest)
 
     def archive(self, rng: random.Random, end: int, disk: MemoryDisk | None = None) -> MemoryDisk:
         """Archive the log below an offset in slices of random size.

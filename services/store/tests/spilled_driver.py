@@ -46,12 +46,12 @@ class SpilledDriver(Driver):
         """Take cells and alert records out of memory, and merge files, once."""
         spilling = self.spilling(budget_bytes)
 
-        async def relieve() -> None:
-            await spilling.relieve()
-            await spilling.relieve_alerts()
+        async def enforce_budget() -> None:
+            await spilling.enforce_budget()
+            await spilling.enforce_alert_budget()
             await spilling.merger.merge(list(self.partitions.values()))
 
-        asyncio.run(relieve())
+        asyncio.run(enforce_budget())
         return spilling
 
     def tidy(self) -> None:

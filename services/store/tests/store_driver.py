@@ -217,14 +217,14 @@ class Driver:
 
     # ------------------------------------------------------------ checkpoints
 
-    def write_checkpoint(self, number: int, *, rotten: str = "") -> checkpoint.Manifest:
+    def write_checkpoint(self, number: int, *, damaged_state_file: str = "") -> checkpoint.Manifest:
         """Write the files of a checkpoint without publishing it.
 
-        `rotten` is a damaged state file that they replace.
+        `damaged_state_file` is a damaged state file that they replace.
         """
         partition = self.partitions[number]
         previous = self.manifests.get(number)
-        if rotten and previous is not None:
+        if damaged_state_file and previous is not None:
             previous = without_resident_ids(previous, partition.judged.dedup.spilled_end)
         since = previous.offset if previous else 0
         manifest, state = judge_parts(partition)
@@ -244,7 +244,7 @@ class Driver:
             state=state,
             new_ids=ids,
             id_floor=floor,
-            rotten=rotten,
+            damaged_state_file=damaged_state_file,
         )
 
     def checkpoints(self, number: int) -> MemoryDisk:

@@ -116,8 +116,8 @@ class Directory:
     async def spilled(self) -> None:
         """Move all cells and alert records to files."""
         spilling = self.driver.spilling()
-        await spilling.relieve()
-        await spilling.relieve_alerts()
+        await spilling.enforce_budget()
+        await spilling.enforce_alert_budget()
 
     async def archived(self) -> None:
         assert self.archiver is not None

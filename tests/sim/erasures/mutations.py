@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tallymark_ingest.accounts.erasures import ErasureAdmin
-from tallymark_store.archive.redaction import Blanking
+from tallymark_store.archive.redaction import Redactor
 from tallymark_store.archive.uploader import Uploader
 from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.checkpoints.erasure_purge import Purger
@@ -68,7 +68,7 @@ def _leave_old_objects_in_the_bucket() -> list[Patch]:
 
 
 def _blank_declared_values() -> list[Patch]:
-    return [(Blanking, "of", classmethod(lambda cls, erased, _: cls(erased, {})))]
+    return [(Redactor, "of", classmethod(lambda cls, erased, _: cls(erased, {})))]
 
 
 ALL = [

@@ -8,7 +8,7 @@ Scheduling and state:
     partition_archive  one archive, and the steps that change it
     snapshot_archives  the archive's part in snapshots and backups
     local_files        the files on this disk; fetches remote files for readers
-    home_keeper        uploads final files to remote storage
+    uploader           uploads final files to remote storage
     threads            threads for long work, which stop early at shutdown
 
 Policies and caches:
@@ -16,7 +16,7 @@ Policies and caches:
     merge_policy       which files to merge, and when archiving yields to ingestion
     retention_plan     which file to scan next for expired events
     pinned_files       which files must stay because they are being read
-    home_cache         which remote files are also cached locally
+    remote_cache       which remote files are also cached locally
     shared_cache       in-memory caches of file contents, with a shared limit
 
 Files, written and read in threads:
@@ -28,8 +28,9 @@ Files, written and read in threads:
     cut                writes an offset range of a file to a new file
     manifest           the list of files; replaced atomically
     incoming_archive   an archive that arrives with a snapshot
-    home               remote storage for final files
-    reader             memory-mapped files, and views of an archive for queries
+    remote_storage     remote storage for final files
+    reader             memory-maps files, and decodes their row groups
+    view               a query's view of one manifest
     archived_events    lists archived events for queries
 
 Columns:

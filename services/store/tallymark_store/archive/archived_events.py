@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 
@@ -12,19 +12,18 @@ from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.values.identifiers import decode_event_id, encode_event_id, text_of_event_id
+from tallymark_store.archive.reader import OpenedFiles, RowGroups, Wanted
 from tallymark_store.queries.scan.archived_rows import IntArray
 from tallymark_store.queries.scan.equal_bytes import are_equal_to
 from tallymark_store.queries.scan.event_pages import text_value
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.reader import OpenedFiles, RowGroups, Wanted
 
 HITS: Final = 1_024  # events decoded per step
 
 _NO_OFFSETS: Final = np.empty(0, np.int64)
 _NO_HITS: Final = np.empty((0, 3), np.int64)
 _NUMBERS: Final = (
-    "metric", "time_ns", "append_time_ns", "value", "value_kind", "operation", "id_kind", "dimensions", "properties", "offset",
+    "metric", "time_ns", "append_time_ns", "value", "value_kind", "operation", "id_kind", "dimensions",
+    "properties", "offset",
 )  # fmt: skip
 _EVENT_COLUMNS: Final = (*_NUMBERS, "account", "value_text", "id", "partition")
 
@@ -116,9 +115,7 @@ class EventsCursor:
 def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, EventRecord]]:
     """Decode rows of a row group to events, each with the size of its properties, id and text value."""
     # Later steps and the next page may need this group again.
-    decoded = file.decoded(
-        group, _EVENT_COLUMNS, keeps=True
-    )
+    decoded = file.decoded(group, _EVENT_COLUMNS, keeps=True)
     texts = decoded.texts
     accounts = decoded.of_rows("account", rows).view(np.uint64).tolist()
     numbers = [decoded.of_rows(name, rows).tolist() for name in _NUMBERS]

@@ -39,7 +39,7 @@ from tallymark_store.engine.store import Store
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 0.25  # between checks for due work
-REST_POLLS: Final = 40  # after this many idle polls, free memory is returned to the system
+IDLE_POLLS: Final = 40  # after this many idle polls, free memory is returned to the system
 RETRY_S: Final = 10.0  # after a disk error
 
 
@@ -121,14 +121,14 @@ class Archiver:
     async def run(self) -> None:
         """Poll forever, archiving whatever is due."""
         counters, pace = self.counters, PollInterval(self._store)
-        rested = REST_POLLS  # consecutive polls without work
+        idle_polls = IDLE_POLLS  # consecutive polls without work
         while True:
             await pace.pause(POLL_S, counters.took_ns.count)
             before = counters.events_archived, counters.merges
             try:
                 await self.take_due()
-                rested = rested + 1 if before == (counters.events_archived, counters.merges) else 0
-                if rested == REST_POLLS:
+                idle_polls = idle_polls + 1 if before == (counters.events_archived, counters.merges) else 0
+                if idle_polls == IDLE_POLLS:
                     await self._threads.run(_release_memory)
             except DiskError:  # `_take` has logged the partition and the error
                 counters.failures += 1
@@ -164,28 +164,28 @@ class Archiver:
         before = None if archive is None else archive.manifest
         names = set(await self._offload(_list_durably, archives.folder(number)))
         due = [] if before is None else [file for file in before.files if file.clean_below <= offset]
-        places = []
+        locations = []
         if number not in self._store.replicas:
-            places += ["archive"] if names else []
+            locations += ["archive"] if names else []
         elif archives.problem(number):
-            places.append(f"archive, which can't be used: {archives.problem(number)}")
+            locations.append(f"archive, which can't be used: {archives.problem(number)}")
         elif before is None or archive is not archives.settled(number):
-            places.append("archive")
+            locations.append("archive")
         else:
             listed = {manifests.NAME, manifests.LACKS, *(file.local_name for file in before.files)}
             if names - listed or any(not file.is_remote for file in due):
-                places.append("archive")
+                locations.append("archive")
         if self.uploader is None:
             if any(file.is_remote for file in due) or await self._offload(
                 has_had_objects, self._disk, number
             ):
-                places.append("archive's former remote storage: set archive_url again")
+                locations.append("archive's former remote storage: set archive_url again")
         elif any(file.is_remote for file in due) or not self.uploader.is_tidy(number, before):
-            places.append(
+            locations.append(
                 "archive's remote storage"
                 + (f", which is failing: {self.uploader.problem}" if self.uploader.problem else "")
             )
-        return places
+        return locations
 
     async def remove_unlisted(self, number: int) -> None:
         """Remove the unlisted files that were kept for readers when the manifest was last replaced.
@@ -255,13 +255,13 @@ class Archiver:
         Doing more would hold up the other partitions.
         """
         archive.update_rules(at_once=is_forced)
-        unblanked = next((file for file in archive.unblanked() if not file.is_remote), None)
-        file = unblanked or archive.retention.next_file(archive.manifest.files, is_remote=False)
+        unredacted = next((file for file in archive.unredacted() if not file.is_remote), None)
+        file = unredacted or archive.retention.next_file(archive.manifest.files, is_remote=False)
         if file is None or not archive.is_current:
             await self._merge_next(archive)
             return
         try:
-            await (archive.sweep(file) if unblanked is None else archive.blank(file))
+            await (archive.sweep(file) if unredacted is None else archive.redact(file))
         except DiskFullError:
             await self._merge_next(archive)  # a merge may still fit on the disk
             raise

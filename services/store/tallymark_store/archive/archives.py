@@ -20,7 +20,7 @@ from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
 from tallymark_store.archive.partition_archive import PartitionArchive, Shared
-from tallymark_store.archive.reader import ArchiveView
+from tallymark_store.archive.view import ArchiveView
 from tallymark_store.partition.folder import folder
 from tallymark_store.replication.effects import Role
 
@@ -109,7 +109,7 @@ class Archives(Mapping[int, PartitionArchive]):
     def view(self, number: int) -> ArchiveView | None:
         """Return a fixed view of a partition's archive for a query, or None if there is no archive."""
         archive = self.current(number)
-        return None if archive is None else archive.reader.view(archive.manifest)
+        return None if archive is None else ArchiveView(archive.reader, archive.manifest)
 
     def end_offset(self, number: int) -> int:
         """Return the offset below which the archive durably has all raw events, so the log may be dropped."""
@@ -168,7 +168,7 @@ class Archives(Mapping[int, PartitionArchive]):
             return None
         damage = self._damaged.pop(number, None)
         if damage is not None:
-            await self.begin_anew(number, damage)
+            await self.rebuild_or_refuse(number, damage)
             return None
         archive = self.current(number)
         if archive is None:
@@ -202,7 +202,7 @@ class Archives(Mapping[int, PartitionArchive]):
                 manifests.load, disk, shared.pinned.names(number), self._has_remote
             )
         except ArchiveError as error:
-            await self.begin_anew(number, str(error))
+            await self.rebuild_or_refuse(number, str(error))
             return None
         if found is not None and (found.copy_id, found.partition) != (copy_id, number):
             await shared.threads.run(manifests.discard, disk)
@@ -247,13 +247,13 @@ class Archives(Mapping[int, PartitionArchive]):
         if isinstance(error, UnreadableError) and self._unreadable.get(number) != error.name:
             self._unreadable[number] = error.name
             raise error.refusal from error
-        await self.begin_anew(number, str(error))
+        await self.rebuild_or_refuse(number, str(error))
 
     def note_readable(self, number: int) -> None:
         """Record a successful read, which resets the count of consecutive read failures."""
         self._unreadable.pop(number, None)
 
-    async def begin_anew(self, number: int, why: str) -> None:
+    async def rebuild_or_refuse(self, number: int, why: str) -> None:
         """Discard a damaged archive if the log has all of its events; else refuse it. Raises DiskError."""
         self._open.pop(number, None)
         if self._store.partitions[number].index.log_start > 0:

@@ -14,7 +14,7 @@ from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.queries.scan.archived_rows import ByteArray, Columns, IntArray
 
 # By enumerated column: its labels, and the log's code for the first label.
-_WORDS: Final = {"value_kind": (VALUE_KINDS, 1), "operation": (OPERATIONS, 0), "id_kind": (ID_KINDS, 1)}
+_LABELS: Final = {"value_kind": (VALUE_KINDS, 1), "operation": (OPERATIONS, 0), "id_kind": (ID_KINDS, 1)}
 _ARRAY_BYTES: Final = 400  # the memory overhead of a numpy array
 
 
@@ -30,15 +30,15 @@ class Texts(NamedTuple):
     data: ByteArray
     bounds: IntArray
 
-    def at(self, place: int) -> bytes:
+    def at(self, index: int) -> bytes:
         """Return one string."""
-        start, end = self.bounds[place].tolist()
+        start, end = self.bounds[index].tolist()
         return self.data[start:end].tobytes()
 
 
 _NO_NUMBERS: Final = read_only(np.zeros(1, np.int64))
-_NO_WORDS: Final = read_only(np.zeros(1, np.int8))
-_NO_PLACES: Final = read_only(np.zeros(1, np.int32))
+_NO_CODES: Final = read_only(np.zeros(1, np.int8))
+_NO_INDEXES: Final = read_only(np.zeros(1, np.int32))
 _NO_TEXTS: Final = Texts(read_only(np.empty(0, np.uint8)), read_only(np.zeros((1, 2), np.int64)))
 
 
@@ -74,8 +74,8 @@ class DecodedGroup:
         for name in sorted(table.column_names):  # sorting puts `value_kind` before `value_text`
             array = _whole(table.column(name))
             numbers = _NO_NUMBERS
-            if name in _WORDS:
-                numbers = _words_of(array, name)
+            if name in _LABELS:
+                numbers = _codes_of(array, name)
             elif name == "value_text":
                 self.texts[name] = _tagged_texts(array, self.numbers["value_kind"])
             elif name == "id":
@@ -110,11 +110,11 @@ class DecodedGroup:
             append_ns=numbers.get("append_time_ns", _NO_NUMBERS),
             offset=numbers["offset"],
             number=numbers.get("value", _NO_NUMBERS),
-            operation=numbers.get("operation", _NO_WORDS),
-            kind=numbers.get("value_kind", _NO_WORDS),
+            operation=numbers.get("operation", _NO_CODES),
+            kind=numbers.get("value_kind", _NO_CODES),
             texts=values.data,
             text_bounds=values.bounds,
-            set_of=numbers.get("dimensions", _NO_PLACES),
+            set_of=numbers.get("dimensions", _NO_INDEXES),
             sets=sets.data,
             set_bounds=sets.bounds,
         )
@@ -138,17 +138,17 @@ def _filled(array: pa.Array, absent: int) -> npt.NDArray[Any]:
     return numbers
 
 
-def _words_of(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
+def _codes_of(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
     """Translate an enumerated column's labels to the log's codes."""
     if array.null_count == len(array):
-        return _NO_WORDS
-    words, base = _WORDS[name]
+        return _NO_CODES
+    words, base = _LABELS[name]
     try:
         # The last entry stands for NULL.
         numbers = [*(words.index(word) + base for word in array.dictionary.to_pylist()), 0]
     except ValueError:
         raise ValueError(f"{name} has unknown values") from None
-    return np.array(numbers, np.int8)[_filled(array.indices, -1)] if any(numbers) else _NO_WORDS
+    return np.array(numbers, np.int8)[_filled(array.indices, -1)] if any(numbers) else _NO_CODES
 
 
 def _bytes_of(array: pa.Array) -> tuple[ByteArray, npt.NDArray[np.int32]]:
@@ -170,7 +170,7 @@ def _texts_of(array: pa.Array) -> Texts:
 
 def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
     """Return the values in `value_text` in the log's encoding."""
-    if kinds is _NO_WORDS:
+    if kinds is _NO_CODES:
         return _NO_TEXTS
     data, ends = _bytes_of(array)
     rows = len(array)
@@ -187,11 +187,11 @@ def _property_sets(array: pa.DictionaryArray, name: str) -> tuple[npt.NDArray[np
     Set 0 is empty.
     """
     if array.null_count == len(array):
-        return _NO_PLACES, _NO_TEXTS
+        return _NO_INDEXES, _NO_TEXTS
     data, ends = _bytes_of(array.dictionary)
     out: ByteArray = np.empty(len(data), np.uint8)
     bounds = np.empty((len(ends), 2), np.int64)
     if core.parse_sets(data, ends, len(ends) - 1, out, len(out), bounds) < 0:
         raise ValueError(f"{name} contains strings that are not property sets")
-    places = _filled(array.indices, -1).astype(np.int32) + np.int32(1)
-    return places, Texts(read_only(out), read_only(bounds))
+    indexes = _filled(array.indices, -1).astype(np.int32) + np.int32(1)
+    return indexes, Texts(read_only(out), read_only(bounds))

@@ -194,12 +194,12 @@ class Slice:
         order = found.astype(np.intp)  # convert once; numpy would convert for every column
         slots = _in_order(slots, order)
         codes = sorted(set(names.codes_of))
-        place_of = {code: place for place, code in enumerate(codes)}
-        code_places = np.array([place_of[code] for code in names.codes_of], np.int32)
+        index_of = {code: index for index, code in enumerate(codes)}
+        code_indexes = np.array([index_of[code] for code in names.codes_of], np.int32)
         kinds = _in_order(narrow[k.B_TEXT_KIND], order)
         id_kinds = _in_order(narrow[k.B_ID_KIND], order)
         arrays = [
-            _dictionary(code_places[slots], codes),
+            _dictionary(code_indexes[slots], codes),
             pa.array(names.uids[slots]),
             pa.array(_in_order(wide[k.W_ACCOUNT], order).view(np.uint64)),
             pa.array(_in_order(wide[k.W_TIME], order)),
@@ -250,9 +250,9 @@ class Slice:
         is_other[latest] = False
         order = np.concatenate((latest, np.flatnonzero(is_other)))
         entries = entries[order]
-        place_of: IntArray = np.zeros(count + 1, np.int64)
-        place_of[1 + order] = np.arange(1, count + 1)
-        found = place_of[found[:taken]]
+        index_of: IntArray = np.zeros(count + 1, np.int64)
+        index_of[1 + order] = np.arange(1, count + 1)
+        found = index_of[found[:taken]]
         raw = int((entries[:, SetEntry.SET_END] - entries[:, SetEntry.SET_START]).sum())
         bound = _JSON_GROWTH * raw + _PROPERTY_GROWTH * count
         declared, other = (_Text(np.empty(bound, np.uint8), np.empty(count, np.int64)) for _ in range(2))
@@ -314,11 +314,11 @@ def _taken(parts: list[_Text], is_valid: npt.NDArray[np.bool_], order: npt.NDArr
 
 
 def _dictionary(
-    places: npt.NDArray[Any], words: list[str] | pa.Array, mask: npt.NDArray[np.bool_] | None = None
+    indexes: npt.NDArray[Any], words: list[str] | pa.Array, mask: npt.NDArray[np.bool_] | None = None
 ) -> pa.DictionaryArray:
     if mask is not None and not mask.any():
         mask = None
-    indices = pa.array(places, mask=mask)
+    indices = pa.array(indexes, mask=mask)
     dictionary = words if isinstance(words, pa.Array) else pa.array(words, pa.string())
     return pa.DictionaryArray.from_arrays(indices, dictionary)
 
@@ -338,6 +338,6 @@ def _encoded(texts: _Text, found: IntArray) -> pa.DictionaryArray:
     encoded = _string_array(
         [_Text(np.empty(0, np.uint8), np.zeros(1, np.int64)), texts], None
     ).dictionary_encode()
-    place_of_entry = encoded.indices.to_numpy()
-    places = place_of_entry[found]
-    return _dictionary(places, encoded.dictionary, places == place_of_entry[0])
+    index_of_entry = encoded.indices.to_numpy()
+    indexes = index_of_entry[found]
+    return _dictionary(indexes, encoded.dictionary, indexes == index_of_entry[0])

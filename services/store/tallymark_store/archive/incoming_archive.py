@@ -27,8 +27,9 @@ from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.cut import cut
 from tallymark_store.archive.manifest import INCOMING, ArchiveError, Manifest, unreadable_is_damaged
-from tallymark_store.archive.parquet_files import checksum, offsets_metadata
+from tallymark_store.archive.parquet_files import offsets_metadata
 from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.whole_files import checksum, read_file, replace_file
 
 MANIFEST_BYTES_MAX = 64 * 1024 * 1024  # the limit for an offered manifest: a few hundred thousand files
 _FILE_BYTES_MAX = 1 << 44
@@ -66,7 +67,7 @@ def plan(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
     Raises:
         DiskError: the disk can't be read.
     """
-    wanted = {file.name: place for place, file in enumerate(manifest.files) if file.start_offset < offset}
+    wanted = {file.name: index for index, file in enumerate(manifest.files) if file.start_offset < offset}
     names = set(disk.list())
     if _STAGED in names:
         disk.remove(_STAGED)
@@ -75,14 +76,14 @@ def plan(disk: Disk, manifest: Manifest, offset: int) -> list[int]:
         if name.startswith(INCOMING) and name != _STAGED and name[len(INCOMING) :] not in wanted:
             disk.remove(name)
     missing = []
-    for name, place in wanted.items():
-        file = manifest.files[place]
+    for name, index in wanted.items():
+        file = manifest.files[index]
         # This replica's archive ends at or below `offset`, so it can't have a file that reaches further.
         if file.end_offset <= offset and is_sound(disk, name, file):
             if staged_name(name) in names:
                 disk.remove(staged_name(name))  # otherwise `finish` would overwrite the intact file with it
         elif not is_sound(disk, staged_name(name), file):
-            missing.append(place)
+            missing.append(index)
     return missing
 
 
@@ -134,15 +135,9 @@ def own_archive(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
     Raises DiskError.
     """
     try:
-        file = disk.open(manifests.NAME)
-    except FileMissingError:
+        found = manifests.decode(read_file(disk, manifests.NAME))
+    except (FileMissingError, ArchiveError):
         return None
-    try:
-        found = manifests.decode(file.read(0, file.size()).tobytes())
-    except ArchiveError:
-        return None
-    finally:
-        file.close()
     return found if (found.partition, found.copy_id) == (partition, copy_id) else None
 
 
@@ -254,15 +249,7 @@ def mark_complete(disk: Disk, manifest: Manifest) -> None:
     Each file may have its temporary or its final name.
     """
     disk.sync_dir()
-    new = _STAGED + ".new"
-    file = disk.create(new)
-    try:
-        file.write(0, [manifests.encode(manifest)])
-        file.sync()
-    finally:
-        file.close()
-    disk.rename(new, _STAGED)
-    disk.sync_dir()
+    replace_file(disk, _STAGED, manifests.encode(manifest))
 
 
 def is_complete(disk: Disk) -> bool:
@@ -282,11 +269,7 @@ def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = fro
     names = set(disk.list())
     if _STAGED not in names:
         return
-    file = disk.open(_STAGED)
-    try:
-        manifest = manifests.decode(file.read(0, file.size()).tobytes())
-    finally:
-        file.close()
+    manifest = manifests.decode(read_file(disk, _STAGED))
     if (manifest.partition, manifest.end_offset) != (partition, offset):
         raise ArchiveError(f"the received archive ends at offset {manifest.end_offset}")
     for listed in manifest.files:

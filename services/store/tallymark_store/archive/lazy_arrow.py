@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     import pyarrow.parquet as pq
 else:
 
-    class _Late:
+    class _LazyModule:
         """A proxy that imports its module on the first attribute access. Any thread may use it."""
 
         def __init__(self, name: str) -> None:
@@ -28,4 +28,4 @@ else:
             setattr(self, attribute, found)  # the next access finds it without this method
             return found
 
-    pa, pc, pq = _Late("pyarrow"), _Late("pyarrow.compute"), _Late("pyarrow.parquet")
+    pa, pc, pq = _LazyModule("pyarrow"), _LazyModule("pyarrow.compute"), _LazyModule("pyarrow.parquet")

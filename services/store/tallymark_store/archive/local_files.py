@@ -52,7 +52,7 @@ class LocalFiles:
         self._dropped: list[Key] = []  # renamed files that are waiting to be removed
 
     @contextlib.asynccontextmanager
-    async def at_hand(self, number: int, file: ArchiveFile) -> AsyncIterator[str]:
+    async def local_copy(self, number: int, file: ArchiveFile) -> AsyncIterator[str]:
         """Keep an archive file on the local disk during a `with` block, and yield its local name.
 
         Raises:
@@ -112,8 +112,7 @@ class LocalFiles:
         except (RemoteStorageError, DiskError) as error:
             raise UnavailableError(
                 f"partition {key.partition}: the required raw events are in the archive's remote storage, "
-                "which can't be "
-                f"read now: {error}"
+                f"which can't be read now: {error}"
             ) from error
         except asyncio.CancelledError:
             if task.cancelled():
@@ -131,9 +130,7 @@ class LocalFiles:
         if key not in self.cache:
             self.cache.add(key, cached)  # count it now, so that other fetches leave space for it
             # The fetch itself will report an unreachable remote storage.
-            with contextlib.suppress(
-                RemoteStorageError
-            ):
+            with contextlib.suppress(RemoteStorageError):
                 await self.make_room()
         await self._wait_evicted(key)
         disk = self._archives.folder(key.partition)

@@ -28,13 +28,13 @@ import msgspec
 
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.queries.scan.archived_files import CACHED, SUFFIX, ArchiveFile, Dropped
+from tallymark_store.whole_files import read_file, replace_file, write_synced
 
 FORMAT_VERSION = 1
 LACKS_VERSION = 2  # for gaps, dropped events or remote files, which earlier releases would overlook
 NAME = "MANIFEST.json"
 LACKS = "LACKS.json"  # says that a partition was restored without its archive
 INCOMING = "in-"  # the prefix of incoming files, which this module never removes
-_NEW = NAME + ".new"
 _CHECK = ',"crc32c":"%08x"}\n'  # replaces the JSON object's closing brace
 _CHECK_BYTES = len(_CHECK % 0)
 
@@ -174,7 +174,7 @@ def file_name(start_offset: int, end_offset: int, rewritten: int = 0) -> str:
     return f"events-{start_offset:020d}-{end_offset:020d}{again}{SUFFIX}"
 
 
-def all_here(manifest: Manifest) -> Manifest:
+def all_local(manifest: Manifest) -> Manifest:
     """Return the manifest with every file marked local, for a receiver that gets all files."""
     return msgspec.structs.replace(
         manifest, files=tuple(msgspec.structs.replace(file, is_remote=False) for file in manifest.files)
@@ -225,8 +225,8 @@ def decode(data: bytes) -> Manifest:
         raise ArchiveError(f"the archive's manifest can't be read: {error}") from None
     if not FORMAT_VERSION <= manifest.format_version <= LACKS_VERSION:
         raise ArchiveError(
-            f"the archive has format version {manifest.format_version}; "
-            f"this software reads versions up to {LACKS_VERSION}"
+            f"the archive has format version {manifest.format_version}; this software reads versions up to "
+            f"{LACKS_VERSION}"
         )
     # Normalize the version in memory, so that equal archives compare equal.
     manifest = msgspec.structs.replace(manifest, format_version=FORMAT_VERSION)
@@ -279,11 +279,7 @@ def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_remote: bool = Fa
     if NAME not in disk.list():
         _remove_others(disk, pinned)
         return None
-    file = disk.open(NAME)
-    try:
-        manifest = decode(file.read(0, file.size()).tobytes())
-    finally:
-        file.close()
+    manifest = decode(read_file(disk, NAME))
     # A crash may have followed the manifest's rename. Make the rename durable before relying on it.
     disk.sync_dir()
     _remove_others(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
@@ -326,14 +322,7 @@ def publish(disk: Disk, manifest: Manifest, pinned: frozenset[str] = frozenset()
         DiskError: a disk operation failed. The disk may have either manifest: `load` it again.
     """
     disk.sync_dir()  # makes the names of new files durable
-    file = disk.create(_NEW)
-    try:
-        file.write(0, [encode(manifest)])
-        file.sync()
-    finally:
-        file.close()
-    disk.rename(_NEW, NAME)
-    disk.sync_dir()
+    replace_file(disk, NAME, encode(manifest))
     _remove_others(disk, {NAME, *(listed.local_name for listed in manifest.files), *pinned})
 
 
@@ -345,12 +334,7 @@ def write_lacks(disk: Disk, lacks: Lacks) -> None:
     Raises:
         DiskError: a disk operation failed.
     """
-    file = disk.create(LACKS)
-    try:
-        file.write(0, [msgspec.json.encode(lacks) + b"\n"])
-        file.sync()
-    finally:
-        file.close()
+    write_synced(disk, LACKS, msgspec.json.encode(lacks) + b"\n")
     disk.sync_dir()
 
 

@@ -28,13 +28,13 @@ from tallymark_store.archive.parquet_files import (
     ROW_GROUP_ROWS,
     FileWriter,
     Written,
-    checksum,
     compacted,
     offsets_metadata,
     open_file,
 )
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
 from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.whole_files import checksum
 
 _WAITING_MAX: Final = 64  # at this many pending pieces, they are concatenated
 
@@ -96,26 +96,26 @@ def _repeated(kind: pa.DataType, value: object, rows: int) -> pa.Array:
     return pa.DictionaryArray.from_arrays(pa.repeat(pa.scalar(0, kind.index_type), rows), words)
 
 
-def _told_constants(footer: pq.FileMetaData, number: int) -> Constants:
+def _constants_by_statistics(footer: pq.FileMetaData, number: int) -> Constants:
     """Return the columns of a row group that its statistics show to be constant."""
     group = footer.row_group(number)
     found: Constants = {}
-    for place in range(group.num_columns):
-        column = group.column(place)
-        told = column.statistics
-        if told is None or not told.has_null_count:
+    for index in range(group.num_columns):
+        column = group.column(index)
+        statistics = column.statistics
+        if statistics is None or not statistics.has_null_count:
             continue
-        if told.null_count == group.num_rows:
+        if statistics.null_count == group.num_rows:
             found[column.path_in_schema] = None
-        elif told.null_count == 0 and told.has_min_max and told.min == told.max:
-            found[column.path_in_schema] = told.min
+        elif statistics.null_count == 0 and statistics.has_min_max and statistics.min == statistics.max:
+            found[column.path_in_schema] = statistics.min
     for name, other in _TOGETHER:
         if other in found and found[other] is None:
             found[name] = None
     return found
 
 
-def _seen_constants(table: pa.Table) -> Constants:
+def _evident_constants(table: pa.Table) -> Constants:
     """Return the columns that are evidently constant: all NULL, or with a one-entry dictionary."""
     found: Constants = {}
     for name, column in zip(table.column_names, table.columns, strict=True):
@@ -128,7 +128,7 @@ def _seen_constants(table: pa.Table) -> Constants:
     return found
 
 
-def _shared(pieces: Sequence[Piece]) -> Constants:
+def _common_constants(pieces: Sequence[Piece]) -> Constants:
     """Return the columns that have the same constant value in all pieces."""
     first = pieces[0].constants
     return {
@@ -163,13 +163,13 @@ class _Input:
     def fill(self) -> None:
         """Read the next row group, if no rows are left."""
         while not self.rows and self.has_more:
-            told = _told_constants(self._file.metadata, self._next_group)
-            wanted = [name for name in file_schema().names if name not in told]
+            constants = _constants_by_statistics(self._file.metadata, self._next_group)
+            wanted = [name for name in file_schema().names if name not in constants]
             rows = self._file.metadata.row_group(self._next_group).num_rows
             read = self._file.read_row_group(self._next_group, columns=wanted, use_threads=False)
-            self._constants = told | _seen_constants(read)
+            self._constants = constants | _evident_constants(read)
             self._held = self._repeated.table(
-                dict(zip(read.column_names, read.columns, strict=True)), told, rows
+                dict(zip(read.column_names, read.columns, strict=True)), constants, rows
             )
             self._keys = [self._held.column(name).to_numpy() for name in SORT_KEY]
             self._next_group += 1
@@ -229,15 +229,15 @@ def merge(
     sorter = _Sorter(min(len(files) * ROW_GROUP_ROWS, sum(file.rows for file in files)), repeated)
     try:
         while True:
-            for held in inputs:
-                held.fill()
-            active = [held for held in inputs if held.rows]
+            for source in inputs:
+                source.fill()
+            active = [source for source in inputs if source.rows]
             if not active:
                 break
             # Only rows up to the lowest of these keys are safe to write: later rows could sort after rows of
             # a group that isn't read yet.
-            bound = min([held.last for held in active if held.has_more], default=None)
-            parts = [part for part in (held.take(bound) for held in active) if part.table.num_rows]
+            bound = min([source.last for source in active if source.has_more], default=None)
+            parts = [part for part in (source.take(bound) for source in active) if part.table.num_rows]
             for piece in sorter.sorted(parts, output):
                 output.add(piece)
                 check()
@@ -255,7 +255,7 @@ def merge_files(
     partition: int,
     files: Sequence[ArchiveFile],
     check: Callable[[], None] = lambda: None,
-    room: DiskReserve = NO_RESERVE,
+    reserve: DiskReserve = NO_RESERVE,
     accounts: AccountTexts | None = None,
 ) -> ArchiveFile:
     """Merge adjacent files if the disk has space for the result, and return its manifest entry.
@@ -266,7 +266,7 @@ def merge_files(
     """
     start, end = files[0].start_offset, files[-1].end_offset
     name = file_name(start, end)
-    room.check(disk, name, sum(file.bytes for file in files))
+    reserve.check(disk, name, sum(file.bytes for file in files))
     written = merge(disk, files, name, offsets_metadata(partition, start, end), check, accounts)
     low, high = min(file.min_time_ns for file in files), max(file.max_time_ns for file in files)
     return written.listed(name, start, end, (low, high))
@@ -297,7 +297,7 @@ def _joined_pieces(pieces: list[Piece], repeated: _Repeated, order: pa.Array | N
     """
     if len(pieces) == 1:
         return pieces[0]
-    constants = _shared(pieces)
+    constants = _common_constants(pieces)
     varying = [name for name in file_schema().names if name not in constants]
     rows = sum(piece.table.num_rows for piece in pieces)
     table = joined([piece.table.select(varying) for piece in pieces])
@@ -329,7 +329,7 @@ class _Output:
         self._bytes = 0
 
     @property
-    def room(self) -> int:
+    def rows_left(self) -> int:
         """The number of rows that still fit in the current row group."""
         return ROW_GROUP_ROWS - self._rows
 
@@ -338,7 +338,7 @@ class _Output:
         self._waiting.append(piece)
         self._rows += piece.table.num_rows
         self._bytes += piece.table.nbytes
-        if not self.room or self._bytes >= ROW_GROUP_BYTES:
+        if not self.rows_left or self._bytes >= ROW_GROUP_BYTES:
             self._write()
         elif len(self._waiting) == _WAITING_MAX:
             self._waiting = [_joined_pieces(self._waiting, self._repeated)]
@@ -384,13 +384,13 @@ class _Sorter:
         ends = np.cumsum([part.table.num_rows for part in parts], dtype=np.int64)
         starts = ends - [part.table.num_rows for part in parts]
         if len(parts) > 1:
-            self._hold(parts, starts, ends)
+            self._copy_keys(parts, starts, ends)
         at = starts.copy()
         left = int(ends[-1])
         # The number of rows that fill a row group by size, assuming that all rows are equally large.
         most = max(left * ROW_GROUP_BYTES // sum(part.table.nbytes for part in parts), 1)
         while left:
-            count = min(left, output.room, most)
+            count = min(left, output.rows_left, most)
             left -= count
             if len(parts) == 1:
                 yield parts[0].part(int(at[0]), count)
@@ -407,7 +407,7 @@ class _Sorter:
             pieces = [part.part(first, last - first) for part, first, last in taken if last > first]
             yield _joined_pieces(pieces, self._repeated, pa.array(order))
 
-    def _hold(self, parts: list[Piece], starts: Ints, ends: Ints) -> None:
+    def _copy_keys(self, parts: list[Piece], starts: Ints, ends: Ints) -> None:
         if ends[-1] > self._keys.shape[1]:  # another writer may have made larger row groups
             self._keys = np.empty((len(SORT_KEY) - 1, int(ends[-1])), np.uint64)
         for keys, name in zip(self._keys, SORT_KEY, strict=False):

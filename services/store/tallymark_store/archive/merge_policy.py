@@ -87,14 +87,14 @@ def next_merge(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = (
         if run.has_ended and run.end - run.first > 1:
             return run.first, _end_of(files, run.first, min(run.end, run.first + FAN_IN))
     runs = [run for run in runs if run.end - run.first >= FAN_IN]
-    tiers = {place: tier_of(files[place]) for run in runs for place in range(run.first, run.end)}
+    tiers = {index: tier_of(files[index]) for run in runs for index in range(run.first, run.end)}
     for tier, run in itertools.product(sorted(set(tiers.values())), runs):
         first = run.first  # the start of the current run of files of this tier or lower
-        for place in range(run.first, run.end):
-            if tiers[place] > tier:
-                first = place + 1
-            elif place + 1 - first == FAN_IN:
-                return first, _end_of(files, first, place + 1)
+        for index in range(run.first, run.end):
+            if tiers[index] > tier:
+                first = index + 1
+            elif index + 1 - first == FAN_IN:
+                return first, _end_of(files, first, index + 1)
     return None
 
 
@@ -105,7 +105,7 @@ def final_files(files: Sequence[ArchiveFile], gaps: Sequence[tuple[int, int]] = 
     """
     alone = {run.first for run in _runs(files, gaps) if run.has_ended and run.end - run.first == 1}
     return [
-        file for place, file in enumerate(files) if place in alone or (is_full(file) and not file.is_remote)
+        file for index, file in enumerate(files) if index in alone or (is_full(file) and not file.is_remote)
     ]
 
 
@@ -140,9 +140,9 @@ def _end_of(files: Sequence[ArchiveFile], first: int, end: int) -> int:
     At least two files fit, because none of them is full.
     """
     rows = size = 0
-    for place in range(first, end):
-        rows += files[place].rows
-        size += files[place].bytes
+    for index in range(first, end):
+        rows += files[index].rows
+        size += files[index].bytes
         if rows > ROWS_MAX or size > BYTES_MAX:
-            return place
+            return index
     return end

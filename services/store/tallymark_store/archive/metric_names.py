@@ -38,9 +38,7 @@ class MetricNames:
         self.ranks: Ints = self.uids.argsort().argsort().astype(np.int64)
         self.codes_of = [schemas.record(slot).schema.code for slot in range(self.count)]
         # By code: its (first offset, slot) pairs, ascending.
-        meanings: dict[
-            str, list[tuple[int, int]]
-        ] = {}
+        meanings: dict[str, list[tuple[int, int]]] = {}
         for slot, code in enumerate(self.codes_of):  # slots are in log order
             meanings.setdefault(code, []).append((schemas.offsets_of(slot)[0], slot))
         self.pool, bounds = _pooled([code.encode() for code in meanings])

@@ -42,17 +42,17 @@ class AccountTexts:
         changes = np.flatnonzero(accounts[1:] != accounts[:-1]) + 1
         heads = np.concatenate((np.zeros(min(len(accounts), 1), np.int64), changes))
         own = accounts[heads]
-        places = np.minimum(self._numbers.searchsorted(own), len(self._numbers) - 1)
+        indexes = np.minimum(self._numbers.searchsorted(own), len(self._numbers) - 1)
         # A forgotten name leaves a tombstone, which begins with a zero byte.
-        first_bytes = np.frombuffer(self._texts, np.uint8)[self._starts[places]]
-        is_named = (self._numbers[places] == own) & (first_bytes != 0)
-        words, word_of = np.unique(places[is_named], return_inverse=True)
+        first_bytes = np.frombuffer(self._texts, np.uint8)[self._starts[indexes]]
+        is_named = (self._numbers[indexes] == own) & (first_bytes != 0)
+        words, word_of = np.unique(indexes[is_named], return_inverse=True)
         word: npt.NDArray[np.int32] = np.full(len(heads), -1, np.int32)
         word[is_named] = word_of
         rows = np.repeat(word, np.diff(heads, append=len(accounts)))
         return pa.DictionaryArray.from_arrays(pa.array(rows, mask=rows < 0), self._taken(words))
 
-    def _taken(self, places: npt.NDArray[Any]) -> pa.Array:
+    def _taken(self, indexes: npt.NDArray[Any]) -> pa.Array:
         buffers = [None, pa.py_buffer(self._starts), pa.py_buffer(self._texts)]
         every = pa.Array.from_buffers(pa.large_binary(), len(self._numbers), buffers)
-        return pc.take(every, pa.array(places)).cast(pa.large_string()).cast(pa.string())
+        return pc.take(every, pa.array(indexes)).cast(pa.large_string()).cast(pa.string())

@@ -38,18 +38,18 @@ ROW_GROUP_ROWS: Final = 65_536
 ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # counts distinct strings; a single row may exceed it
 FORMAT_VERSION: Final = 1
 
-_READ_BYTES: Final = 4 * 1024 * 1024  # bytes per read when computing a checksum
 
-_DIFFERENCES: Final = ("account", "value", "offset")
-_TIMES: Final = ("time_ns", "append_time_ns")  # delta or dictionary encoding, whichever is smaller
-_WORDS: Final = (
+_DELTA_COLUMNS: Final = ("account", "value", "offset")
+_TIME_COLUMNS: Final = ("time_ns", "append_time_ns")  # delta or dictionary encoding, whichever is smaller
+_DICTIONARY_COLUMNS: Final = (
     "metric", "metric_uid", "value_kind", "operation", "id_kind", "dimensions", "properties", "partition",
 )  # fmt: skip
 _LONG_DICTIONARIES: Final = ("metric", "dimensions", "properties", NAME_COLUMN)
 _TEXTS: Final = ("value_text", "id")
 # Columns that queries filter on, and columns that a merge skips if they are constant.
 _STATISTICS: Final = (
-    "metric", "metric_uid", "account", "time_ns", "time_given", "append_time_ns", "value", "value_kind", "operation",
+    "metric", "metric_uid", "account", "time_ns", "time_given", "append_time_ns", "value", "value_kind",
+    "operation",
     "id_kind", "partition", "offset",
 )  # fmt: skip
 # The other columns don't compress further: deltas of offsets and times, and dictionary indexes, take only a
@@ -198,18 +198,21 @@ class FileWriter:
         self._sink = _Sink(self._file)
         self._rows = 0
         schema = file_schema()
-        dictionaries = [*_WORDS, *(column for column in _TIMES if _repeats(first[column]))]
+        dictionaries = [
+            *_DICTIONARY_COLUMNS,
+            *(column for column in _TIME_COLUMNS if _repeats(first[column])),
+        ]
         if accounts is not None or NAME_COLUMN in first.column_names:
             schema = schema.append(name_field())
             dictionaries.append(NAME_COLUMN)
-        differences = [*_DIFFERENCES, *(column for column in _TIMES if column not in dictionaries)]
+        deltas = [*_DELTA_COLUMNS, *(column for column in _TIME_COLUMNS if column not in dictionaries)]
         self._writer = pq.ParquetWriter(
             pa.PythonFile(self._sink, mode="w"),
             schema.with_metadata({"tallymark.format": str(FORMAT_VERSION), **metadata}),
             version="2.6",
             compression={name: "zstd" if name in _COMPRESSED else "none" for name in schema.names},
             use_dictionary=dictionaries,
-            column_encoding=dict.fromkeys(differences, "DELTA_BINARY_PACKED"),
+            column_encoding=dict.fromkeys(deltas, "DELTA_BINARY_PACKED"),
             write_statistics=list(_STATISTICS),
             # Readers always read whole row groups, so more than one page per column would only cost time.
             write_batch_size=ROW_GROUP_ROWS,
@@ -227,7 +230,7 @@ class FileWriter:
         at = 0
         while at < table.num_rows:
             group = table.slice(at, ROW_GROUP_ROWS)
-            group = group.slice(0, _fitting(group))
+            group = group.slice(0, _rows_that_fit(group))
             self._writer.write_table(compacted(group), row_group_size=ROW_GROUP_ROWS)
             self._rows += group.num_rows
             at += group.num_rows
@@ -286,24 +289,12 @@ def open_file(disk: Disk, name: str) -> pq.ParquetFile:
     return pq.ParquetFile(pa.PythonFile(_Source(disk, name), mode="r"), pre_buffer=False)
 
 
-def checksum(disk: Disk, name: str) -> tuple[int, int]:
-    """Return the present size and CRC-32C of a file. Raises DiskError."""
-    file = disk.open(name)
-    try:
-        size, crc = file.size(), 0
-        for position in range(0, size, _READ_BYTES):
-            crc = google_crc32c.extend(crc, file.read(position, min(_READ_BYTES, size - position)))
-        return size, int(crc)
-    finally:
-        file.close()
-
-
 def _repeats(column: pa.ChunkedArray) -> bool:
     values = np.sort(column.to_numpy())
     return (1 + int(np.count_nonzero(values[1:] != values[:-1]))) * _REPEATS <= len(values)
 
 
-def _fitting(table: pa.Table) -> int:
+def _rows_that_fit(table: pa.Table) -> int:
     """Return how many of a table's first rows fit in a row group. A dictionary's strings count once."""
     # Try the cheap total buffer size first. It overestimates a slice, which keeps the whole table's buffers.
     if table.get_total_buffer_size() <= ROW_GROUP_BYTES or table.nbytes <= ROW_GROUP_BYTES:
@@ -314,14 +305,14 @@ def _fitting(table: pa.Table) -> int:
     for name in _LONG_DICTIONARIES:
         if name not in table.column_names:
             continue
-        column = _in_one(table.column(name))
+        column = _single_chunk(table.column(name))
         if len(column.dictionary):
             words, first = np.unique(column.indices.fill_null(0).to_numpy(), return_index=True)
             sizes[first] += pc.binary_length(column.dictionary).to_numpy()[words]
     return max(int((sizes.cumsum() <= ROW_GROUP_BYTES).sum()), 1)
 
 
-def _in_one(column: pa.ChunkedArray) -> pa.DictionaryArray:
+def _single_chunk(column: pa.ChunkedArray) -> pa.DictionaryArray:
     """Return a dictionary column as one array."""
     whole = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
     if isinstance(whole, pa.ChunkedArray):  # no chunk, or several that have no dictionary in common
@@ -334,10 +325,10 @@ def compacted(table: pa.Table, *, also_small: bool = False) -> pa.Table:
 
     Small dictionaries stay as they are, unless `also_small` is set.
     """
-    for place, name in enumerate(table.column_names):
+    for index, name in enumerate(table.column_names):
         if name not in _LONG_DICTIONARIES:
             continue
-        column = _in_one(table.column(place))
+        column = _single_chunk(table.column(index))
         words = len(column.dictionary)
         if words <= (0 if also_small else _COMPACT_FROM):
             continue
@@ -352,5 +343,5 @@ def compacted(table: pa.Table, *, also_small: bool = False) -> pa.Table:
         fresh = pa.DictionaryArray.from_arrays(
             pa.array(renumbered, mask=mask), column.dictionary.take(pa.array(np.flatnonzero(is_used)))
         )
-        table = table.set_column(place, table.field(place), fresh)
+        table = table.set_column(index, table.field(index), fresh)
     return table

@@ -63,7 +63,7 @@ class Shared(NamedTuple):
     store: Store
     clock: Clock
     threads: Threads
-    room: DiskReserve  # disk space that merges and rewrites must leave free
+    reserve: DiskReserve  # disk space that merges and rewrites must leave free
     pinned: PinnedFiles
     reader_memory: ReaderMemory
     counters: Counters
@@ -182,7 +182,7 @@ class PartitionArchive:
             self.manifest.partition,
             files[first:last],
             shared.threads.check,
-            shared.room,
+            shared.reserve,
             self._account_texts(),
         )
         if not self.is_current:
@@ -215,12 +215,14 @@ class PartitionArchive:
         fold, wall_ns = partition.fold, min(log_ns, shared.clock.now_ns())
         self.retention.set_rules(retention.rules(fold.schemas, wall_ns, fold.rules.horizons))
 
-    def has_room_to_fetch(self, file: ArchiveFile) -> bool:
+    def has_space_to_fetch(self, file: ArchiveFile) -> bool:
         """Return False if rewriting a remote file failed for lack of disk space, and would fail again."""
-        if not self.retention.is_cramped(file):
+        if not self.retention.lacked_space(file):
             return True
         try:
-            self._shared.room.check(self.disk, file.name, 2 * file.bytes)  # the fetched file and the new one
+            self._shared.reserve.check(
+                self.disk, file.name, 2 * file.bytes
+            )  # the fetched file and the new one
         except DiskFullError:
             return False
         return True
@@ -234,8 +236,8 @@ class PartitionArchive:
         shared, manifest, rules = self._shared, self.manifest, self.retention.rules
         began_ns = shared.clock.monotonic_ns()
         metadata = offsets_metadata(manifest.partition, file.start_offset, file.end_offset)
-        if self.retention.is_cramped(file):
-            shared.room.check(self.disk, file.name, file.bytes)  # fail before reading the file again
+        if self.retention.lacked_space(file):
+            shared.reserve.check(self.disk, file.name, file.bytes)  # fail before reading the file again
         try:
             swept: retention.Swept = await shared.threads.run(
                 retention.sweep,
@@ -244,18 +246,18 @@ class PartitionArchive:
                 rules,
                 metadata,
                 shared.threads.check,
-                shared.room,
+                shared.reserve,
                 self._account_texts(),
             )
         except DiskFullError:
-            self.retention.found_no_room(file, rules)
+            self.retention.found_no_space(file, rules)
             raise
         if not self.is_current:
             return
         if swept.dropped:
-            place = self.manifest.files.index(file)
+            index = self.manifest.files.index(file)
             left = () if swept.file is None else (swept.file,)
-            files = (*self.manifest.files[:place], *left, *self.manifest.files[place + 1 :])
+            files = (*self.manifest.files[:index], *left, *self.manifest.files[index + 1 :])
             dropped = manifests.added(self.manifest.dropped, swept.dropped)
             await self.publish(msgspec.structs.replace(self.manifest, files=files, dropped=dropped))
             shared.counters.events_dropped += sum(item.events for item in swept.dropped)
@@ -268,14 +270,14 @@ class PartitionArchive:
 
     # ------------------------------------------------------------ erased accounts
 
-    def unblanked(self) -> list[ArchiveFile]:
+    def unredacted(self) -> list[ArchiveFile]:
         """Return the files that may still have data of erased accounts."""
         partition = self._shared.store.partitions.get(self.manifest.partition)
         if partition is None or not partition.fold.erased.end:
             return []
         return [file for file in self.manifest.files if redaction.is_due(file, partition.fold.erased)]
 
-    async def blank(self, file: ArchiveFile) -> None:
+    async def redact(self, file: ArchiveFile) -> None:
         """Redact erased accounts' data from a file, and record that in the manifest.
 
         Raises:
@@ -286,13 +288,13 @@ class PartitionArchive:
             return
         fold = shared.store.partitions[number].fold
         clean: ArchiveFile = await shared.threads.run(
-            redaction.blank,
+            redaction.redact,
             self.disk,
             file,
-            redaction.Blanking.of(fold.erased, fold.schemas),
+            redaction.Redactor.of(fold.erased, fold.schemas),
             offsets_metadata(number, file.start_offset, file.end_offset),
             shared.threads.check,
-            shared.room,
+            shared.reserve,
             self._account_texts(),
         )
         if self.is_current:

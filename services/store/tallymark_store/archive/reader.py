@@ -1,4 +1,4 @@
-"""Reads an archive: memory-maps its files, and provides views that find the row groups a query needs.
+"""Reads an archive: memory-maps its files, and finds and decodes the row groups that a query needs.
 
 An `ArchiveReader` belongs to one replica's archive. A query takes a `view` of one manifest on the event loop;
 any thread may then read the view, one row group or footer at a time. Files that a merge removes are mapped
@@ -25,7 +25,6 @@ import numpy.typing as npt
 
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, File, FileMissingError
-from tallymark_store.archive.archived_events import EventsCursor
 from tallymark_store.archive.decoded_columns import DecodedGroup, read_only
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import Manifest
@@ -43,7 +42,6 @@ FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
 # column.
 _DECODED_GROUP_BYTES_MAX: Final = 256 * 1024
 USES_MAX: Final = 4_096  # the most reads of remote files that are remembered until `take_used`
-_BOUNDS_MAX: Final = 4_096  # the most cached results of `time_bounds`
 _CHUNK_BYTES: Final = 850  # the memory of a parsed footer per column and row group
 _KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
 
@@ -159,7 +157,7 @@ class ArchiveReader:
     def __init__(self, disk: Disk, partition: int, memory: ReaderMemory | None = None) -> None:
         self.partition = partition
         self._disk = disk
-        self._generation = Generation()
+        self.generation = Generation()
         self._time_bounds: tuple[Manifest | None, _TimeBounds] = None, {}
         # The current manifest's remote files, by name. An older view may still list such a file as local.
         self._remote_files: dict[str, ArchiveFile] = {}
@@ -169,10 +167,6 @@ class ArchiveReader:
         self._indexes: SharedCache[FileIndex] = SharedCache(memory.indexes)
         self._footers: SharedCache[pq.FileMetaData] = SharedCache(memory.footers)
         self._decoded: SharedCache[DecodedGroup] = SharedCache(memory.decoded)
-
-    def view(self, manifest: Manifest) -> ArchiveView:
-        """Return a view of the present manifest. Call it on the event loop."""
-        return ArchiveView(self, manifest, self._generation)
 
     def time_bounds_of(self, manifest: Manifest) -> _TimeBounds:
         """Return the cache of `time_bounds` results that all views of a manifest share.
@@ -196,17 +190,17 @@ class ArchiveReader:
                 if listed.is_remote:
                     continue  # a query that needs the file will fetch it
                 # Bypass the cache, so that a file about to be removed doesn't evict files in use.
-                found = self._remap(listed, self._generation)
-            self._generation.kept[listed.name] = found
+                found = self._remap(listed, self.generation)
+            self.generation.kept[listed.name] = found
 
     def switch(self, manifest: Manifest) -> None:
         """Start a new manifest's generation, and drop the cache entries of files that it doesn't list."""
-        self._generation.next = Generation()
-        self._generation = self._generation.next
+        self.generation.next = Generation()
+        self.generation = self.generation.next
         self._remote_files = {listed.name: listed for listed in manifest.files if listed.is_remote}
         kept = {listed.name for listed in manifest.files}
-        for shelf in (self._mapped, self._indexes, self._footers, self._decoded):
-            shelf.drop_others(kept)  # this also removes erased events from memory
+        for cache in (self._mapped, self._indexes, self._footers, self._decoded):
+            cache.drop_others(kept)  # this also removes erased events from memory
 
     def take_used(self) -> list[str]:
         """Return the local names of the remote files read since the last call, in order of use."""
@@ -250,8 +244,8 @@ class ArchiveReader:
             now = self._remote_files.get(listed.name, listed)
             if now.is_remote:
                 raise FileAwayError(
-                    f"partition {self.partition}: the archive's file {listed.name} is in remote storage: try "
-                    "again",
+                    f"partition {self.partition}: the archive's file {listed.name} is in remote storage: "
+                    "try again",
                     now,
                 ) from error
             raise self.damaged(listed, "it is missing") from error
@@ -318,7 +312,7 @@ class ArchiveReader:
         return found
 
     def _verify(self, file: MappedFile) -> None:
-        """Verify the checksum of a file's tail, or of the whole file if the manifest has none for the tail."""
+        """Verify the checksum of a file's tail, or of the whole file if the tail has no checksum."""
         listed, data = file.listed, np.frombuffer(file.data, np.uint8)
         if listed.tail_bytes:
             is_right = google_crc32c.value(data[-listed.tail_bytes :]) == listed.tail_crc32c
@@ -403,14 +397,14 @@ class RowGroups:
 
 
 def _index_of(footer: pq.FileMetaData) -> FileIndex:
-    places = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
+    column_indexes = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
     rows, bounds = [], []
     for number in range(footer.num_row_groups):
         group = footer.row_group(number)
         rows.append(group.num_rows)
         found: list[int] = []
         for name in _KEYS:
-            statistics = group.column(places[name]).statistics
+            statistics = group.column(column_indexes[name]).statistics
             if statistics is None or not statistics.has_min_max:
                 raise ValueError(f"row group {number} has no statistics for {name}")
             found += (statistics.min, statistics.max)
@@ -419,89 +413,6 @@ def _index_of(footer: pq.FileMetaData) -> FileIndex:
     ids = [read_only(np.array(values, np.uint64)) for values in columns[:4]]
     numbers = [np.array(values, np.int64) for values in columns[4:]]
     return FileIndex(np.array(rows, np.int64), ids[0], ids[1], ids[2], ids[3], *numbers)
-
-
-class ArchiveView:
-    """An archive as of one manifest (`queries.scan.archived_rows.Archived`)."""
-
-    def __init__(self, reader: ArchiveReader, manifest: Manifest, generation: Generation) -> None:
-        self.start_offset = manifest.start_offset
-        self.end_offset = manifest.end_offset
-        self.gaps = manifest.gaps
-        self.dropped = manifest.dropped
-        self._reader = reader
-        self._files = manifest.files
-        self._generation = generation
-        self._time_bounds = reader.time_bounds_of(manifest)
-
-    def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
-        """Return half-open bounds for the event times at offsets [first, last), or None without such files."""
-        key, known = (first, min(last, self.end_offset)), self._time_bounds
-        if key not in known:
-            if not (files := self._between(*key)):
-                return None
-            if len(known) >= _BOUNDS_MAX:
-                known.clear()
-            known[key] = min(file.min_time_ns for file in files), max(file.max_time_ns for file in files) + 1
-        return known[key]
-
-    def _between(self, first: int, last: int) -> list[ArchiveFile]:
-        return [file for file in self._files if file.start_offset < last and file.end_offset > first]
-
-    def _timed(self, starts: IntArray, ends: IntArray, first: int, last: int) -> OpenedFiles:
-        files = self._between(first, last)
-        low = np.array([file.min_time_ns for file in files], np.int64)
-        high = np.array([file.max_time_ns for file in files], np.int64)
-        timed = are_timed_in(low, high, starts, ends).tolist()
-        chosen = [file for file, is_timed in zip(files, timed, strict=True) if is_timed]
-        return OpenedFiles(self._reader, self._generation, chosen)
-
-    def rows(
-        self,
-        *,
-        uid: int,
-        account: int | None,
-        starts: IntArray,
-        ends: IntArray,
-        first: int,
-        last: int,
-        has_texts: bool,
-        has_operations: bool,
-        has_numbers: bool,
-        has_sets: bool,
-        appends_from: int,
-        last_account: int | None = None,
-    ) -> RowsCursor:
-        """See `Archived.rows`."""
-        wanted = Wanted(uid, account, starts, ends, first, last, last_account)
-        names = []
-        if has_numbers:
-            names.append("value")
-        if has_texts:
-            names += ["value_kind", "value_text"]
-        if has_operations:
-            names.append("operation")
-        if has_sets:
-            names.append("dimensions")
-        files = self._timed(starts, ends, first, last)
-        return RowsCursor(files, wanted, names, appends_from)
-
-    def events(
-        self,
-        *,
-        uid: int | None,
-        account: int | None,
-        start_ns: int,
-        end_ns: int,
-        first: int,
-        last: int,
-        count: int,
-        event_ids: Sequence[bytes] = (),
-    ) -> EventsCursor:
-        """See `Archived.events`."""
-        starts, ends = np.array([start_ns], np.int64), np.array([end_ns], np.int64)
-        wanted = Wanted(uid, account, starts, ends, first, last)
-        return EventsCursor(self._timed(starts, ends, first, last), wanted, count, event_ids)
 
 
 class Wanted(NamedTuple):
@@ -530,42 +441,6 @@ class OpenedFiles:
     def __len__(self) -> int:
         return len(self._files)
 
-    def open(self, place: int) -> RowGroups:
+    def open(self, file_index: int) -> RowGroups:
         """Return the row groups of a file. Raises like `ArchiveReader.map` and `ArchiveReader.index`."""
-        return RowGroups(self._reader, self._reader.map(self._files[place], self._generation))
-
-
-class RowsCursor:
-    """Reads the matching row groups one by one (`queries.scan.archived_rows.ArchivedRows`)."""
-
-    def __init__(self, files: OpenedFiles, wanted: Wanted, names: Sequence[str], appends_from: int) -> None:
-        self.columns: Columns | None = None
-        self._files = files
-        self._wanted = wanted
-        self._names = names
-        self._appends_from = appends_from
-        self._next_file = 0
-        self._file: RowGroups | None = None  # the current file
-        self._groups: list[int] = []  # its row groups yet to read
-
-    def rewind(self) -> None:
-        """Begin again with the first file."""
-        self._next_file = 0
-        self._groups = []
-        self.columns = None
-
-    def advance(self) -> bool:
-        """Open the next file, or read the next row group of this one; return False when all were read."""
-        self.columns = None
-        if self._file is not None and self._groups:
-            group, names = self._groups.pop(), self._names
-            if self._file.index.offset_high[group] >= self._appends_from:
-                names = [*names, "append_time_ns"]
-            self.columns = self._file.columns(group, names, has_uids=self._wanted.uid is not None)
-        elif self._next_file < len(self._files):
-            self._file = self._files.open(self._next_file)
-            self._next_file += 1
-            self._groups = self._file.index.groups(*self._wanted)[::-1]
-        else:
-            self._file = None
-        return self._file is not None
+        return RowGroups(self._reader, self._reader.map(self._files[file_index], self._generation))

@@ -34,11 +34,11 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 Mask = npt.NDArray[np.bool_]
 
 # The columns whose dictionaries may hold personal data.
-_WORDS: Final = ("dimensions", "properties", NAME_COLUMN)
-_GONE: Final = ("id", "id_kind", "properties", NAME_COLUMN)
+_PERSONAL_COLUMNS: Final = ("dimensions", "properties", NAME_COLUMN)
+_REMOVED_COLUMNS: Final = ("id", "id_kind", "properties", NAME_COLUMN)
 
 
-class Blanking(NamedTuple):
+class Redactor(NamedTuple):
     """Redacts the rows of erased accounts. Any thread may use the object."""
 
     erased: Erased
@@ -46,7 +46,7 @@ class Blanking(NamedTuple):
     declared: Mapping[int, frozenset[tuple[str, str]]]
 
     @classmethod
-    def of(cls, erased: Erased, schemas: SchemaTable) -> Blanking:
+    def of(cls, erased: Erased, schemas: SchemaTable) -> Redactor:
         """Return the redactor for a fold's erased accounts and metrics."""
         records = (schemas.record(slot) for slot in range(schemas.count))
         return cls(
@@ -63,15 +63,15 @@ class Blanking(NamedTuple):
         """Return which rows of a table are erased."""
         return self.erased.covers(table.column("account").to_numpy(), table.column("offset").to_numpy())
 
-    def blanked(self, table: pa.Table) -> pa.Table:
+    def redacted(self, table: pa.Table) -> pa.Table:
         """Return the table with erased rows redacted, and without unused dictionary entries."""
         is_erased = self.rows_of(table)
         mask = pa.array(is_erased)
-        for place, field in enumerate(table.schema):
-            if field.name not in (*_GONE, "value_text", "dimensions"):
+        for index, field in enumerate(table.schema):
+            if field.name not in (*_REMOVED_COLUMNS, "value_text", "dimensions"):
                 continue
-            texts = table.column(place).cast(pa.string()).combine_chunks()
-            if field.name in _GONE:
+            texts = table.column(index).cast(pa.string()).combine_chunks()
+            if field.name in _REMOVED_COLUMNS:
                 texts = pc.if_else(mask, pa.scalar(None, pa.string()), texts)
             elif field.name == "value_text":
                 is_text = pc.equal(table.column("value_kind").cast(pa.string()), "text").fill_null(False)
@@ -82,7 +82,7 @@ class Blanking(NamedTuple):
                 texts = pc.replace_with_mask(texts, mask, self._declared_only(uids, texts.filter(mask)))
             if pa.types.is_dictionary(field.type):
                 texts = texts.dictionary_encode().cast(field.type)
-            table = table.set_column(place, field, texts)
+            table = table.set_column(index, field, texts)
         return table
 
     def _declared_only(self, uids: npt.NDArray[np.uint64], sets: pa.Array) -> pa.Array:
@@ -91,13 +91,13 @@ class Blanking(NamedTuple):
         Python code runs only once per distinct set.
         """
         encoded = sets.dictionary_encode()
-        places = encoded.indices.fill_null(-1).to_numpy().astype(np.int64)
+        indexes = encoded.indices.fill_null(-1).to_numpy().astype(np.int64)
         pairs, pair_of = np.unique(
-            np.column_stack((uids.view(np.int64), places)), axis=0, return_inverse=True
+            np.column_stack((uids.view(np.int64), indexes)), axis=0, return_inverse=True
         )
         words = encoded.dictionary.to_pylist()
         texts = [
-            None if place < 0 else self._set_of(uid % 2**64, words[place]) for uid, place in pairs.tolist()
+            None if index < 0 else self._set_of(uid % 2**64, words[index]) for uid, index in pairs.tolist()
         ]
         return pa.array(texts, pa.string()).take(pa.array(pair_of.reshape(-1)))
 
@@ -120,13 +120,13 @@ def is_due(file: ArchiveFile, erased: Erased) -> bool:
     return file.clean_below < erased.end
 
 
-def blank(
+def redact(
     disk: Disk,
     file: ArchiveFile,
-    blanking: Blanking,
+    redactor: Redactor,
     metadata: Mapping[str, str],
     check: Callable[[], None],
-    room: DiskReserve,
+    reserve: DiskReserve,
     accounts: AccountTexts | None,
 ) -> ArchiveFile:
     """Redact a file, and return the new manifest entry.
@@ -139,33 +139,35 @@ def blank(
         DiskFullError: the disk has no space for a second file of this size.
         DiskError: a disk operation failed.
     """
-    clean = msgspec.structs.replace(file, erased_below=blanking.erased.end)
+    clean = msgspec.structs.replace(file, erased_below=redactor.erased.end)
     with unreadable_is_damaged(file):
         opened = open_file(disk, file.local_name)
     # Verify first: a new checksum must not cover damaged bytes, and a damaged file must not pass as clean.
     verify(disk, file)
-    if not _has_content(opened, blanking.erased, file.clean_below, check):
+    if not _needs_rewrite(opened, redactor.erased, file.clean_below, check):
         return clean
     name = file_name(file.start_offset, file.end_offset, file.rewritten + 1)
-    room.check(disk, name, file.bytes)
+    reserve.check(disk, name, file.bytes)
 
     def every_row(_: int, group: pa.Table) -> Mask:
         return np.ones(group.num_rows, np.bool_)
 
     made = write_part(
-        disk, clean, opened, every_row, name, metadata, check, accounts, change=blanking.blanked
+        disk, clean, opened, every_row, name, metadata, check, accounts, change=redactor.redacted
     )
     if made is None or made.rows != file.rows:
         raise ArchiveError(f"the archive's file {file.name} has rows that don't match its manifest")
     return msgspec.structs.replace(made, name=name, rewritten=file.rewritten + 1)
 
 
-def _has_content(opened: pq.ParquetFile, erased: Erased, clean_below: int, check: Callable[[], None]) -> bool:
+def _needs_rewrite(
+    opened: pq.ParquetFile, erased: Erased, clean_below: int, check: Callable[[], None]
+) -> bool:
     """Return whether a file needs rewriting.
 
     It does if it has a row of an account erased at or after `clean_below`, or an unused dictionary entry.
     """
-    names = [name for name in _WORDS if name in opened.schema_arrow.names]
+    names = [name for name in _PERSONAL_COLUMNS if name in opened.schema_arrow.names]
     try:
         for number in range(opened.num_row_groups):
             check()

@@ -32,7 +32,7 @@ class RemoteStorageError(Exception):
 
 
 @contextlib.contextmanager
-def _reached(what: str) -> Iterator[None]:
+def _translating_errors(what: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError, InvalidRequestError) as error:  # pyarrow raises ValueError
@@ -57,25 +57,25 @@ class RemoteStorage:
         self._open = open_target
         self._target: Target | None = None
 
-    def _reach(self) -> Target:
+    def _connected(self) -> Target:
         if self._target is None:
             self._target = self._open()
         return self._target
 
     def has(self, folder: str, file: ArchiveFile) -> bool:
         """Return whether remote storage has the file now, with the right size."""
-        with _reached(f"can't check for {file.object_name}"):
-            return self._reach().size(f"{folder}/{file.object_name}") == file.bytes
+        with _translating_errors(f"can't check for {file.object_name}"):
+            return self._connected().size(f"{folder}/{file.object_name}") == file.bytes
 
     def names(self, folder: str) -> list[str]:
         """Return the names of a replica's objects."""
-        with _reached(f"can't list {folder}"):
-            return self._reach().names(folder)
+        with _translating_errors(f"can't list {folder}"):
+            return self._connected().names(folder)
 
     def delete(self, folder: str, name: str) -> None:
         """Remove an object, if it is there."""
-        with _reached(f"can't remove {name}"):
-            self._reach().delete(f"{folder}/{name}")
+        with _translating_errors(f"can't remove {name}"):
+            self._connected().delete(f"{folder}/{name}")
 
     def send(self, disk: Disk, folder: str, file: ArchiveFile, check: Callable[[], None]) -> None:
         """Upload a local file, and read it back to verify every byte.
@@ -90,8 +90,8 @@ class RemoteStorage:
         verify(disk, file)
         source = disk.open(file.name)
         try:
-            with _reached(f"can't copy {file.name}"):
-                writer = self._reach().create(path)
+            with _translating_errors(f"can't copy {file.name}"):
+                writer = self._connected().create(path)
                 try:
                     for position in range(0, file.bytes, READ_BYTES):
                         check()
@@ -99,9 +99,7 @@ class RemoteStorage:
                     writer.commit()
                 except BaseException:
                     # A partial object is overwritten or removed later.
-                    with contextlib.suppress(
-                        OSError, ValueError
-                    ):
+                    with contextlib.suppress(OSError, ValueError):
                         writer.abort()
                     raise
         finally:
@@ -111,8 +109,8 @@ class RemoteStorage:
 
     def _is_sound(self, path: str, file: ArchiveFile, check: Callable[[], None]) -> bool:
         size = crc = 0
-        with _reached(f"can't read {file.object_name}"):
-            for data in self._reach().read(path):
+        with _translating_errors(f"can't read {file.object_name}"):
+            for data in self._connected().read(path):
                 check()
                 size += len(data)
                 crc = google_crc32c.extend(crc, data)
@@ -136,8 +134,8 @@ class RemoteStorage:
         written = disk.create(part)
         position = crc = 0
         try:
-            with _reached(f"can't fetch {file.object_name}"):
-                for data in self._reach().read(f"{folder}/{file.object_name}"):
+            with _translating_errors(f"can't fetch {file.object_name}"):
+                for data in self._connected().read(f"{folder}/{file.object_name}"):
                     check()
                     written.write(position, [data])
                     position += len(data)

@@ -95,16 +95,16 @@ def is_due(file: ArchiveFile, ruled: Mapping[int, Rule]) -> bool:
     return False
 
 
-def coarse(ranges: Iterable[tuple[int, int, int]]) -> Due:
+def coarsened(ranges: Iterable[tuple[int, int, int]]) -> Due:
     """Merge adjacent ranges of uids, keeping the earliest time, until there are at most DUE_MAX."""
     known: dict[tuple[int, int], int] = {}
     for first, last, due_ns in ranges:
         known[first, last] = min(due_ns, known.get((first, last), _FOREVER))
     ordered = [(*bounds, known[bounds]) for bounds in sorted(known)]
-    of = max(-(-len(ordered) // DUE_MAX), 1)
+    per_range = max(-(-len(ordered) // DUE_MAX), 1)
     return tuple(
         (part[0][0], max(last for _, last, _ in part), min(due_ns for _, _, due_ns in part))
-        for part in (ordered[at : at + of] for at in range(0, len(ordered), of))
+        for part in (ordered[at : at + per_range] for at in range(0, len(ordered), per_range))
     )
 
 
@@ -113,9 +113,9 @@ def old_rows(table: pa.Table, cutoffs: Mapping[int, int]) -> Mask:
     uids = np.array(sorted(cutoffs), np.uint64)
     bounds = np.array([cutoffs[uid] for uid in sorted(cutoffs)] or [0], np.int64)
     own = table.column("metric_uid").to_numpy()
-    place = np.minimum(uids.searchsorted(own), len(bounds) - 1)
-    is_ruled = (uids[place] == own) if len(uids) else np.zeros(len(own), np.bool_)
-    bound = bounds[place]
+    index = np.minimum(uids.searchsorted(own), len(bounds) - 1)
+    is_ruled = (uids[index] == own) if len(uids) else np.zeros(len(own), np.bool_)
+    bound = bounds[index]
     old: Mask = is_ruled & (table.column("time_ns").to_numpy() < bound)
     old &= table.column("append_time_ns").to_numpy() < bound
     return old
@@ -127,7 +127,7 @@ def sweep(
     ruled: Mapping[int, Rule],
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
-    room: DiskReserve = NO_RESERVE,
+    reserve: DiskReserve = NO_RESERVE,
     accounts: AccountTexts | None = None,
 ) -> Swept:
     """Rewrite a file without its expired events. No file is written if none or all have expired.
@@ -143,9 +143,9 @@ def sweep(
     try:
         with unreadable_is_damaged(file):
             opened = open_file(disk, file.local_name)
-        told = _told(opened.metadata)
-        if not is_due(msgspec.structs.replace(file, due=told), ruled):
-            return Swept(file, (), told)
+        estimate = _due_by_statistics(opened.metadata)
+        if not is_due(msgspec.structs.replace(file, due=estimate), ruled):
+            return Swept(file, (), estimate)
         verify(disk, file)  # verify first, because dropped events can't be restored
         check()
         masks: list[Mask] = []
@@ -165,14 +165,14 @@ def sweep(
     except (pa.ArrowException, OSError) as error:
         raise ArchiveError(f"an archive file cannot be read: {error}") from error
     dropped = tuple(found[uid] for uid in sorted(found))
-    due = coarse((uid, uid, due_ns) for uid, due_ns in earliest.items())
+    due = coarsened((uid, uid, due_ns) for uid, due_ns in earliest.items())
     gone = sum(item.events for item in dropped)
     if not gone:
         return Swept(file, (), due)
     if gone == file.rows:
         return Swept(None, dropped)
     name = file_name(file.start_offset, file.end_offset, file.rewritten + 1)
-    room.check(disk, name, file.bytes)
+    reserve.check(disk, name, file.bytes)
     made = write_part(disk, file, opened, lambda group, _: ~masks[group], name, metadata, check, accounts)
     assert made is not None, "something is left"
     if made.rows != file.rows - gone:
@@ -181,20 +181,21 @@ def sweep(
     return Swept(left, dropped, due)
 
 
-def _told(footer: pq.FileMetaData) -> Due:
+def _due_by_statistics(footer: pq.FileMetaData) -> Due:
     """Estimate from a file's statistics when it is due for a scan. The result is never too late."""
-    places = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
+    column_indexes = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
     ranges = []
     for number in range(footer.num_row_groups):
         group = footer.row_group(number)
         columns = [
-            group.column(places[name]).statistics for name in ("metric_uid", "time_ns", "append_time_ns")
+            group.column(column_indexes[name]).statistics
+            for name in ("metric_uid", "time_ns", "append_time_ns")
         ]
         if any(column is None or not column.has_min_max for column in columns):
             return ((0, 2**64 - 1, -(2**63)),)
         uid, time, append = columns
         ranges.append((int(uid.min), int(uid.max), max(int(time.min), int(append.min))))
-    return coarse(ranges)
+    return coarsened(ranges)
 
 
 def _take_earliest(earliest: dict[int, int], left: pa.Table) -> None:

@@ -21,13 +21,13 @@ class RetentionPlan:
         self.rules: dict[int, retention.Rule] = {}
         self._clean: set[str] = set()  # names of the files known to have no expired events
         # Names of the files with expired events whose rewrite failed for lack of disk space.
-        self._cramped: set[str] = set()
+        self._lacked_space: set[str] = set()
         self._due: dict[str, retention.Due] = {}  # by file name: scan times for the next manifest to record
 
     def set_rules(self, rules: dict[int, retention.Rule]) -> None:
         """Adopt new rules. If they differ, every file must be considered again."""
         if rules != self.rules:
-            self.rules, self._clean, self._cramped = rules, set(), set()
+            self.rules, self._clean, self._lacked_space = rules, set(), set()
 
     def next_file(self, files: Sequence[ArchiveFile], *, is_remote: bool) -> ArchiveFile | None:
         """Return a remote or a local file that may have expired events, or None.
@@ -36,27 +36,27 @@ class RetentionPlan:
         """
         if not self.rules:
             return None
-        cramped = []
+        postponed = []
         for file in files:
             if file.name in self._clean or file.is_remote != is_remote:
                 continue
-            if file.name in self._cramped:
-                cramped.append(file)
+            if file.name in self._lacked_space:
+                postponed.append(file)
                 continue
             due = self._due.get(file.name, file.due)
             if retention.is_due(msgspec.structs.replace(file, due=due), self.rules):
                 return file
             self._clean.add(file.name)
-        return min(cramped, key=lambda file: file.bytes, default=None)
+        return min(postponed, key=lambda file: file.bytes, default=None)
 
-    def is_cramped(self, file: ArchiveFile) -> bool:
+    def lacked_space(self, file: ArchiveFile) -> bool:
         """Return whether rewriting the file failed for lack of disk space."""
-        return file.name in self._cramped
+        return file.name in self._lacked_space
 
-    def found_no_room(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
+    def found_no_space(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
         """Record that rewriting a file under these rules failed for lack of disk space."""
         if rules is self.rules:
-            self._cramped.add(file.name)
+            self._lacked_space.add(file.name)
 
     def found_clean(self, file: ArchiveFile, rules: dict[int, retention.Rule]) -> None:
         """Record that a file has no events that expire under these rules."""

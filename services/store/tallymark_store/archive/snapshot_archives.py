@@ -44,7 +44,7 @@ class SnapshotArchives:
 
     # ------------------------------------------------------------ sending
 
-    async def lend(self, reader: object, number: int, offset: int) -> Manifest | None:
+    async def pin_up_to(self, reader: object, number: int, offset: int) -> Manifest | None:
         """Archive a partition up to a committed offset, then pin and verify the files below that offset.
 
         The files stay pinned until `unpin`. Return None if the replica's archive is refused.
@@ -72,19 +72,19 @@ class SnapshotArchives:
                 if not file.is_remote:  # a remote file is verified when it is fetched
                     await self._threads.run(verify, archive.disk, file)
         except ArchiveError as error:
-            self.give_back(reader)
+            self.unpin(reader)
             async with archives.lock:
                 if archives.get(number) is archive:
                     with contextlib.suppress(DiskError):  # the damage will be found again
                         await archives.handle_damage(number, error)
             raise UnavailableError(f"partition {number}: {error}") from error
         except BaseException:
-            self.give_back(reader)
+            self.unpin(reader)
             raise
         archives.note_readable(number)
         return manifest
 
-    async def keep(self, reader: object, number: int) -> Manifest | None:
+    async def pin_current(self, reader: object, number: int) -> Manifest | None:
         """Pin the archive's current files until `unpin`. Return its manifest, or None if it isn't open."""
         while (archive := self._archives.current(number)) is not None:
             if archive.is_switched.is_set():
@@ -93,7 +93,7 @@ class SnapshotArchives:
             await archive.is_switched.wait()
         return None
 
-    def give_back(self, reader: object) -> None:
+    def unpin(self, reader: object) -> None:
         """Release a reader's pinned files, if it has any."""
         self._pinned.unpin(reader)
 
@@ -136,7 +136,7 @@ class SnapshotArchives:
         async with contextlib.AsyncExitStack() as stack:
             for part in () if own is None else incoming_archive.own_parts(own, manifest, offset):
                 if part.file.is_remote and not part.is_whole:
-                    await stack.enter_async_context(self._files.at_hand(number, part.file))
+                    await stack.enter_async_context(self._files.local_copy(number, part.file))
             made = await self._threads.run(
                 incoming_archive.assemble, disk, manifest, copy_id, offset, self._threads.check
             )
@@ -144,9 +144,8 @@ class SnapshotArchives:
             ranges = ", ".join(f"{start} up to {end}" for start, end in made.gaps)
             self._report(
                 f"partition {number}: the archive that came with the snapshot of offset {offset} begins at "
-                "offset "
-                f"{manifest.start_offset}; this replica keeps its own earlier files, and neither archive has "
-                f"offsets {ranges}"
+                f"offset {manifest.start_offset}; this replica keeps its own earlier files, and neither "
+                f"archive has offsets {ranges}"
             )
 
     async def receive_none(self, number: int, offset: int) -> None:

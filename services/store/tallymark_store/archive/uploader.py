@@ -29,12 +29,13 @@ from tallymark_store.archive.remote_cache import Cached, Key
 from tallymark_store.archive.remote_storage import PART, RemoteStorage, RemoteStorageError, objects_of
 from tallymark_store.archive.threads import Threads
 from tallymark_store.queries.scan.archived_files import CACHED, ArchiveFile
+from tallymark_store.whole_files import read_file, replace_file
 
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 5.0  # between rounds, when there was nothing to do
-LOOKED_FOR: Final = 3  # before an upload, one of this many latest uploaded files must still exist
-COPIES: Final = "HOMES.json"  # lists this store's replicas that may have remote objects
+PROBED_FILES: Final = 3  # before an upload, one of this many latest uploaded files must still exist
+REPLICAS_FILE: Final = "HOMES.json"  # lists this store's replicas that may have remote objects
 
 
 class Uploader:
@@ -74,7 +75,9 @@ class Uploader:
         self._disk = disk
         self._threads = threads
         self._report = report
-        self._copies: set[tuple[int, str]] | None = None  # the content of `COPIES`; None: not read yet
+        self._replicas: set[tuple[int, str]] | None = (
+            None  # the content of `REPLICAS_FILE`; None: not read yet
+        )
         # The remote object names of local files that couldn't be read:
         self._unreadable: set[str] = set()  # failed once, and will be retried
         self._damaged: set[str] = set()  # skipped, while other files are uploaded
@@ -89,12 +92,12 @@ class Uploader:
 
     def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
         """Return whether this store is known to have no remote objects of a partition beyond `manifest`'s."""
-        if self._copies is None:
+        if self._replicas is None:
             return False
-        copies = {copy_id for partition, copy_id in self._copies if partition == number}
-        if not copies:
+        replicas = {copy_id for partition, copy_id in self._replicas if partition == number}
+        if not replicas:
             return True
-        if manifest is None or copies != {manifest.copy_id}:
+        if manifest is None or replicas != {manifest.copy_id}:
             return False
         names = frozenset(file.object_name for file in manifest.files if file.is_remote)
         return self._tidied.get(number) == (manifest.copy_id, names)
@@ -103,12 +106,12 @@ class Uploader:
         """Upload and clean up forever."""
         try:
             while True:
-                if not await self.tend():
+                if not await self.run_round():
                     await asyncio.sleep(POLL_S)
         finally:
             await self._files.close()
 
-    async def tend(self) -> int:
+    async def run_round(self) -> int:
         """Run one round: upload or rewrite one file per partition, and clean up. Return the file count.
 
         A failure is retried in the next round, and doesn't hold up other partitions. After a failure the
@@ -118,7 +121,7 @@ class Uploader:
         problems = []
         for number in sorted(self._archives):
             try:
-                done += await self._tend_partition(number)
+                done += await self._process_partition(number)
             except (RemoteStorageError, DiskError, ArchiveError, UnavailableError) as error:
                 problems.append(f"partition {number}: {error}")
             except Exception as error:  # the loop must survive any error, or files would pile up unnoticed
@@ -128,10 +131,11 @@ class Uploader:
                 problems.append(f"partition {number}: {error!r}")
         try:
             await self._files.make_room()
-            await self._forget_copies()
+            await self._forget_replicas()
         except (RemoteStorageError, DiskError, ArchiveError) as error:
             problems.append(str(error))
-        self.failures += bool(problems)
+        if problems:
+            self.failures += 1
         self._report_change("; ".join(problems))
         return 0 if problems else done
 
@@ -139,8 +143,7 @@ class Uploader:
         if problem and not self.problem:
             self._report(
                 "the archive's remote storage is failing; until it is fixed, final files stay local and "
-                "remote-only files can't be "
-                f"read: {problem}"
+                f"remote-only files can't be read: {problem}"
             )
         elif self.problem and not problem:
             self._report("the archive's remote storage is working again")
@@ -148,12 +151,12 @@ class Uploader:
 
     # ------------------------------------------------------------ one partition
 
-    async def _tend_partition(self, number: int) -> int:
+    async def _process_partition(self, number: int) -> int:
         archive = self._archives.settled(number)
         if archive is None:
             return 0
         objects = objects_of(number, archive.manifest.copy_id)
-        waiting = self._pinned.names(number) | {file.name for file in archive.unblanked()}
+        waiting = self._pinned.names(number) | {file.name for file in archive.unredacted()}
         to_send = (file for file in _to_send(archive.manifest) if file.name not in waiting)
         file = next((f for f in to_send if f"{objects}/{f.object_name}" not in self._damaged), None)
         if file is not None:
@@ -165,8 +168,8 @@ class Uploader:
         """Upload a file and mark it as remote in the manifest. Return 1 if that made progress, else 0."""
         number = archive.manifest.partition
         self._tidied.pop(number, None)  # the object may be obsolete by the time it is uploaded
-        await self._note_copy(number, archive.manifest.copy_id)
-        await self._check_place(number)
+        await self._note_replica(number, archive.manifest.copy_id)
+        await self._check_location(number)
         try:
             await self._threads.run(self._remote.send, archive.disk, objects, file, self._threads.check)
         except ArchiveError as error:
@@ -206,9 +209,9 @@ class Uploader:
         if archive is None:
             return []
         objects = objects_of(number, archive.manifest.copy_id)
-        return [Cached(objects, file) for file in archive.manifest.files if file.is_remote][-LOOKED_FOR:]
+        return [Cached(objects, file) for file in archive.manifest.files if file.is_remote][-PROBED_FILES:]
 
-    async def _check_place(self, number: int) -> None:
+    async def _check_location(self, number: int) -> None:
         """Check that remote storage has earlier uploads, and so isn't an empty folder or a missing mount.
 
         For a partition without remote files, the other partitions' files are checked.
@@ -247,7 +250,7 @@ class Uploader:
             else:
                 self._files.cache.forget(key)
                 await self._threads.run(remove_if_there, archive.disk, name)
-        if (number, copy_id) in await self._known_copies():
+        if (number, copy_id) in await self._known_replicas():
             kept = names | {file.object_name for file in pinned}
             there = await self._threads.run(self._remote.names, objects)
             is_done = is_done and names.issubset(there)  # otherwise the folder may be an empty mount point
@@ -260,19 +263,19 @@ class Uploader:
     async def _sweep(self, archive: PartitionArchive) -> int:
         """Redact one remote file or drop its expired events. Return 1 if a file was processed, else 0."""
         number = archive.manifest.partition
-        unblanked = next((file for file in archive.unblanked() if file.is_remote), None)
-        file = unblanked or archive.retention.next_file(archive.manifest.files, is_remote=True)
-        if file is None or not archive.has_room_to_fetch(file):
+        unredacted = next((file for file in archive.unredacted() if file.is_remote), None)
+        file = unredacted or archive.retention.next_file(archive.manifest.files, is_remote=True)
+        if file is None or not archive.has_space_to_fetch(file):
             return 0
         # Fetch before locking, because a fetch may take long.
         async with (
-            self._files.at_hand(number, file),
+            self._files.local_copy(number, file),
             self._archives.lock,
         ):
             if self._archives.settled(number) is not archive or file not in archive.manifest.files:
                 return 0
             try:
-                await (archive.sweep(file) if unblanked is None else archive.blank(file))
+                await (archive.sweep(file) if unredacted is None else archive.redact(file))
             except ArchiveError:
                 self._files.drop(number, file)  # the cached copy is damaged
                 raise
@@ -280,22 +283,22 @@ class Uploader:
 
     # ------------------------------------------------------------ discarded replicas
 
-    async def _known_copies(self) -> set[tuple[int, str]]:
+    async def _known_replicas(self) -> set[tuple[int, str]]:
         """Return the partition and id of each replica that may have remote objects."""
-        if self._copies is None:
-            self._copies = await self._threads.run(_read_copies, self._disk)
-        return self._copies
+        if self._replicas is None:
+            self._replicas = await self._threads.run(_read_replicas, self._disk)
+        return self._replicas
 
-    async def _note_copy(self, number: int, copy_id: str) -> None:
+    async def _note_replica(self, number: int, copy_id: str) -> None:
         """Durably record that a replica may have remote objects, before its first upload."""
-        known = await self._known_copies()
+        known = await self._known_replicas()
         if (number, copy_id) not in known:
-            await self._threads.run(_write_copies, self._disk, {*known, (number, copy_id)})
+            await self._threads.run(_write_replicas, self._disk, {*known, (number, copy_id)})
             known.add((number, copy_id))
 
-    async def _forget_copies(self) -> None:
+    async def _forget_replicas(self) -> None:
         """Remove the remote objects and cached files of this store's discarded replicas."""
-        known = await self._known_copies()
+        known = await self._known_replicas()
         for number, copy_id in sorted(known):
             if self._archives.copy_id(number) == copy_id:
                 continue
@@ -310,12 +313,12 @@ class Uploader:
             for name in await self._threads.run(self._remote.names, objects):
                 await self._threads.run(self._remote.delete, objects, name)
             known.discard((number, copy_id))
-            await self._threads.run(_write_copies, self._disk, set(known))
+            await self._threads.run(_write_replicas, self._disk, set(known))
 
 
 def has_had_objects(disk: Disk, number: int) -> bool:
     """Return whether any replica of a partition has uploaded files. `disk` is the folder of all archives."""
-    return any(partition == number for partition, _ in _read_copies(disk))
+    return any(partition == number for partition, _ in _read_replicas(disk))
 
 
 def _to_send(manifest: Manifest) -> list[ArchiveFile]:
@@ -334,37 +337,22 @@ def _is_discarded(disk: Disk, copy_id: str) -> bool:
     An unreadable manifest may belong to the replica, so the result is False then.
     """
     try:
-        file = disk.open(MANIFEST)
+        found = msgspec.json.decode(read_file(disk, MANIFEST))
     except FileMissingError:
         return True
-    try:
-        found = msgspec.json.decode(file.read(0, file.size()).tobytes())
     except msgspec.DecodeError:
         return False
-    finally:
-        file.close()
     return isinstance(found, dict) and found.get("copy_id", copy_id) != copy_id
 
 
-def _read_copies(disk: Disk) -> set[tuple[int, str]]:
+def _read_replicas(disk: Disk) -> set[tuple[int, str]]:
     try:
-        file = disk.open(COPIES)
+        return set(msgspec.json.decode(read_file(disk, REPLICAS_FILE), type=list[tuple[int, str]]))
     except FileMissingError:
         return set()
-    try:
-        return set(msgspec.json.decode(file.read(0, file.size()).tobytes(), type=list[tuple[int, str]]))
     except msgspec.DecodeError as error:
-        raise ArchiveError(f"{COPIES} in the archive's folder can't be read: {error}") from None
-    finally:
-        file.close()
+        raise ArchiveError(f"{REPLICAS_FILE} in the archive's folder can't be read: {error}") from None
 
 
-def _write_copies(disk: Disk, copies: set[tuple[int, str]]) -> None:
-    file = disk.create(COPIES + ".new")
-    try:
-        file.write(0, [msgspec.json.encode(sorted(copies))])
-        file.sync()
-    finally:
-        file.close()
-    disk.rename(COPIES + ".new", COPIES)
-    disk.sync_dir()
+def _write_replicas(disk: Disk, replicas: set[tuple[int, str]]) -> None:
+    replace_file(disk, REPLICAS_FILE, msgspec.json.encode(sorted(replicas)))

@@ -349,7 +349,7 @@ class PartitionReads:
         except FileAwayError as error:
             # The step has done nothing, and no thread waits while the file is fetched.
             assert self._archiving.archiver is not None, "the file is of an archive"
-            async with self._archiving.archiver.files.at_hand(partition.partition, error.file):
+            async with self._archiving.archiver.files.local_copy(partition.partition, error.file):
                 self._store.folding.check_kept(partition)
                 is_done = await self.offload(read.step)
         return is_done

@@ -9,7 +9,7 @@ On disk:
     id_files                files of event ids
     spilled_files           files of cells and alert records
     month_writer            files of month records
-    record_bins             sorts records of cells into months, through a temporary file
+    legacy_record_bins      splits the cell files of earlier releases by month
     incoming_checkpoint     the files of an incoming snapshot
     wal_start               the saved log state at which recovery begins
     integrity               detects damage in these files

@@ -55,7 +55,7 @@ SPILLED = (CELLS, ALERTS)
 MONTH = "month-"
 TEXTS = "texts-"
 INCOMING = "in-"
-_AGAIN = "-again"  # the suffix of a state file that replaces a damaged file of the same offset
+_REPLACEMENT = "-again"  # the suffix of a state file that replaces a damaged file of the same offset
 _MANIFEST = "MANIFEST"
 
 
@@ -110,7 +110,7 @@ def state_name(offset: int) -> str:
 def state_names(offset: int) -> tuple[str, str]:
     """Return the two possible names of a state file. The second is for replacing a damaged file."""
     name = state_name(offset)
-    return name, name + _AGAIN
+    return name, name + _REPLACEMENT
 
 
 def ids_name(start: int, end: int) -> str:
@@ -147,6 +147,13 @@ def write_container(disk: Disk, name: str, parts: dict[str, container.Section]) 
         paced.sync()
     finally:
         file.close()
+
+
+def replace_container(disk: Disk, name: str, parts: dict[str, container.Section]) -> None:
+    """Create or replace a file of named parts, atomically and durably."""
+    write_container(disk, f"{name}.new", parts)
+    disk.rename(f"{name}.new", name)
+    disk.sync_dir()
 
 
 def read_container(disk: Disk, name: str) -> dict[str, container.Section]:
@@ -216,18 +223,15 @@ def load_manifest(disk: Disk) -> Manifest | None:
         raise CheckpointError(f"the manifest cannot be read: {error}") from None
     if manifest.format_version not in range(FORMAT_VERSION, MONTHS_FORMAT_VERSION + 1):
         raise OtherVersionError(
-            f"the checkpoint has format version {manifest.format_version}; "
-            f"this software reads versions {FORMAT_VERSION} to {MONTHS_FORMAT_VERSION}"
+            f"the checkpoint has format version {manifest.format_version}; this software reads versions "
+            f"{FORMAT_VERSION} to {MONTHS_FORMAT_VERSION}"
         )
     return manifest
 
 
 def publish(disk: Disk, manifest: Manifest) -> None:
     """Durably make a manifest the current one. Its files must be durable. The old files aren't removed."""
-    temporary = _MANIFEST + ".new"
-    write_container(disk, temporary, {"manifest": msgspec.msgpack.encode(manifest)})
-    disk.rename(temporary, _MANIFEST)
-    disk.sync_dir()
+    replace_container(disk, _MANIFEST, {"manifest": msgspec.msgpack.encode(manifest)})
 
 
 def withdraw(disk: Disk) -> None:

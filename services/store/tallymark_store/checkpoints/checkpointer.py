@@ -22,7 +22,7 @@ from tallymark_store.checkpoints.log_recycler import Recycler
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.partition_checkpoint import PartitionCheckpoints
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.checkpoints.schedule import Standing, due, spacing_ns
+from tallymark_store.checkpoints.schedule import Backlog, due, spacing_ns
 from tallymark_store.engine.poll_interval import PollInterval
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 POLL_S = 0.25  # between checks for due checkpoints
 RETRY_S = 10.0  # after a disk error
 # Between attempts while a partition has `needs_log`, which keeps its log from being dropped.
-COUNTED_AGAIN_NS = 1_000_000_000
+NEEDS_LOG_RETRY_NS = 1_000_000_000
 # Below this, replaying the log at startup is faster than a checkpoint at shutdown.
 STOP_LOG_BYTES = 256 * 1024
 STOP_S = 20.0  # the longest that a shutdown waits for its checkpoints
@@ -109,35 +109,35 @@ class Checkpointer:
         # By partition: the start time and the offset of its last attempt.
         self._last: dict[int, tuple[int, int]] = {}
         # By partition: the time since which a due checkpoint has gone unpublished.
-        self._owed_ns: dict[int, int] = {}
+        self._due_since_ns: dict[int, int] = {}
         # By partition with a requested checkpoint: the minimum time since its last checkpoint.
-        self._asked: dict[int, int] = {}
+        self._requested: dict[int, int] = {}
 
     def ask(self, number: int) -> None:
         """Request a checkpoint as soon as the partition has a new record, so that files can be deleted."""
-        self._asked[number] = 0
+        self._requested[number] = 0
 
     def note_shrunk(self, number: int) -> None:
         """Make a partition's checkpoint due early, because its state has shrunk.
 
         Late events can shrink the state repeatedly, so these checkpoints keep a minimum spacing.
         """
-        self._asked.setdefault(number, spacing_ns(self._interval_ns))
+        self._requested.setdefault(number, spacing_ns(self._interval_ns))
 
     def overdue_ns(self) -> int:
         """Return for how long a checkpoint has been due without being published; 0 if none is due."""
         now_ns = self._clock.monotonic_ns()
-        return now_ns - min(self._owed_ns.values(), default=now_ns)
+        return now_ns - min(self._due_since_ns.values(), default=now_ns)
 
     async def run(self) -> None:
         """Take checkpoints forever, whenever one is due."""
-        pace = PollInterval(self._store)
+        poll_interval = PollInterval(self._store)
         while True:
-            await pace.pause(POLL_S, self.count)
+            await poll_interval.pause(POLL_S, self.count)
             await self._manifests.measure()
-            standings = self._standings()
-            numbers: list[int] | None = self._due(standings)
-            is_idle = not any(standing.events for standing in standings.values())
+            backlogs = self._backlogs()
+            numbers: list[int] | None = self._due(backlogs)
+            is_idle = not any(backlog.events for backlog in backlogs.values())
             is_drop_due = not numbers and self._recycler.is_due(is_idle=is_idle)
             if is_drop_due and self._recycler.is_urgent:
                 # All partitions, because any of them may be keeping the log from being dropped.
@@ -157,8 +157,8 @@ class Checkpointer:
         """Take checkpoints at shutdown, to shorten the next start. A failure only makes that start longer."""
         numbers = [
             number
-            for number, standing in self._standings().items()
-            if (standing.log_bytes + standing.pending_bytes >= STOP_LOG_BYTES or number in self._asked)
+            for number, backlog in self._backlogs().items()
+            if (backlog.log_bytes + backlog.pending_bytes >= STOP_LOG_BYTES or number in self._requested)
             # A leader without a quorum would wait in vain for its last records to be committed.
             and self._store.partitions[number].judged.end <= self._store.partitions[number].high_watermark
         ]
@@ -170,22 +170,22 @@ class Checkpointer:
         except Exception as error:
             _log.warning("no checkpoint could be taken before the stop: %r", error)
 
-    def _standings(self) -> dict[int, Standing]:
+    def _backlogs(self) -> dict[int, Backlog]:
         now_ns = self._clock.monotonic_ns()
         return {
-            number: self._standing(partition, now_ns)
+            number: self._backlog(partition, now_ns)
             for number, partition in self._store.partitions.items()
             if partition.error is None
         }
 
-    def _standing(self, partition: Partition, now_ns: int) -> Standing:
+    def _backlog(self, partition: Partition, now_ns: int) -> Backlog:
         manifest = self._manifests.get(partition.partition)
         began_ns, tried = self._last.get(partition.partition, (self._started_ns, 0))
         offsets = (0 if manifest is None else manifest.offset, tried)
         # A replica that was reset may be behind its predecessor's checkpoint.
         last = max([offset for offset in offsets if offset <= partition.applied], default=0)
         fold, sizes = partition.fold, self._manifests.sizes(partition.partition)
-        return Standing(
+        return Backlog(
             events=partition.applied - last,
             waited_ns=now_ns - began_ns,
             cells=fold.state.cell_count - fold.state.spilled_cell_count,
@@ -203,29 +203,35 @@ class Checkpointer:
         row, end = index.row(number), wal.synced_end
         return max((end.segment - row.segment) * wal.segment_bytes + end.position - row.position, 0)
 
-    def _due(self, standings: dict[int, Standing]) -> list[int]:
+    def _due(self, backlogs: dict[int, Backlog]) -> list[int]:
         """Return the partitions that are due for a checkpoint."""
-        self._owed_ns = {number: since for number, since in self._owed_ns.items() if number in standings}
+        self._due_since_ns = {
+            number: since for number, since in self._due_since_ns.items() if number in backlogs
+        }
         if self._ids.is_checkpoint_due():
-            return [number for number, standing in standings.items() if standing.events > 0]
-        counted_again = [
+            return [number for number, backlog in backlogs.items() if backlog.events > 0]
+        needing_log = [
             number
-            for number, standing in standings.items()
-            if self._store.partitions[number].needs_log and standing.waited_ns >= COUNTED_AGAIN_NS
+            for number, backlog in backlogs.items()
+            if self._store.partitions[number].needs_log and backlog.waited_ns >= NEEDS_LOG_RETRY_NS
         ]
-        asked = [
+        requested = [
             number
-            for number, standing in standings.items()
-            if (number in self._owed_ns and standing.waited_ns >= spacing_ns(self._interval_ns))
-            or (number in self._asked and standing.events > 0 and standing.waited_ns >= self._asked[number])
+            for number, backlog in backlogs.items()
+            if (number in self._due_since_ns and backlog.waited_ns >= spacing_ns(self._interval_ns))
+            or (
+                number in self._requested
+                and backlog.events > 0
+                and backlog.waited_ns >= self._requested[number]
+            )
         ]
         usual = due(
-            standings,
+            backlogs,
             interval_ns=self._interval_ns,
             events_max=self._events_max,
             log_bytes_max=self._log_bytes_max,
         )
-        return sorted({*counted_again, *asked, *usual})
+        return sorted({*needing_log, *requested, *usual})
 
     async def take(self, numbers: Collection[int] | None = None) -> None:
         """Take checkpoints of these partitions, or of all, and drop the log below them.
@@ -242,15 +248,15 @@ class Checkpointer:
                     continue
                 tried = self._last.get(number, (0, 0))[1]
                 self._last[number] = (self._clock.monotonic_ns(), partition.applied)
-                self._owed_ns.setdefault(number, began_ns)
+                self._due_since_ns.setdefault(number, began_ns)
                 offset, before = partition.applied, self._manifests.get(number)
                 if before is None or before.offset != offset:
-                    self._asked.pop(number, None)
+                    self._requested.pop(number, None)
                 try:
                     await self._partitions.take(partition)
                     after = self._manifests.get(number)
                     if (0 if after is None else after.offset) >= offset:
-                        self._owed_ns.pop(number, None)
+                        self._due_since_ns.pop(number, None)
                 except Exception as error:
                     if self._store.stopped.is_set():
                         raise

@@ -39,7 +39,7 @@ REST_MAX_S: Final = 8.0  # the pause doubles up to this while data remains, such
 _LEAVE_S: Final = 2.0  # how long to wait for the log to roll over to its next segment
 
 
-class _Marks(NamedTuple):
+class _Boundaries(NamedTuple):
     """The purge boundaries of one replica."""
 
     copy_id: str  # "": the store has no replica
@@ -90,7 +90,7 @@ class Purger:
         self._expire = expire
         self._report = report
         self._offload = offload
-        self._marks: dict[int, _Marks] = {}  # by partition
+        self._boundaries: dict[int, _Boundaries] = {}  # by partition
         self._due: dict[int, int] = {}  # by partition that may need a purge: its highest boundary
         self._problem = ""  # why the last purge failed; "" if it didn't
 
@@ -98,30 +98,32 @@ class Purger:
 
     async def left_of(self, number: int, account: int) -> list[str]:
         """Return descriptions of where this store may still have data of an erased account."""
-        self._mark(number)
-        marks = self._marks[number]
-        partition = self._store.partitions.get(number) if marks.copy_id else None
+        self._note_boundaries(number)
+        boundaries = self._boundaries[number]
+        partition = self._store.partitions.get(number) if boundaries.copy_id else None
         if partition is not None and partition.error is not None:
             return [f"replica, which isn't served: {partition.error.message}"]
         offset = -1 if partition is None else partition.fold.erased.offset_of(account)
-        if account not in marks.segments or (partition is not None and offset < 0):
+        if account not in boundaries.segments or (partition is not None and offset < 0):
             return ["replica, which hasn't applied the erasure yet"]
         try:
-            places = await self._left_in_files(number, offset, marks.segments[account])
+            locations = await self._left_in_files(number, offset, boundaries.segments[account])
         except Exception as error:
-            places = [f"disk, which can't be read: {error}"]
-        if self._marks[number] is not marks or self._copy_id(number) != marks.copy_id:
+            locations = [f"disk, which can't be read: {error}"]
+        if self._boundaries[number] is not boundaries or self._copy_id(number) != boundaries.copy_id:
             return ["replica, which was reset"]
-        if places:
-            self._due[number] = max(self._due.get(number, 0), marks.segments[account])
-        return [*places, f"last purge failed: {self._problem}"] if places and self._problem else places
+        if locations:
+            self._due[number] = max(self._due.get(number, 0), boundaries.segments[account])
+        return (
+            [*locations, f"last purge failed: {self._problem}"] if locations and self._problem else locations
+        )
 
     async def _left_in_files(self, number: int, offset: int, segment: int) -> list[str]:
         """Return which kinds of files still have data from before an erasure.
 
         `offset` is the erasure's offset, or -1 without a replica. `segment` is its purge boundary.
         """
-        places = ["log"] if self._has_segment(segment) else []
+        locations = ["log"] if self._has_segment(segment) else []
         manifest = self._manifests.get(number) if offset >= 0 else None
         names: list[str] = await self._offload(self._manifests.folder(number).list)
         if offset >= 0:
@@ -130,9 +132,9 @@ class Purger:
             unlisted = checkpoint.unlisted(names, manifest)
             names = incoming + [name for name in unlisted if not name.startswith(checkpoint.SPILLED)]
         if names or (offset >= 0 and (manifest is None or manifest.offset <= offset)):
-            places.append("checkpoints")
+            locations.append("checkpoints")
         archiver = self._archiving.archiver
-        return places + (["archive"] if archiver is None else await archiver.left_of(number, offset))
+        return locations + (["archive"] if archiver is None else await archiver.left_of(number, offset))
 
     def _has_segment(self, segment: int) -> bool:
         """Return whether the log still has this segment or an older segment."""
@@ -142,19 +144,19 @@ class Purger:
         replica = self._store.replicas.get(number)
         return "" if replica is None else replica.copy_id
 
-    def _mark(self, number: int) -> None:
+    def _note_boundaries(self, number: int) -> None:
         """Record purge boundaries for the erasures that the partition's replica has folded by now."""
-        copy_id, marks = self._copy_id(number), self._marks.get(number)
-        if marks is None or marks.copy_id != copy_id:
-            marks = self._marks[number] = _Marks(copy_id, {})
+        copy_id, boundaries = self._copy_id(number), self._boundaries.get(number)
+        if boundaries is None or boundaries.copy_id != copy_id:
+            boundaries = self._boundaries[number] = _Boundaries(copy_id, {})
             self._due.pop(number, None)
         accounts = self._requested.get(number, ())
-        if len(marks.segments) == len(accounts):
+        if len(boundaries.segments) == len(accounts):
             return
         erased = self._store.partitions[number].fold.erased if copy_id else None
         for account in accounts:
-            if account not in marks.segments and (erased is None or erased.offset_of(account) >= 0):
-                marks.segments[account] = self._due[number] = self._store.wal.segment
+            if account not in boundaries.segments and (erased is None or erased.offset_of(account) >= 0):
+                boundaries.segments[account] = self._due[number] = self._store.wal.segment
 
     # ------------------------------------------------------------ purging
 
@@ -197,24 +199,24 @@ class Purger:
         assert archiver is not None, "the archive was turned on"
         self._expire()  # an abandoned snapshot or backup must not keep files
         for number in sorted(self._requested):
-            self._mark(number)
+            self._note_boundaries(number)
         left: dict[int, list[str]] = {}
         for number, segment in sorted(self._due.items()):
-            has_copy = bool(self._copy_id(number))
-            offset = store.partitions[number].fold.erased.end - 1 if has_copy else -1
+            has_replica = bool(self._copy_id(number))
+            offset = store.partitions[number].fold.erased.end - 1 if has_replica else -1
             left[number] = await self._left_in_files(number, offset, segment)
             if not left[number] and self._due.get(number) == segment:
                 del self._due[number]
-        places = {place for found in left.values() for place in found}
-        if "log" in places:
+        locations = {location for found in left.values() for location in found}
+        if "log" in locations:
             await self._leave_segment(max(self._due.values(), default=-1))
             await archiver.take_all()
-        if places & {"log", "checkpoints"}:
+        if locations & {"log", "checkpoints"}:
             await self._checkpointer.take()
         for number, found in left.items():
             if "archive" in found:
                 await archiver.remove_unlisted(number)
-        return bool(places)
+        return bool(locations)
 
     async def _leave_segment(self, segment: int) -> None:
         """Roll the log over to a segment after `segment`, and wait until that is durable.

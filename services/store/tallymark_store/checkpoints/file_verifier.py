@@ -20,7 +20,7 @@ from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.incoming_checkpoint import measure
-from tallymark_store.checkpoints.integrity import UnsoundError, check_blocks, damage_in_use, opener_of
+from tallymark_store.checkpoints.integrity import DamagedFileError, check_blocks, damage_in_use, opener_of
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 FIRST_PASS_S: Final = 900.0  # after startup
 REST_S: Final = 7 * 86_400.0  # between two passes
-BYTES_A_SECOND: Final = 8 * 1024 * 1024
+BYTES_PER_SECOND: Final = 8 * 1024 * 1024
 _READ_ATTEMPTS: Final = 3  # after this many I/O errors, a file counts as damaged
 
 
@@ -83,7 +83,7 @@ class FileVerifier:
                 )
                 continue
             self.verified_bytes += size
-            await asyncio.sleep(size / BYTES_A_SECOND)
+            await asyncio.sleep(size / BYTES_PER_SECOND)
 
     def _checks(self, partition: Partition) -> list[Callable[[], Awaitable[int]]]:
         checks: list[Callable[[], Awaitable[int]]] = [
@@ -113,7 +113,7 @@ class FileVerifier:
             return 0
         try:
             size: int = await self._offload(_verify, self._manifests.folder(number), name, number)
-        except UnsoundError as error:
+        except DamagedFileError as error:
             # Check again under the lock: a snapshot may have replaced the file, or a checkpoint removed it.
             async with self._manifests.lock:
                 is_in_use = self._served(number) is partition and name in self._listed(number)
@@ -149,18 +149,18 @@ class FileVerifier:
 
 
 def _verify(disk: Disk, name: str, number: int) -> int:
-    """Verify a file, and return its size. Raises UnsoundError, DiskError."""
+    """Verify a file, and return its size. Raises DamagedFileError, DiskError."""
     # Read the file without mapping it first, because a bad sector in a mapping kills the process.
     for attempt in range(_READ_ATTEMPTS):
         try:
             size, _ = measure(disk, name)
         except checkpoint.CheckpointError as error:
-            raise UnsoundError(name, str(error)) from None
+            raise DamagedFileError(name, str(error)) from None
         except DiskError as error:
             if error.errno != errno.EIO:
                 raise
             if attempt == _READ_ATTEMPTS - 1:
-                raise UnsoundError(name, f"checkpoint file {name} can't be read: {error}") from None
+                raise DamagedFileError(name, f"checkpoint file {name} can't be read: {error}") from None
         else:
             break
     check_blocks(disk, name, number, opener_of(name))

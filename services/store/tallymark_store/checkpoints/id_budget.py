@@ -72,8 +72,8 @@ def resident_from(limit_bytes: int, files: Sequence[int]) -> int:
         files: the approximate id count of each of a checkpoint's id files, oldest first.
     """
     held = 0
-    for place in range(len(files) - 1, -1, -1):
-        held += files[place] * _TABLE_BYTES
+    for index in range(len(files) - 1, -1, -1):
+        held += files[index] * _TABLE_BYTES
         if held > limit_bytes:
-            return place + 1
+            return index + 1
     return 0

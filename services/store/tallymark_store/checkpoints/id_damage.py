@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import Entry
-from tallymark_store.checkpoints.integrity import UnsoundError, check_ids, damage_in_use
+from tallymark_store.checkpoints.integrity import DamagedFileError, check_ids, damage_in_use
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
@@ -32,7 +32,7 @@ class IdDamage:
         self._offload = offload
         self._unreadable: dict[int, str] = {}  # by partition: the file whose last read failed
 
-    async def look(
+    async def investigate(
         self,
         partition: Partition,
         disk: Disk,
@@ -54,13 +54,13 @@ class IdDamage:
 
     async def _damage(
         self, partition: Partition, disk: Disk, entry: Entry, error: checkpoint.CheckpointError | DiskError
-    ) -> UnsoundError | None:
+    ) -> DamagedFileError | None:
         name, _, _ = entry
         if not isinstance(error, DiskError):
             try:
                 await self._offload(check_ids, disk, entry)
-            except UnsoundError as unsound:
-                return unsound
+            except DamagedFileError as damaged:
+                return damaged
             return None
         # Don't verify a file with a bad sector: verifying maps the file, and the read would kill the process.
         if error.name != name or not error.is_bad_sector:
@@ -70,4 +70,4 @@ class IdDamage:
         self._unreadable[partition.partition] = name
         # The first failure may be transient, so a replica that needs the file counts as damaged only after
         # the second.
-        return UnsoundError(name, str(error)) if is_repeated or not is_in_use else None
+        return DamagedFileError(name, str(error)) if is_repeated or not is_in_use else None

@@ -54,11 +54,11 @@ def plan_merge(counts: Sequence[int]) -> int:
     """
     best, best_total = -1, MERGED_IDS_MAX + 1
     sizes = [max(count, _SMALL_IDS) for count in counts]
-    for place in range(len(sizes) - _FILES + 1):
-        some = sizes[place : place + _FILES]
+    for index in range(len(sizes) - _FILES + 1):
+        some = sizes[index : index + _FILES]
         total = sum(some)
         if 2 * max(some) <= total < best_total:
-            best, best_total = place, total
+            best, best_total = index, total
     return best
 
 
@@ -105,7 +105,7 @@ class IdMerger:
         self._pins = pins
         self._damage = damage
         self._offload = offload
-        self._room = DiskReserve(store.wal.segment_bytes)
+        self._reserve = DiskReserve(store.wal.segment_bytes)
         self._wake = asyncio.Event()
         # By partition: the manifest whose files failed to merge. The next attempt waits for a new manifest,
         # whose publication also removes the failed attempt's leftovers.
@@ -149,7 +149,7 @@ class IdMerger:
                 plan = await self._plan(number, disk)
                 if plan is None:
                     return False
-                await self._offload(self._room.check, disk, plan.written_as, plan.bytes)
+                await self._offload(self._reserve.check, disk, plan.written_as, plan.bytes)
                 self._pins.pin(owner, number, [plan.written_as])
                 # Use the dedup window as of the manifest, not as of now: a restart from this checkpoint needs
                 # all ids in that window.
@@ -158,10 +158,10 @@ class IdMerger:
             while await self._offload(_step, disk, merge, plan.written_as):
                 pass
             async with self._manifests.lock:
-                await self._exchange(plan, disk, [entry] if merge.count else [])
+                await self._publish_output(plan, disk, [entry] if merge.count else [])
         except (CheckpointError, DiskError) as error:
             if plan is not None:
-                await self._damage.look(plan.partition, disk, plan.inputs, error)
+                await self._damage.investigate(plan.partition, disk, plan.inputs, error)
             raise
         except asyncio.CancelledError:
             # The process is exiting, and a thread may still be running a step. Leave the descriptors open: if
@@ -183,12 +183,12 @@ class IdMerger:
         try:
             counts = await self._offload(id_counts, disk, manifest.id_files)
         except (CheckpointError, DiskError) as error:
-            await self._damage.look(partition, disk, manifest.id_files, error)
+            await self._damage.investigate(partition, disk, manifest.id_files, error)
             raise
-        place = plan_merge(counts)
-        if place < 0:
+        index = plan_merge(counts)
+        if index < 0:
             return None
-        inputs = manifest.id_files[place : place + _FILES]
+        inputs = manifest.id_files[index : index + _FILES]
         # Use a temporary name, because a checkpoint may write a file of the same range meanwhile.
         name = ids_name(inputs[0][1], inputs[-1][2]) + _MERGING
         return _Merge(
@@ -196,29 +196,29 @@ class IdMerger:
             manifest.last_append_ns,
             inputs,
             name,
-            sum(counts[place : place + _FILES]) * ID_FILE_BYTES,
+            sum(counts[index : index + _FILES]) * ID_FILE_BYTES,
         )
 
-    def _is_here(self, partition: Partition) -> bool:
+    def _is_current(self, partition: Partition) -> bool:
         return self._store.partitions.get(partition.partition) is partition
 
-    async def _exchange(self, plan: _Merge, disk: Disk, merged: list[Entry]) -> None:
-        """Publish the newest manifest with the output in place of the inputs, if it still lists the inputs."""
+    async def _publish_output(self, plan: _Merge, disk: Disk, merged: list[Entry]) -> None:
+        """Publish the newest manifest with the output in place of the inputs, if it still lists them."""
         partition, inputs = plan.partition, plan.inputs
-        if not self._is_here(partition):
+        if not self._is_current(partition):
             # The replica was replaced. The folder's files and manifest now belong to its successor.
             return
-        await self._manifests.settle(partition)
+        await self._manifests.resolve_failed_publish(partition)
         manifest = self._manifests.get(partition.partition)
-        if not self._is_here(partition) or manifest is None:
+        if not self._is_current(partition) or manifest is None:
             return
         if not _may_publish(partition, manifest):
             return
         listed = manifest.id_files
-        place = listed.index(inputs[0]) if inputs[0] in listed else -1
-        if place < 0 or listed[place : place + len(inputs)] != inputs:
+        index = listed.index(inputs[0]) if inputs[0] in listed else -1
+        if index < 0 or listed[index : index + len(inputs)] != inputs:
             return
-        listed = [*listed[:place], *merged, *listed[place + len(inputs) :]]
+        listed = [*listed[:index], *merged, *listed[index + len(inputs) :]]
         for name, _, _ in merged:
             await self._offload(disk.rename, plan.written_as, name)
             await self._offload(disk.sync_dir)

@@ -47,7 +47,7 @@ class IdSpilling:
         """Return whether the ids use so much memory that a checkpoint is due, so that they can be spilled."""
         return self._budget.is_full([partition.judged.dedup for partition in self._store.partitions.values()])
 
-    async def relieve(self, partition: Partition, manifest: Manifest) -> None:
+    async def enforce_budget(self, partition: Partition, manifest: Manifest) -> None:
         """Evict a partition's ids as far as the budget requires. `manifest` was just published.
 
         Raises:
@@ -81,7 +81,7 @@ class IdSpilling:
             files = await self._offload(open_ids, disk, listed, dedup.files)
         except (CheckpointError, DiskError) as error:
             # These files' ids are still in memory, so the next checkpoint writes them to a new file.
-            await self._damage.look(partition, disk, resident, error)
+            await self._damage.investigate(partition, disk, resident, error)
             if isinstance(error, DiskError):
                 raise
             _log.warning("partition %d: its event ids stay in memory: %s", partition.partition, error)

@@ -6,7 +6,7 @@ Publishing renames the files to the names in the manifest, and writes the manife
 
     in-0 in-1 ...                         the next start removes them
     in-0 in-1 ... in-COMPLETE             the log is reset to begin at the snapshot, and synced
-    state-<X> in-1 ... in-COMPLETE        the log begins at X, and no checkpoint reaches X: the next start publishes
+    state-<X> in-1 ... in-COMPLETE        no checkpoint reaches the log's start X: the next start publishes
     state-<X> ids-... in-COMPLETE MANIFEST
     state-<X> ids-... MANIFEST
 
@@ -18,15 +18,15 @@ from __future__ import annotations
 
 import re
 
-import google_crc32c
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_runtime.disk import Disk
+from tallymark_runtime.disk import Disk, FileMissingError
 from tallymark_store.archive.incoming_archive import MANIFEST_BYTES_MAX as ARCHIVE_MANIFEST_BYTES_MAX
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.replication.membership import MEMBERS_MAX
 from tallymark_store.replication.messages import Offer
+from tallymark_store.whole_files import checksum
 
 FILES_MAX = (
     2 * checkpoint.ID_FILES_MAX
@@ -37,7 +37,6 @@ FILES_MAX = (
 )
 FILE_BYTES_MAX = 1 << 44
 _COMPLETE = f"{checkpoint.INCOMING}COMPLETE"
-_READ_BYTES = 4 * 1024 * 1024
 _IDS = re.compile(r"ids-(\d{20})-(\d{20})")
 _CELLS = re.compile(r"cells-[0-9a-f]{16}-\d{8,19}")
 _ALERTS = re.compile(r"alerts-[0-9a-f]{16}-\d{8,19}")
@@ -49,9 +48,9 @@ class _Complete(msgspec.Struct, frozen=True):
     files: list[tuple[str, int, int]]  # name, size and CRC-32C, in the offer's order
 
 
-def incoming_name(place: int) -> str:
+def incoming_name(index: int) -> str:
     """Return the temporary name of the offer's file with this index."""
-    return f"{checkpoint.INCOMING}{place}"
+    return f"{checkpoint.INCOMING}{index}"
 
 
 # ------------------------------------------------------------ offers
@@ -128,26 +127,22 @@ def measure(disk: Disk, name: str) -> tuple[int, int]:
 
     Raises CheckpointError if it is missing.
     """
-    file = checkpoint.open_file(disk, name)
     try:
-        size, crc = file.size(), 0
-        for position in range(0, size, _READ_BYTES):
-            crc = google_crc32c.extend(crc, file.read(position, min(_READ_BYTES, size - position)))
-        return size, int(crc)
-    finally:
-        file.close()
+        return checksum(disk, name)
+    except FileMissingError:
+        raise checkpoint.CheckpointError(f"checkpoint file {name} is missing") from None
 
 
 def check_offered(disk: Disk, offer: Offer) -> None:
     """Verify that the received files have the offer's sizes and checksums. Raises CheckpointError."""
-    for place, (_, size, crc) in enumerate(offer.files):
-        if measure(disk, incoming_name(place)) != (size, crc):
-            raise checkpoint.CheckpointError(f"file {place} of the snapshot doesn't match the offer")
+    for index, (_, size, crc) in enumerate(offer.files):
+        if measure(disk, incoming_name(index)) != (size, crc):
+            raise checkpoint.CheckpointError(f"file {index} of the snapshot doesn't match the offer")
 
 
 def staged(manifest: checkpoint.Manifest) -> checkpoint.Manifest:
     """Return the manifest with its files' temporary names."""
-    names = (incoming_name(place) for place, _ in enumerate(checkpoint.files_of(manifest)))
+    names = (incoming_name(index) for index, _ in enumerate(checkpoint.files_of(manifest)))
     return msgspec.structs.replace(
         manifest,
         state_file=next(names),
@@ -175,10 +170,7 @@ def clear(disk: Disk) -> None:
 def complete(disk: Disk, manifest: checkpoint.Manifest, offer: Offer) -> None:
     """Durably write `in-COMPLETE`, which says that all files are received, synced and verified."""
     note = msgspec.msgpack.encode(_Complete(manifest, list(offer.files)))
-    temporary = f"{_COMPLETE}.new"
-    checkpoint.write_container(disk, temporary, {"complete": note})
-    disk.rename(temporary, _COMPLETE)
-    disk.sync_dir()
+    checkpoint.replace_container(disk, _COMPLETE, {"complete": note})
 
 
 def is_complete(disk: Disk, manifest: checkpoint.Manifest) -> bool:
@@ -188,11 +180,11 @@ def is_complete(disk: Disk, manifest: checkpoint.Manifest) -> bool:
     """
     names = set(disk.list())
     return _COMPLETE in names and all(
-        incoming_name(place) in names for place, _ in enumerate(checkpoint.files_of(manifest))
+        incoming_name(index) in names for index, _ in enumerate(checkpoint.files_of(manifest))
     )
 
 
-def is_noted(disk: Disk) -> bool:
+def has_complete_marker(disk: Disk) -> bool:
     """Return whether `in-COMPLETE` exists."""
     return _COMPLETE in disk.list()
 
@@ -203,7 +195,7 @@ def finish(disk: Disk, partition: int, offset: int) -> checkpoint.Manifest | Non
     This finishes an installation that was interrupted between resetting the log and publishing. It is
     idempotent.
     """
-    if not is_noted(disk):
+    if not has_complete_marker(disk):
         return None
     try:
         part = checkpoint.read_container(disk, _COMPLETE).get("complete")
@@ -211,8 +203,8 @@ def finish(disk: Disk, partition: int, offset: int) -> checkpoint.Manifest | Non
         if (found.manifest.partition, found.manifest.offset) != (partition, offset):
             return None
         names = disk.list()
-        for place, (name, size, crc) in enumerate(found.files):
-            incoming = incoming_name(place)
+        for index, (name, size, crc) in enumerate(found.files):
+            incoming = incoming_name(index)
             if measure(disk, incoming if incoming in names else name) != (size, crc):
                 return None
         publish(disk, found.manifest)
@@ -229,9 +221,9 @@ def publish(disk: Disk, manifest: checkpoint.Manifest) -> None:
         CheckpointError: a file exists under neither its temporary nor its final name. Nothing is published.
     """
     names = disk.list()
-    for place, name in enumerate(checkpoint.files_of(manifest)):
-        if incoming_name(place) in names:
-            disk.rename(incoming_name(place), name)
+    for index, name in enumerate(checkpoint.files_of(manifest)):
+        if incoming_name(index) in names:
+            disk.rename(incoming_name(index), name)
         elif name not in names:
             raise checkpoint.CheckpointError(f"checkpoint file {name} is missing")
     disk.sync_dir()

@@ -21,7 +21,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
 
-class UnsoundError(checkpoint.CheckpointError):
+class DamagedFileError(checkpoint.CheckpointError):
     """A checkpoint's file is missing or differs from what was written.
 
     Attributes:
@@ -37,13 +37,13 @@ def check_files(disk: Disk, manifest: checkpoint.Manifest) -> None:
     """Verify every byte of a checkpoint's files.
 
     Raises:
-        UnsoundError: a file is damaged or missing.
+        DamagedFileError: a file is damaged or missing.
         DiskError: a file can't be read.
     """
     try:
         checkpoint.check_container(disk, manifest.state_file)
     except checkpoint.CheckpointError as error:
-        raise UnsoundError(manifest.state_file, str(error)) from None
+        raise DamagedFileError(manifest.state_file, str(error)) from None
     for name in manifest.cell_files:
         check_blocks(disk, name, manifest.partition, open_cells)
     for name in manifest.alert_files:
@@ -66,10 +66,10 @@ def check_blocks(disk: Disk, name: str, number: int, open_one: Callable[[Disk, s
     try:
         file = open_one(disk, name, number)
     except checkpoint.CheckpointError as error:
-        raise UnsoundError(name, str(error)) from None
+        raise DamagedFileError(name, str(error)) from None
     for position in file.damage():
         if position >= 0:
-            raise UnsoundError(name, f"checkpoint file {name} is damaged at byte {position}")
+            raise DamagedFileError(name, f"checkpoint file {name} is damaged at byte {position}")
 
 
 def check_ids(disk: Disk, entry: Entry) -> None:
@@ -78,7 +78,7 @@ def check_ids(disk: Disk, entry: Entry) -> None:
         (ids,) = open_ids(disk, [entry])
         ids.verify(0, len(ids.fences))
     except (checkpoint.CheckpointError, IdFileError) as error:
-        raise UnsoundError(entry[0], str(error)) from None
+        raise DamagedFileError(entry[0], str(error)) from None
 
 
 def damage_in_use(partition: Partition, error: checkpoint.CheckpointError) -> DamagedError | None:
@@ -86,7 +86,7 @@ def damage_in_use(partition: Partition, error: checkpoint.CheckpointError) -> Da
 
     If memory has all of the file's contents, this sets `needs_log`, which makes a new checkpoint due at once.
     """
-    if not isinstance(error, UnsoundError):
+    if not isinstance(error, DamagedFileError):
         return None
     fold = partition.fold
     for file in fold.month_records.files:

@@ -51,7 +51,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         self._pins = pins
         self._offload = offload
         # By partition: a manifest whose publication failed. The disk has either this manifest or the old one.
-        self._unsure: dict[int, tuple[Partition, checkpoint.Manifest]] = {}
+        self._in_doubt: dict[int, tuple[Partition, checkpoint.Manifest]] = {}
         # By partition: the manifest that was last measured, and the bytes of its files by name.
         self._sizes: dict[int, tuple[checkpoint.Manifest, dict[str, int]]] = {}
 
@@ -68,7 +68,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         """Return the folder of a partition's checkpoint."""
         return self._disk.at(folder(number))
 
-    def _is_here(self, partition: Partition) -> bool:
+    def _is_current(self, partition: Partition) -> bool:
         return self._partitions.get(partition.partition) is partition
 
     # ------------------------------------------------------------ sizes
@@ -103,23 +103,24 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             False if the replica was reset meanwhile. The checkpoint is then removed again.
 
         Raises:
-            DiskError: a disk operation failed. Call `settle` before writing anything else for this partition.
+            DiskError: a disk operation failed. Call `resolve_failed_publish` before writing anything else for
+                this partition.
         """
         number, disk = partition.partition, self.folder(partition.partition)
         try:
             await self._offload(checkpoint.publish, disk, manifest)
         except DiskError:
-            self._unsure[number] = partition, manifest
+            self._in_doubt[number] = partition, manifest
             self._pins.pin(partition, number, checkpoint.files_of(manifest))
             raise
-        if not self._is_here(partition):
+        if not self._is_current(partition):
             # An incoming snapshot and spilled files may already belong to the new replica.
             checkpoint.discard(disk, keeps_incoming=True, keeps_spilled=True)
             return False
         self._newest[number] = manifest
         return True
 
-    async def settle(self, partition: Partition) -> None:
+    async def resolve_failed_publish(self, partition: Partition) -> None:
         """After a failed `publish`, find out which manifest is on disk.
 
         That manifest's files must not be overwritten.
@@ -128,21 +129,21 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             DiskError: a disk operation failed again.
         """
         number, disk = partition.partition, self.folder(partition.partition)
-        if number not in self._unsure:
+        if number not in self._in_doubt:
             return
-        whose, written = self._unsure[number]
+        publisher, written = self._in_doubt[number]
         await self._offload(disk.sync_dir)
         try:
             found = await self._offload(checkpoint.load_manifest, disk)
         except checkpoint.CheckpointError:
             found = None
         if found == written and found != self._newest.get(number):
-            if whose is not partition:  # the replica was reset in the meantime
+            if publisher is not partition:  # the replica was reset in the meantime
                 checkpoint.discard(disk, keeps_incoming=True, keeps_spilled=True)
-            elif self._is_here(partition):
+            elif self._is_current(partition):
                 self._newest[number] = written
-        del self._unsure[number]
-        self._pins.unpin(whose)
+        del self._in_doubt[number]
+        self._pins.unpin(publisher)
         if found is not None and found == self._newest.get(number):
             await self.remove_unlisted(partition)
 
@@ -174,7 +175,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
                 await self._offload(incoming_checkpoint.publish, disk, manifest)
         except (DiskError, checkpoint.CheckpointError) as caught:
             error = caught
-        if not self._is_here(partition):
+        if not self._is_current(partition):
             checkpoint.discard(disk, keeps_spilled=True)
             raise UnavailableError(f"this replica of partition {number} was discarded")
         if error is not None:
@@ -195,7 +196,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
         with contextlib.suppress(DiskError):
             # List the folder first, so that files created from now on aren't candidates.
             names: list[str] = await self._offload(disk.list)
-            if not self._is_here(partition):
+            if not self._is_current(partition):
                 return
             manifest, fold = self._newest.get(number), partition.fold
             needed = {

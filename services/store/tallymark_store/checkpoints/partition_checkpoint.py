@@ -110,13 +110,13 @@ class PartitionCheckpoints:
     async def _take(self, partition: Partition) -> None:
         number, store, manifests = partition.partition, self._store, self._manifests
         await publish_late(store, manifests, self._archiving, partition)
-        await manifests.settle(partition)
+        await manifests.resolve_failed_publish(partition)
         previous = manifests.get(number)
         is_renewed = partition.needs_log  # the last checkpoint's files may be damaged
         if partition.applied == (0 if previous is None else previous.offset) and not is_renewed:
             await manifests.remove_unlisted(partition)
             return
-        rotten = previous.state_file if is_renewed and previous is not None else ""
+        damaged_state_file = previous.state_file if is_renewed and previous is not None else ""
         if is_renewed and previous is not None:
             previous = without_resident_ids(previous, partition.judged.dedup.spilled_end)
         generation = store.generation(number)
@@ -127,7 +127,7 @@ class PartitionCheckpoints:
         offset = state.manifest.offset
         ids = await self._gather_ids(partition, previous.offset if previous else 0, offset)
         seen = partition.judged.end
-        written = await self._write(partition, previous, state, ids, rotten)
+        written = await self._write(partition, previous, state, ids, damaged_state_file)
         if written is None:
             return
         await self._wait_seen(partition, seen, generation)
@@ -137,7 +137,7 @@ class PartitionCheckpoints:
         if is_renewed and partition.fold is state.fold:  # otherwise the totals were recounted meanwhile
             partition.needs_log = False
         await manifests.remove_unlisted(partition)
-        await self._ids.relieve(partition, written)
+        await self._ids.enforce_budget(partition, written)
 
     async def _gather(self, partition: Partition) -> _State:
         replica = self._store.replicas.get(partition.partition)
@@ -191,7 +191,7 @@ class PartitionCheckpoints:
         previous: checkpoint.Manifest | None,
         state: _State,
         ids: npt.NDArray[Any],
-        rotten: str,
+        damaged_state_file: str,
     ) -> checkpoint.Manifest | None:
         """Write the checkpoint's files. Return None if an id file is damaged and its ids aren't in memory."""
 
@@ -204,7 +204,7 @@ class PartitionCheckpoints:
                 state=state.parts,
                 new_ids=ids,
                 id_floor=state.id_floor,
-                rotten=rotten,
+                damaged_state_file=damaged_state_file,
             )
             return written
 

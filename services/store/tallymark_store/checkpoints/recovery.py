@@ -92,13 +92,13 @@ def recover(
     checkpoints = disk.at("checkpoints")
     # The previous process may have been killed between renaming a file and syncing its folder. Recovery
     # relies on that file and removes others, so the rename must be made durable first.
-    for place in (
+    for directory in (
         disk,
         disk.at("wal"),
         checkpoints,
         *(checkpoints.at(folder(n)) for n in range(partition_count)),
     ):
-        place.sync_dir()
+        directory.sync_dir()
     try:
         start = load_wal_start(checkpoints)
     except checkpoint.CheckpointError as error:
@@ -107,7 +107,7 @@ def recover(
     wal, recovery = open_wal(disk.at("wal"), new_log_id=new_log_id, config=wal_config, start=start)
     for finding in recovery.findings:
         report(f"{finding.file} at {finding.position}: {finding.sentence}; no record was lost")
-    share = min(START_ID_BYTES if id_bytes is None else id_bytes, START_ID_BYTES) // partition_count
+    id_bytes_each = min(START_ID_BYTES if id_bytes is None else id_bytes, START_ID_BYTES) // partition_count
 
     def recovered(number: int) -> _Found:
         return _recover_partition(
@@ -119,13 +119,15 @@ def recover(
             salt=salt,
             report=report,
             committed_end=committed_end,
-            id_bytes=share,
+            id_bytes=id_bytes_each,
         )
 
     numbers = range(partition_count)
     if threads > 1 and partition_count > 1:
         # Start with the partitions that have the most to fold, so that all threads finish together.
-        behind = {number: _behind(checkpoints.at(folder(number)), wal, number) for number in numbers}
+        behind = {
+            number: _offsets_to_replay(checkpoints.at(folder(number)), wal, number) for number in numbers
+        }
         with ThreadPoolExecutor(threads, "recovery") as pool:
             running = {
                 number: pool.submit(recovered, number)
@@ -143,7 +145,7 @@ def recover(
     )
 
 
-def _behind(disk: Disk, wal: Wal, number: int) -> int:
+def _offsets_to_replay(disk: Disk, wal: Wal, number: int) -> int:
     """Return how many offsets of a partition must be replayed, assuming its checkpoint is usable."""
     try:
         manifest = checkpoint.load_manifest(disk)
@@ -183,7 +185,7 @@ def _recover_partition(
             wal,
             dedup_window_ns,
             salt,
-            foreign=recovery.start_ignored,
+            is_of_other_log=recovery.start_ignored,
             id_bytes=id_bytes,
         )
         upto = None
@@ -215,10 +217,9 @@ def _recover_partition(
     return partition, manifest, replayed
 
 
-_BELOW = (
-    "the state below that offset was only in the checkpoint, and can't be recounted here; earlier raw events "
-    "are "
-    "in the archive, if there is one"
+_LOST_STATE_ADVICE = (
+    "the state below that offset was only in the checkpoint, and can't be recounted here; earlier raw "
+    "events are in the archive, if there is one"
 )
 
 
@@ -247,7 +248,7 @@ def _load(
     dedup_window_ns: int,
     salt: int,
     *,
-    foreign: bool,
+    is_of_other_log: bool,
     id_bytes: int,
 ) -> tuple[Partition, checkpoint.Manifest | None]:
     number = partition.partition
@@ -258,7 +259,7 @@ def _load(
         if manifest is None:
             _remove_unlisted(disk, None)
             return partition, None
-        if foreign:
+        if is_of_other_log:
             # The checkpoint probably belongs to that other log too. Refuse it rather than risk silently wrong
             # totals.
             raise checkpoint.CheckpointError("the saved start state (wal-start) belongs to another log")
@@ -267,8 +268,7 @@ def _load(
             # records.
             raise DamagedError(
                 f"partition {number}: the log ends at offset {partition.log_end}, but a checkpoint shows "
-                "that "
-                f"it held everything below {manifest.offset}",
+                f"that it held everything below {manifest.offset}",
                 partition=number,
             )
         restore(partition, disk, manifest, salt, id_bytes)
@@ -287,8 +287,7 @@ def _load(
             kind = _UnreadableError if isinstance(error, DiskError) else DamagedError
             raise kind(
                 f"partition {number}: the log begins at offset {start}, and the checkpoint cannot be used: "
-                f"{sentence}; "
-                f"{_BELOW}",
+                f"{sentence}; {_LOST_STATE_ADVICE}",
                 partition=number,
             ) from error
         report(f"partition {number}: the checkpoint cannot be used, folding the log again: {sentence}")
@@ -318,12 +317,12 @@ def _newest(
         reason = f"the checkpoint is at offset {manifest.offset}"
         manifest = None
     if start > 0 and manifest is None:
-        if incoming_checkpoint.is_noted(disk):
+        if incoming_checkpoint.has_complete_marker(disk):
             _finish_archive(root, number, start, report)
         manifest = incoming_checkpoint.finish(disk, number, start)
         if manifest is None:
             raise DamagedError(
-                f"partition {number}: the log begins at offset {start}, and {reason}; {_BELOW}",
+                f"partition {number}: the log begins at offset {start}, and {reason}; {_LOST_STATE_ADVICE}",
                 partition=number,
             )
         report(f"partition {number}: the received snapshot of offset {start} is now in use")

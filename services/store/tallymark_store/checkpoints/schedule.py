@@ -25,13 +25,13 @@ from typing import Final
 
 import msgspec
 
-STATE_SHARE: Final = 10  # a checkpoint is due once the log is 1/10 of the state's size
+STATE_DIVISOR: Final = 10  # a checkpoint is due once the log is 1/10 of the state's size
 PENDING_BYTES: Final = 64 * 1024 * 1024  # the unwritten month records of all partitions
 _SPACING_NS: Final = 60_000_000_000
 _SPACINGS: Final = 60  # at most this many checkpoints per interval, so a long interval means few checkpoints
 
 
-class Standing(msgspec.Struct, frozen=True):
+class Backlog(msgspec.Struct, frozen=True):
     """The work that has built up since a partition's last checkpoint."""
 
     events: int  # since the last checkpoint or attempt
@@ -48,7 +48,7 @@ def spacing_ns(interval_ns: int) -> int:
 
 
 def due(
-    partitions: Mapping[int, Standing], *, interval_ns: int, events_max: int, log_bytes_max: int | None = None
+    partitions: Mapping[int, Backlog], *, interval_ns: int, events_max: int, log_bytes_max: int | None = None
 ) -> list[int]:
     """Return the numbers of the partitions that are due for a checkpoint.
 
@@ -59,24 +59,24 @@ def due(
             has more cells than that.
         log_bytes_max: the size at which the log is full; None: only the disk limits it.
     """
-    enough_bytes = sum(standing.state_bytes for standing in partitions.values()) // STATE_SHARE
-    if sum(standing.pending_bytes for standing in partitions.values()) >= max(enough_bytes, PENDING_BYTES):
+    enough_bytes = sum(backlog.state_bytes for backlog in partitions.values()) // STATE_DIVISOR
+    if sum(backlog.pending_bytes for backlog in partitions.values()) >= max(enough_bytes, PENDING_BYTES):
         fullest = max(partitions, key=lambda number: partitions[number].pending_bytes)
         if partitions[fullest].events > 0:
             return [fullest]
     if log_bytes_max is not None:
         enough_bytes = min(enough_bytes, log_bytes_max // 4)
 
-    def is_late(standing: Standing) -> bool:
-        has_enough = standing.log_bytes >= enough_bytes
-        return standing.waited_ns >= (spacing_ns(interval_ns) if has_enough else interval_ns)
+    def is_late(backlog: Backlog) -> bool:
+        has_enough = backlog.log_bytes >= enough_bytes
+        return backlog.waited_ns >= (spacing_ns(interval_ns) if has_enough else interval_ns)
 
-    changed = [number for number, standing in partitions.items() if standing.events > 0]
+    changed = [number for number, backlog in partitions.items() if backlog.events > 0]
     late = [number for number in changed if is_late(partitions[number])]
     if late or not changed:
         return late
-    whole = max(events_max, sum(standing.cells for standing in partitions.values()))
+    whole = max(events_max, sum(backlog.cells for backlog in partitions.values()))
     count = len(partitions)
-    if 2 * count * sum(standing.events for standing in partitions.values()) < (count + 1) * whole:
+    if 2 * count * sum(backlog.events for backlog in partitions.values()) < (count + 1) * whole:
         return []
     return [max(changed, key=lambda number: partitions[number].events)]

@@ -18,7 +18,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, spilled_files
 from tallymark_store.checkpoints.spill_writer import SpillWriter
-from tallymark_store.checkpoints.spilled_files import Ints, mergeable, settling
+from tallymark_store.checkpoints.spilled_files import Ints, files_to_compact, mergeable
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import cell_floors
 from tallymark_store.fold.files import cell_months
@@ -28,8 +28,8 @@ from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
-RETRY_TURNS = 40  # polls to wait after a merge's first disk error
-RETRY_TURNS_MAX = 2_400
+RETRY_POLLS = 40  # polls to wait after a merge's first disk error
+RETRY_POLLS_MAX = 2_400
 MERGED_ALERTS_MAX = 1 << 24
 
 _Key = tuple[int, str]  # a partition, and "cells" or "alerts"
@@ -58,13 +58,13 @@ class SpillMerger:
         self._writer = writer
         self._on_unavailable = on_unavailable
         self._offload = offload
-        self._turns = 0
+        self._polls = 0
         # For each failed merge: the poll at which to retry, the number of failures, and its record count.
         self._failures: dict[_Key, tuple[int, int, int]] = {}
 
     async def merge(self, partitions: Sequence[Partition]) -> None:
         """Merge each partition's files as long as there are enough adjacent files of similar size."""
-        self._turns += 1
+        self._polls += 1
         for partition in partitions:
             for kind, work in (("cells", self._merge_cells), ("alerts", self._merge_alerts)):
                 try:
@@ -81,7 +81,7 @@ class SpillMerger:
             if not self._may_try(key, count):
                 return
             try:
-                await self._join_cells(partition, old)
+                await self._write_merged_cells(partition, old)
             except DiskError:
                 self._note_failure(key, count)
                 raise
@@ -94,13 +94,13 @@ class SpillMerger:
             if not self._may_try(key, count):
                 return
             try:
-                await self._join_alerts(partition, old)
+                await self._write_merged_alerts(partition, old)
             except DiskError:
                 self._note_failure(key, count)
                 raise
             self._failures.pop(key, None)
 
-    async def _join_cells(self, partition: Partition, old: Sequence[SpilledFile]) -> None:
+    async def _write_merged_cells(self, partition: Partition, old: Sequence[SpilledFile]) -> None:
         state, records = partition.fold.state, merged_records(partition.partition, old)
         counts = sum(file.records for file in old), sum(file.groups for file in old)
         is_warm = any(file.is_warm for file in old)
@@ -108,7 +108,7 @@ class SpillMerger:
             state.replace_files(old, file)
         self.count += 1
 
-    async def _join_alerts(self, partition: Partition, old: Sequence[AlertFile]) -> None:
+    async def _write_merged_alerts(self, partition: Partition, old: Sequence[AlertFile]) -> None:
         files, start = partition.fold.alerts.files, old[0].start
         async with self._writer.alerts(partition, start, merged_alerts(old), old[-1].end - start) as file:
             files.replace(old, file)
@@ -116,7 +116,7 @@ class SpillMerger:
 
     # ------------------------------------------------------------ ended months
 
-    async def settle(self, partition: Partition, cut: Ints) -> None:
+    async def compact_old_months(self, partition: Partition, cut: Ints) -> None:
         """Compact the files of the months that a cutoff from `Ages.cut` has spilled.
 
         Raises:
@@ -130,14 +130,14 @@ class SpillMerger:
         if state.has_dropped:
             await self._remove_dropped(partition)
         for key, files in state.spilled.by_month().items():
-            if cell_months.is_old(key, cut) and (old := settling(files)):
-                await self._join_cells(partition, old)
+            if cell_months.is_old(key, cut) and (old := files_to_compact(files)):
+                await self._write_merged_cells(partition, old)
         await partition.totals_lock.wait()
         alerts.files.remove_below(alerts.first)
         for month in _by_month(alerts.files.files):
             is_small = month[-1].end - month[0].start <= MERGED_ALERTS_MAX
             if len(month) > 1 and is_small and month[0].month < cut[Cutoff.PERIODS_UNTIL]:
-                await self._join_alerts(partition, month)
+                await self._write_merged_alerts(partition, month)
 
     async def _remove_dropped(self, partition: Partition) -> None:
         """Remove the cell groups below the retention floors from the files.
@@ -165,14 +165,14 @@ class SpillMerger:
     # ------------------------------------------------------------ failures
 
     def _may_try(self, key: _Key, records: int) -> bool:
-        """Return False while backing off after a failure, unless this merge is smaller than the failed one."""
-        turn, _, least = self._failures.get(key, (0, 0, 0))
-        return self._turns >= turn or records < least
+        """Return False while backing off after a failure, unless this merge is smaller than that one."""
+        retry_poll, _, least = self._failures.get(key, (0, 0, 0))
+        return self._polls >= retry_poll or records < least
 
     def _note_failure(self, key: _Key, records: int) -> None:
         _, count, _ = self._failures.get(key, (0, 0, 0))
-        turn = self._turns + min(RETRY_TURNS << count, RETRY_TURNS_MAX)
-        self._failures[key] = turn, min(count + 1, 16), records
+        retry_poll = self._polls + min(RETRY_POLLS << count, RETRY_POLLS_MAX)
+        self._failures[key] = retry_poll, min(count + 1, 16), records
 
 
 def _next_cells(spilled: SpilledFiles) -> list[SpilledFile]:

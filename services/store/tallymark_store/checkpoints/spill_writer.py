@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, File
 from tallymark_store.checkpoints.checkpoint import alerts_name, cells_name
+from tallymark_store.checkpoints.legacy_record_bins import RecordBins
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.checkpoints.record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.engine.disk_reserve import DiskReserve
@@ -54,7 +54,7 @@ class SpillWriter:
         self._disk = disk
         self._pins = pins
         self._token = token
-        self._room = DiskReserve(reserve_bytes)
+        self._reserve = DiskReserve(reserve_bytes)
         self._offload = offload
         self._count = 0  # the number of names issued
 
@@ -68,7 +68,7 @@ class SpillWriter:
             raise UnavailableError(f"this replica of partition {partition.partition} was discarded")
 
     def cells(
-        self, partition: Partition, *what: Any, is_warm: bool = False
+        self, partition: Partition, *arguments: Any, is_warm: bool = False
     ) -> contextlib.AbstractAsyncContextManager[SpilledFile]:
         """Write a cell file and yield it. `arguments` are the records and counts for `write_cells`.
 
@@ -80,13 +80,13 @@ class SpillWriter:
             UnavailableError: the replica was discarded meanwhile.
         """
 
-        def write(*arguments: Any) -> SpilledFile:
-            file = write_cells(*arguments)
+        def write(*all_arguments: Any) -> SpilledFile:
+            file = write_cells(*all_arguments)
             if is_warm:
                 file.warm_up()
             return file
 
-        return self._written(partition, cells_name, write, *what)
+        return self._written(partition, cells_name, write, *arguments)
 
     @contextlib.asynccontextmanager
     async def cells_by_month(
@@ -99,7 +99,7 @@ class SpillWriter:
         number = partition.partition
 
         def fill(disk: Disk, name: str, bins: RecordBins) -> None:
-            self._room.check(disk, name, 2 * sum(file.file_bytes for file in files))
+            self._reserve.check(disk, name, 2 * sum(file.file_bytes for file in files))
             for records in merged_records(number, files):
                 bins.add(cell_months.keys_of_records(records), records)
 
@@ -114,9 +114,9 @@ class SpillWriter:
                     new, count = self._name(cells_name), bins.count(key)
                     stack.enter_context(self._pins.pinned(number, [new]))
                     unwanted.append(new)
-                    what = bins.pieces(key), count, count, self._room
+                    arguments = bins.pieces(key), count, count, self._reserve
                     written.append(
-                        await wait_despite_cancel(self._offload(write_cells, disk, new, number, *what))
+                        await wait_despite_cancel(self._offload(write_cells, disk, new, number, *arguments))
                     )
                 del unwanted[1:]
             except DamagedError:
@@ -132,23 +132,29 @@ class SpillWriter:
         self._count += 1
         return name_of(self._token, self._count)
 
-    def alerts(self, partition: Partition, *what: Any) -> contextlib.AbstractAsyncContextManager[AlertFile]:
+    def alerts(
+        self, partition: Partition, *arguments: Any
+    ) -> contextlib.AbstractAsyncContextManager[AlertFile]:
         """Write an alert file and yield it. `arguments` are the start, parts and count for `write_alerts`.
 
         The obligations and errors are those of `cells`.
         """
-        return self._written(partition, alerts_name, write_alerts, *what)
+        return self._written(partition, alerts_name, write_alerts, *arguments)
 
     @contextlib.asynccontextmanager
     async def _written(
-        self, partition: Partition, name_of: Callable[[int, int], str], write: Callable[..., F], *what: Any
+        self,
+        partition: Partition,
+        name_of: Callable[[int, int], str],
+        write: Callable[..., F],
+        *arguments: Any,
     ) -> AsyncIterator[F]:
         number = partition.partition
         name = self._name(name_of)
         with self._pins.pinned(number, [name]):
             try:
                 disk = self._disk.at(folder(number))
-                file: F = await self._offload(write, disk, name, number, *what, self._room)
+                file: F = await self._offload(write, disk, name, number, *arguments, self._reserve)
                 await partition.totals_lock.wait()
                 self.check(partition)
             except DamagedError:

@@ -30,8 +30,8 @@ Ints = npt.NDArray[np.int64]
 F = TypeVar("F")  # the type of an opened file
 
 MERGED_FILES = 8  # the number of adjacent files of similar size that triggers a merge
-_SIZES = 8  # sizes count as similar up to this factor
-_ABSORBED_SHARE = 4  # an ended month's file is rewritten once the newer files reach 1/4 of its size
+_SIZE_FACTOR_MAX = 8  # sizes count as similar up to this factor
+_ABSORB_FACTOR = 4  # an ended month's file is rewritten once the newer files reach 1/4 of its size
 _SMALL_RECORDS = 256  # a file with at most this many records is always merged
 
 
@@ -42,7 +42,7 @@ def write_cells(
     records: Iterator[Ints],
     record_count: int,
     group_count: int,
-    room: DiskReserve = NO_RESERVE,
+    reserve: DiskReserve = NO_RESERVE,
 ) -> SpilledFile:
     """Write, sync and open a cell file.
 
@@ -59,9 +59,9 @@ def write_cells(
         DiskError: a disk operation failed. The file is removed.
         DamagedError: a file that supplies the records is damaged. The new file is removed.
     """
-    room.check(disk, name, cell_files.file_bytes_max(record_count, group_count))
+    reserve.check(disk, name, cell_files.file_bytes_max(record_count, group_count))
     buffers = cell_files.encode(partition, records, record_count, group_count)
-    return _write(disk, name, partition, buffers, open_cells, room)
+    return _write(disk, name, partition, buffers, open_cells, reserve)
 
 
 def write_alerts(
@@ -71,15 +71,15 @@ def write_alerts(
     start: int,
     parts: Iterator[Ints],
     count: int,
-    room: DiskReserve = NO_RESERVE,
+    reserve: DiskReserve = NO_RESERVE,
 ) -> AlertFile:
     """Write, sync and open an alert file of `count` records, numbered from `start`.
 
     Raises like `write_cells`.
     """
-    room.check(disk, name, alert_files.file_bytes(count))
+    reserve.check(disk, name, alert_files.file_bytes(count))
     return _write(
-        disk, name, partition, alert_files.encode(partition, start, parts, count), open_alerts, room
+        disk, name, partition, alert_files.encode(partition, start, parts, count), open_alerts, reserve
     )
 
 
@@ -89,17 +89,17 @@ def _write(
     partition: int,
     buffers: Iterator[tuple[int, ByteArray]],
     open_one: Callable[[Disk, str, int], F],
-    room: DiskReserve,
+    reserve: DiskReserve,
 ) -> F:
-    with room.removed_on_failure(disk, name):
+    with reserve.removed_on_failure(disk, name):
         file = disk.create(name)
         try:
             paced = PacedFile(file)
-            for place, data in buffers:
-                if place:
-                    paced.write(place, data)
+            for position, data in buffers:
+                if position:
+                    paced.write(position, data)
                 else:
-                    paced.seal(data)
+                    paced.seal(data)  # the header, at position 0
         finally:
             file.close()
         disk.sync_dir()
@@ -156,19 +156,19 @@ def mergeable(
     return list(min(alike, key=lambda run: sum(size(file) for file in run), default=[]))
 
 
-def settling(files: Sequence[SpilledFile]) -> list[SpilledFile]:
+def files_to_compact(files: Sequence[SpilledFile]) -> list[SpilledFile]:
     """Return the newest files of an ended month to merge, or no files if none need merging.
 
     Afterwards each file is several times as large as all newer files together. A month therefore has few
     files, and late events don't make a backup store its large file again.
     """
     newer = end = 0
-    for place, file in enumerate(files):
-        if place and file.records <= max(_ABSORBED_SHARE * newer, _SMALL_RECORDS):
-            end = place + 1
+    for index, file in enumerate(files):
+        if index and file.records <= max(_ABSORB_FACTOR * newer, _SMALL_RECORDS):
+            end = index + 1
         newer += file.records
     return list(files[:end])
 
 
 def _is_alike(sizes: list[int], total_max: int) -> bool:
-    return max(sizes) <= _SIZES * max(min(sizes), 1) and sum(sizes) <= total_max
+    return max(sizes) <= _SIZE_FACTOR_MAX * max(min(sizes), 1) and sum(sizes) <= total_max

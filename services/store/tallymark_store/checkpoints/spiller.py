@@ -50,7 +50,7 @@ POLL_S = 0.25  # between checks of memory use
 RETRY_S = 10.0  # after a disk error
 SPILL_TO = 0.8  # the fraction of the budget to spill down to
 HOT_ALERTS = 1 << 16  # this many of a partition's newest records stay in memory, if they fit
-_CELLS_LEAST = 0.25  # the fraction of the budget that cells keep, however much sets and files use
+_CELLS_FRACTION_MIN = 0.25  # the fraction of the budget that cells keep, however much sets and files use
 GROWTH = 1.05  # if spilling couldn't reach the budget, retry once usage has grown by this factor
 WAITS_MAX = 240  # or after this many polls, because periods may have ended meanwhile
 SLICE_ROWS = 1 << 15  # rows scanned per iteration of the event loop
@@ -118,14 +118,14 @@ class Spilling:
         self._on_damage = on_damage
         self._stuck_bytes = 0  # the usage after a spill that couldn't reach the budget, else 0
         self._waits = 0  # polls skipped since that spill
-        self._is_short = False  # whether a spill stopped because a partition has too many files
+        self._has_too_many_files = False  # whether a spill stopped because a partition has too many files
 
     async def run(self, pace: PollInterval) -> None:
         """Poll forever, spilling and merging as needed."""
         while True:
             await pace.pause(POLL_S, self.spilled_groups + self.spilled_alerts + self.merger.count)
             has_failed = False
-            for step in (self.relieve, self.relieve_alerts, self._shed_old, self._merge):
+            for step in (self.enforce_budget, self.enforce_alert_budget, self._spill_by_age, self._merge):
                 try:  # one step's failure doesn't skip the others
                     async with self._lock:
                         await step()
@@ -175,9 +175,9 @@ class Spilling:
     async def catch_up(self) -> None:
         """Spill by age immediately. This is called when a test clock moves forward."""
         async with self._lock:
-            await self._shed_old()
+            await self._spill_by_age()
 
-    async def _shed_old(self) -> None:
+    async def _spill_by_age(self) -> None:
         aging = self._aging
         if aging is None or aging.clock.monotonic_ns() < self._aging_retry_ns:
             return
@@ -189,32 +189,32 @@ class Spilling:
             if number in self._partitions and aged == (self._partitions[number].fold, interval, cut.tolist())
         }
 
-        async def shed(partition: Partition) -> None:
+        async def spill_old(partition: Partition) -> None:
             number, fold = partition.partition, partition.fold
             if fold.rules.version < rules.V13_FILES_BY_MONTH or (
                 number in self._aged and not _has_dropped(fold)
             ):
                 return
             before = fold.state.spilled.names, fold.alerts.files.names
-            await self._shed(partition, cut)
+            await self._spill_old_months(partition, cut)
             self._aged[number] = fold, interval, cut.tolist()
             if before != (fold.state.spilled.names, fold.alerts.files.names):
                 aging.on_shrunk(number)
 
         try:
-            await self._each(shed)
+            await self._each(spill_old)
         except DiskError as error:  # not re-raised, so that spilling for the budget doesn't pause
             _log.warning("ended months could not be spilled: %s", error)
             self._aging_retry_ns = aging.clock.monotonic_ns() + AGING_RETRY_NS
 
-    async def _shed(self, partition: Partition, cut: cold_groups.Ints) -> None:
+    async def _spill_old_months(self, partition: Partition, cut: cold_groups.Ints) -> None:
         """Spill and compact a partition's old months, and keep only the recent months' files warm."""
         fold = partition.fold
         await self.spill_below(partition, cut, is_warm=False)
         while count := fold.alerts.oldest_month(int(cut[Cutoff.PERIODS_UNTIL])):
             if not await self._spill_alerts(partition, count):
                 break
-        await self.merger.settle(partition, cut)
+        await self.merger.compact_old_months(partition, cut)
         for file in list(fold.state.spilled.files):
             if file.is_warm != cell_months.is_old(file.month, cut):
                 continue
@@ -230,7 +230,7 @@ class Spilling:
 
     # ------------------------------------------------------------ cells
 
-    async def relieve(self) -> None:
+    async def enforce_budget(self) -> None:
         """Spill the coldest cells if the cells exceed their budget.
 
         Raises:
@@ -239,26 +239,26 @@ class Spilling:
         """
         if self._budget_bytes is None:
             return
-        cells, sets = self._taken()
+        cells, sets = self._memory_used()
         taken = cells + sets
         # By warm files.
         in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served())
-        budget = max(self._budget_bytes - in_use, int(_CELLS_LEAST * self._budget_bytes))
+        budget = max(self._budget_bytes - in_use, int(_CELLS_FRACTION_MIN * self._budget_bytes))
         if taken <= budget:
             return
         if self._stuck_bytes and taken <= GROWTH * self._stuck_bytes and self._waits < WAITS_MAX:
             self._waits += 1
             return
         self._waits = 0
-        self._is_short = False
+        self._has_too_many_files = False
         # Large sets of running periods can't be spilled. Don't make up for them by spilling active cells.
-        least = min(_CELLS_LEAST * self._budget_bytes, budget)
+        least = min(_CELLS_FRACTION_MIN * self._budget_bytes, budget)
         fraction = 1.0 - max(SPILL_TO * budget / taken, min(least / max(cells, 1), 1.0))
         await self._each(lambda partition: self.spill(partition, fraction))
-        left = sum(self._taken())
-        self._stuck_bytes = left if left > budget and not self._is_short else 0
+        left = sum(self._memory_used())
+        self._stuck_bytes = left if left > budget and not self._has_too_many_files else 0
 
-    def _taken(self) -> tuple[int, int]:
+    def _memory_used(self) -> tuple[int, int]:
         """Return the bytes of memory used by cells, and by sets."""
         folds = [partition.fold for partition in self._served()]
         return sum(fold.state.cell_bytes() for fold in folds), sum(fold.state.set_bytes() for fold in folds)
@@ -300,13 +300,13 @@ class Spilling:
             if len(fold.state.spilled.files) + len(months) > self._files_max(
                 partition, checkpoint.CELL_FILES_MAX
             ):
-                self._is_short = True  # the next poll continues, once files have been merged
+                self._has_too_many_files = True  # the next poll continues, once files have been merged
                 return
             for _ in cold_groups.collect_sets(fold, batch):
                 await self._pause(partition)
             for groups in months:
-                what = batch.sorted_records(groups), int(groups[:, CellGroup.LENGTH].sum()), len(groups)
-                async with self._writer.cells(partition, *what, is_warm=is_warm) as file:
+                arguments = batch.sorted_records(groups), int(groups[:, CellGroup.LENGTH].sum()), len(groups)
+                async with self._writer.cells(partition, *arguments, is_warm=is_warm) as file:
                     if fold.state.floors is not floors:
                         return  # the file may have groups that retention deleted meanwhile
                     fold.state.add_file(file)
@@ -334,10 +334,10 @@ class Spilling:
 
     # ------------------------------------------------------------ alert records
 
-    async def relieve_alerts(self) -> None:
+    async def enforce_alert_budget(self) -> None:
         """Spill the oldest alert records if the records exceed their budget.
 
-        Raises like `relieve`.
+        Raises like `enforce_budget`.
         """
         budget, served = self._alert_budget_bytes, self._served()
         if budget is None or sum(partition.fold.alerts.record_bytes() for partition in served) <= budget:

@@ -8,7 +8,7 @@ partition is usable without it. From then on, two copies of the file are kept.
 from __future__ import annotations
 
 from tallymark_runtime.disk import Disk, DiskError
-from tallymark_store.checkpoints.checkpoint import CheckpointError, read_container, write_container
+from tallymark_store.checkpoints.checkpoint import CheckpointError, read_container, replace_container
 from tallymark_store.wal import WalStart
 
 WAL_STARTS = ("wal-start", "wal-start-copy")
@@ -20,19 +20,12 @@ def write_wal_start(disk: Disk, start: WalStart) -> None:
     Segments that the previous state needs may be removed only afterwards.
     """
     name, copy = WAL_STARTS
-    _write(disk, name, start)
+    replace_container(disk, name, dict(start.to_arrays()))
     if any(index.log_start or index.next_sequence > len(index) for index in start.partitions.values()):
-        _write(disk, copy, start)
+        replace_container(disk, copy, dict(start.to_arrays()))
     elif copy in disk.list():
         disk.remove(copy)
         disk.sync_dir()
-
-
-def _write(disk: Disk, name: str, start: WalStart) -> None:
-    temporary = name + ".new"
-    write_container(disk, temporary, dict(start.to_arrays()))
-    disk.rename(temporary, name)
-    disk.sync_dir()
 
 
 def load_wal_start(disk: Disk) -> WalStart | None:

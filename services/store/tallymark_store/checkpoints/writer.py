@@ -29,7 +29,7 @@ def write(
     state: dict[str, container.Section],
     new_ids: npt.NDArray[Any],
     id_floor: int,
-    rotten: str = "",
+    damaged_state_file: str = "",
 ) -> checkpoint.Manifest:
     """Write the files of a checkpoint, durably; return the manifest to publish.
 
@@ -57,16 +57,16 @@ def write(
                 write_id_file(disk, temporary, new_ids, since, manifest.offset)
             listed.append((name, since, manifest.offset))
         state_file, other = checkpoint.state_names(manifest.offset)
-        if state_file == rotten:
+        if state_file == damaged_state_file:
             state_file = other
-        elif previous is not None and previous.state_file == state_file and not rotten:
+        elif previous is not None and previous.state_file == state_file and not damaged_state_file:
             return previous
         with _replacing(disk, state_file) as temporary:
             checkpoint.write_container(disk, temporary, state)
         # Merge last, with the space that remains: many id files are better than no checkpoint, as long as a
         # snapshot can still carry them.
         most = checkpoint.ID_FILES_MAX
-        if len(listed) > most and (len(listed) > 2 * most or _has_room(disk, listed)):
+        if len(listed) > most and (len(listed) > 2 * most or _has_space(disk, listed)):
             listed = merged(disk, listed, id_floor)
         disk.sync_dir()
         return msgspec.structs.replace(manifest, state_file=state_file, id_files=listed)
@@ -103,6 +103,6 @@ def _replacing(disk: Disk, name: str) -> Iterator[str]:
     disk.rename(temporary, name)
 
 
-def _has_room(disk: Disk, entries: list[Entry]) -> bool:
+def _has_space(disk: Disk, entries: list[Entry]) -> bool:
     """Return whether the merged file would fit on the disk, and leave as much space again for the log."""
     return disk.free_bytes() >= 2 * ID_FILE_BYTES * sum(id_counts(disk, entries))

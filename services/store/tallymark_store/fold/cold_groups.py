@@ -95,8 +95,9 @@ def collect(
     sizes = sizes[: len(batch.set_groups)]
     counts = np.array([batch.record_count, batch.group_count], dtype=np.int64)
     row = core.collect_groups(
-        fold.state.arrays.native, fold.schemas.arrays.native, first, min(end, fold.state.cell_rows), batch.cut, batch.records,
-        len(batch.records), batch.groups, len(batch.groups), GROUP_RECORDS_MAX, sizes, len(sizes), batch.set_groups,
+        fold.state.arrays.native, fold.schemas.arrays.native, first, min(end, fold.state.cell_rows),
+        batch.cut, batch.records, len(batch.records), batch.groups, len(batch.groups), GROUP_RECORDS_MAX,
+        sizes, len(sizes), batch.set_groups,
         counts,
     )  # fmt: skip
     batch.record_count, batch.group_count = counts.tolist()
@@ -109,7 +110,8 @@ def collect_sets(fold: Fold, batch: SpillBatch) -> Iterator[None]:
         return
     for first in range(0, fold.state.member_rows, _ENTRIES_AT_ONCE):
         core.copy_set_entries(
-            fold.state.arrays.native, first, min(first + _ENTRIES_AT_ONCE, fold.state.member_rows), batch.set_groups,
+            fold.state.arrays.native, first, min(first + _ENTRIES_AT_ONCE, fold.state.member_rows),
+            batch.set_groups,
             len(batch.set_groups), batch.groups, batch.records, batch.entry_rows,
         )  # fmt: skip
         yield
@@ -119,7 +121,8 @@ def evict(fold: Fold, batch: SpillBatch, first: int, end: int) -> int:
     """Evict groups [first, end) of a written spill batch, unless they changed. Return how many."""
     assert not fold.state.held, HELD
     evicted = core.evict_groups(
-        fold.state.arrays.native, fold.schemas.arrays.native, batch.groups, first, min(end, batch.group_count), batch.records,
+        fold.state.arrays.native, fold.schemas.arrays.native, batch.groups, first,
+        min(end, batch.group_count), batch.records,
         batch.entry_rows,
     )  # fmt: skip
     fold.state.cell_index.check()

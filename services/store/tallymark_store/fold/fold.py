@@ -293,8 +293,9 @@ class Fold:
         while done < len(totals):
             self.state.make_room(len(totals) - done, thresholds)
             done = core.apply_reached_totals(
-                totals, done, len(totals), slot, reached.time_ns, offset, append_ns, self.schemas.arrays.native,
-                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native if reached.is_own else None,
+                totals, done, len(totals), slot, reached.time_ns, offset, append_ns,
+                self.schemas.arrays.native, self.dimensions.arrays.native, self.state.arrays.native,
+                self.billings.native if reached.is_own else None,
             )  # fmt: skip
             self.state.enlarge_indexes()
             if self.state.counters[Counters.NEED]:
@@ -343,8 +344,10 @@ class Fold:
         position = 0
         while True:
             position = core.fold_events(
-                data, columns, verdicts, position, base_offset, append_ns, metric_slots, self.schemas.arrays.native,
-                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native, self._memo, len(self._memo),
+                data, columns, verdicts, position, base_offset, append_ns, metric_slots,
+                self.schemas.arrays.native,
+                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native,
+                self._memo, len(self._memo),
             )  # fmt: skip
             self.state.enlarge_indexes()
             if widest:
@@ -421,9 +424,8 @@ class Fold:
                     data, columns[number], verdicts if len(verdicts) else None, slots
                 ):
                     raise RemoteProtocolError(
-                        f"the event batch at offset {batch_row[Batch.BASE_OFFSET]} names a metric that isn't "
-                        "in "
-                        "the log"
+                        f"the event batch at offset {batch_row[Batch.BASE_OFFSET]} names a metric that "
+                        "isn't in the log"
                     )
             if width:
                 more_sets, more_bytes = _properties_in(columns[number], len(slots))
@@ -438,7 +440,8 @@ class Fold:
         while True:
             core.fold_run(
                 data, batches, count, columns, position, metric_slots, widest > 0, known.arrays.native,
-                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native, self._memo, len(self._memo),
+                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native,
+                self._memo, len(self._memo),
             )  # fmt: skip
             self.state.enlarge_indexes()
             if widest:
@@ -507,6 +510,6 @@ def _empty(partition: int, seed: int) -> FoldContent:
 
 
 def _properties_in(columns: Ints, metrics: int) -> tuple[int, int]:
-    """Return how many property sets a payload has, and how many bytes they can add to the dimensions' values."""
+    """Return a payload's number of property sets, and the most bytes that they can add to dimensions."""
     size = int(columns[C_ACCOUNT] - columns[C_PROPERTY_BYTES]) * metrics
     return int(columns[C_PROPERTY_SETS]), size

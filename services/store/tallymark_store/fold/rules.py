@@ -1,4 +1,4 @@
-"""The versioned rules by which a partition's events are judged and folded, and the log records that change them.
+"""The versioned rules by which a partition's events are judged and folded, and the records that change them.
 
 The meaning of a record never changes after it is written. New semantics therefore begin at a RULES record,
 and events at lower offsets keep the old semantics, on every replica and after every restart. A leader writes

@@ -140,7 +140,8 @@ def restore_fold(
         tables = [
             _table_of(parts[name], width)
             for name, width in (
-                ("cells", Cell.WORDS), ("members", Member.WORDS), ("threshold_rows", 2), ("alerts", Alert.WORDS)
+                ("cells", Cell.WORDS), ("members", Member.WORDS), ("threshold_rows", 2),
+                ("alerts", Alert.WORDS),
             )
         ]  # fmt: skip
         rules, positions = FIRST, AlertPositions()

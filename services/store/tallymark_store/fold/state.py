@@ -116,7 +116,8 @@ class FoldState:
         if saved.spilled is not None:
             self.counters[[Counters.SPILLED, Counters.SPILLED_MEMBERS]] = saved.spilled
             is_sound = link_freed_rows(
-                self.cells.array[: self.cell_rows], self.members.array[: self.member_rows], self.rows.array, self.counters
+                self.cells.array[: self.cell_rows], self.members.array[: self.member_rows], self.rows.array,
+                self.counters,
             )  # fmt: skip
         # Validate all references: a wrong row number would make the core access memory out of bounds.
         slots = self.alerts.array[: int(self.counters[Counters.ALERTS]), Alert.METRIC] & 0xFFFFFFFF

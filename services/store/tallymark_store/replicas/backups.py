@@ -109,11 +109,11 @@ class Backups:
             archive = (
                 None
                 if self._archiving.archiver is None
-                else await self._archiving.archiver.snapshots.keep(loan, number)
+                else await self._archiving.archiver.snapshots.pin_current(loan, number)
             )
             problem = "" if archive is not None else await self._archive_problem(number, start)
             if archive is not None:
-                archive = archives.all_here(archive)  # the backup gets all files
+                archive = archives.all_local(archive)  # the backup gets all files
                 loan.files += archived(archive.files)
             # An ASYNC receipt may be ahead of the commit.
             await self._store.wait_committed(partition, partition.log_end)

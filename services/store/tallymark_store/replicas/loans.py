@@ -25,7 +25,7 @@ from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.incoming_checkpoint import measure
-from tallymark_store.checkpoints.integrity import UnsoundError, check_files, damage_in_use
+from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, damage_in_use
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.ports import Offload
@@ -190,7 +190,7 @@ class Loans:
         with self._told_as_damage(loan):
             found = await self._offload(measure, self._manifests.folder(loan.number), file.name)
             if found != (file.size, file.crc32c):
-                raise UnsoundError(file.name, f"checkpoint file {file.name} is damaged")
+                raise DamagedFileError(file.name, f"checkpoint file {file.name} is damaged")
         loan.unchecked.discard(file.name)
 
     @contextlib.contextmanager
@@ -259,7 +259,7 @@ class Loans:
         disk = self._archiving.archiver.archives.folder(loan.number)
         for _ in range(2):  # the file may get another name between the question and the answer
             with contextlib.suppress(FileMissingError):
-                async with self._archiving.archiver.files.at_hand(loan.number, file.archived) as name:
+                async with self._archiving.archiver.files.local_copy(loan.number, file.archived) as name:
                     data = await self._offload(read_piece, disk, name, position, length)
                     return data
         raise FileMissingError("open", file.name, errno.ENOENT)
@@ -279,7 +279,7 @@ class Loans:
             del self._loans[loan.name]
         self._pins.unpin(loan)
         if self._archiving.archiver is not None:
-            self._archiving.archiver.snapshots.give_back(loan)
+            self._archiving.archiver.snapshots.unpin(loan)
 
     def expire(self) -> None:
         """End the loans whose readers have asked for nothing in a while."""

@@ -114,9 +114,9 @@ class Sending:
         try:
             await self._loans.check(loan)
             if self._archiving.archiver is not None:
-                manifest = await self._archiving.archiver.snapshots.lend(loan, loan.number, offset)
+                manifest = await self._archiving.archiver.snapshots.pin_up_to(loan, loan.number, offset)
                 if manifest is not None:
-                    loan.files.append(made(archives.NAME, archives.encode(archives.all_here(manifest))))
+                    loan.files.append(made(archives.NAME, archives.encode(archives.all_local(manifest))))
                     loan.files += archived(manifest.files)
             self._loans.open(loan)
         except (DiskError, UnavailableError) as error:

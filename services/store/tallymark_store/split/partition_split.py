@@ -53,7 +53,7 @@ from tallymark_store.split.month_records import MonthsSplit
 from tallymark_store.split.raw_events import ArchiveSplit
 from tallymark_store.split.successors import Owners, Successors
 from tallymark_store.split.totals import Share, TotalsSplit
-from tallymark_store.verify.scratch_room import spill_what_is_over
+from tallymark_store.verify.scratch_files import spill_ended_time
 from tallymark_store.wal import RecordMeta, WalConfig, open_wal
 
 _WAL: Final = WalConfig(segment_bytes=8 * 1024 * 1024)
@@ -189,7 +189,7 @@ class PartitionSplit:
         Raises DamagedError, DiskError.
         """
         fold = self.partition.fold
-        spill_what_is_over(self.partition, self._scratch.at("checkpoints"))
+        spill_ended_time(self.partition, self._scratch.at("checkpoints"))
         self._totals.split_files(fold, self._scratch)
         self._months.split(fold, self.checkpoint_folder)
         for file in fold.alerts.files.files:  # the heir keeps all alerts

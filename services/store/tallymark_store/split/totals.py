@@ -21,7 +21,7 @@ from tallymark_core.layouts import Cell, Dimension, DimensionValue, Member
 from tallymark_core.library import core
 from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.record_bins import RecordBins
+from tallymark_store.checkpoints.legacy_record_bins import RecordBins
 from tallymark_store.checkpoints.spilled_files import write_cells
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold

@@ -24,8 +24,8 @@ from tallymark_store.archive.event_columns import SORT_KEY, MalformedError, Slic
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.name_column import NAME_COLUMN
-from tallymark_store.archive.parquet_files import checksum, open_file
-from tallymark_store.archive.redaction import Blanking
+from tallymark_store.archive.parquet_files import open_file
+from tallymark_store.archive.redaction import Redactor
 from tallymark_store.archive.retention import old_rows
 from tallymark_store.archive.slices import RUN_EVENTS, plan_slice
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
@@ -35,11 +35,12 @@ from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.verify.findings import Report
 from tallymark_store.verify.row_hashes import row_hashes
 from tallymark_store.wal import DamagedError
+from tallymark_store.whole_files import checksum, read_file
 
 NAMED_MAX: Final = 5  # the most differing offsets that one finding lists
 
 
-class _Edges(NamedTuple):
+class _SliceSums(NamedTuple):
     """For each slice of the log within a file's range: the number of events and the sum of their hashes."""
 
     starts: npt.NDArray[np.int64]  # the first offset of each slice, ascending
@@ -68,7 +69,7 @@ class ArchiveFiles:
     ) -> None:
         self._rules = rules
         self.manifest: Manifest | None = None
-        self.away: set[str] = set()
+        self.remote_only: set[str] = set()
         self.is_damaged = False
         self._disk = disk
         self._folder = folder
@@ -80,18 +81,14 @@ class ArchiveFiles:
         # By metric uid: how many of those events are in the log but not in the archive, at the compared
         # offsets.
         self._gone: Counter[int] = Counter()
-        self._blanking = Blanking(NOBODY, {})
+        self._redactor = Redactor(NOBODY, {})
         names = disk.list()
         if manifests.NAME not in names:
             for name in names:
                 report.note(f"{folder}/{name} is listed by no manifest, and is ignored")
             return
         try:
-            file = disk.open(manifests.NAME)
-            try:
-                self.manifest = manifests.decode(file.read(0, file.size()).tobytes())
-            finally:
-                file.close()
+            self.manifest = manifests.decode(read_file(disk, manifests.NAME))
         except ArchiveError as error:
             self._find_damage(manifests.NAME, str(error))
             return
@@ -104,12 +101,12 @@ class ArchiveFiles:
             )
         self._cutoffs = {item.metric_uid: item.before_ns for item in self.manifest.dropped}
         listed = {manifests.NAME, *(file.local_name for file in self.manifest.files)}
-        self.away = {
+        self.remote_only = {
             file.name for file in self.manifest.files if file.is_remote and file.local_name not in names
         }
-        if self.away:
+        if self.remote_only:
             report.note(
-                f"{len(self.away)} files of {folder} are only in remote storage, and were not checked"
+                f"{len(self.remote_only)} files of {folder} are only in remote storage, and were not checked"
             )
         for name in names:
             if name not in listed:
@@ -140,11 +137,11 @@ class ArchiveFiles:
         """Verify each file that the manifest lists, without the log."""
         if self.manifest is None:
             return
-        for place, file in enumerate(self.manifest.files):
-            if file.name in self.away:
+        for index, file in enumerate(self.manifest.files):
+            if file.name in self.remote_only:
                 continue
             self._report.progress(
-                f"partition {self._number}: archive file {place + 1} of {len(self.manifest.files)}"
+                f"partition {self._number}: archive file {index + 1} of {len(self.manifest.files)}"
             )
             try:
                 self._check_file(file)
@@ -220,7 +217,7 @@ class ArchiveFiles:
         Call it only if `is_sound`. Erased events are compared by the fields that an erasure keeps, except for
         their dimensions.
         """
-        self._blanking = Blanking(erased, {})
+        self._redactor = Redactor(erased, {})
         manifest = self.manifest
         if manifest is None:
             return
@@ -236,7 +233,7 @@ class ArchiveFiles:
         for file in manifest.files:
             self._check_empty(source, names, max(at, source.log_start), file.start_offset)
             start = max(file.start_offset, source.log_start)
-            if start < file.end_offset and file.name not in self.away:
+            if start < file.end_offset and file.name not in self.remote_only:
                 self._report.progress(f"partition {self._number}: archive against log from offset {start} on")
                 self._compare(file, source, names, start)
             at = file.end_offset
@@ -245,7 +242,7 @@ class ArchiveFiles:
             gone = self._gone[item.metric_uid]
             # The manifest's count must match exactly if all offsets were compared. Otherwise it is an upper
             # bound.
-            is_all = source.log_start <= item.start_offset and not item.is_at_most and not self.away
+            is_all = source.log_start <= item.start_offset and not item.is_at_most and not self.remote_only
             if gone > item.events or (is_all and gone < item.events):
                 self._find(
                     manifests.NAME,
@@ -255,14 +252,14 @@ class ArchiveFiles:
                     found=gone,
                 )
 
-    def _without_old(self, table: pa.Table, sign: int) -> pa.Table:
+    def _without_expired(self, table: pa.Table, sign: int) -> pa.Table:
         """Return the table without the events that retention may have dropped.
 
         Those events are counted in `_gone` with `sign`: 1 for the log, -1 for the archive, 0 to not count
         them.
         """
-        if self._blanking.rows_of(table).any():
-            table = self._blanking.blanked(table)
+        if self._redactor.rows_of(table).any():
+            table = self._redactor.redacted(table)
         if not self._cutoffs:
             return table
         old = old_rows(table, self._cutoffs)
@@ -275,7 +272,7 @@ class ArchiveFiles:
     def _check_empty(self, source: RecordSource, names: MetricNames, start: int, end: int) -> None:
         """Verify that the log accepted no event in a range of offsets that no file covers."""
         for first, tables in log_tables(source, names, self._number, start, end):
-            rows = sum(self._without_old(table, 1).num_rows for table in tables)
+            rows = sum(self._without_expired(table, 1).num_rows for table in tables)
             if rows:
                 self._find(
                     manifests.NAME,
@@ -283,40 +280,40 @@ class ArchiveFiles:
                 )
 
     def _compare(self, file: ArchiveFile, source: RecordSource, names: MetricNames, start: int) -> None:
-        said = self._said_by_log(source, names, start, file.end_offset)
-        rows: npt.NDArray[np.int64] = np.zeros(len(said.starts), np.int64)
-        sums: npt.NDArray[np.uint64] = np.zeros(len(said.starts), np.uint64)
+        logged_sums = self._sums_in_log(source, names, start, file.end_offset)
+        rows: npt.NDArray[np.int64] = np.zeros(len(logged_sums.starts), np.int64)
+        sums: npt.NDArray[np.uint64] = np.zeros(len(logged_sums.starts), np.uint64)
         for whole in tables_of(open_file(self._disk, file.local_name)):
             known_here = whole.filter(pa.array(whole.column("offset").to_numpy() >= start))
-            table = self._without_old(known_here, -1)
+            table = self._without_expired(known_here, -1)
             offsets = table.column("offset").to_numpy()
-            place = np.searchsorted(said.starts, offsets, side="right") - 1
-            rows += np.bincount(place, minlength=len(rows))
-            np.add.at(sums, place, row_hashes(table))
-        self._report.looked_at("archived events compared with the log", int(said.rows.sum()))
-        different = np.flatnonzero((rows != said.rows) | (sums != said.sums))
+            index = np.searchsorted(logged_sums.starts, offsets, side="right") - 1
+            rows += np.bincount(index, minlength=len(rows))
+            np.add.at(sums, index, row_hashes(table))
+        self._report.looked_at("archived events compared with the log", int(logged_sums.rows.sum()))
+        different = np.flatnonzero((rows != logged_sums.rows) | (sums != logged_sums.sums))
         if not len(different):
             return
-        first = int(said.starts[different[0]])
-        more = len(said.starts) > different[0] + 1
-        end = int(said.starts[different[0] + 1]) if more else file.end_offset
+        first = int(logged_sums.starts[different[0]])
+        more = len(logged_sums.starts) > different[0] + 1
+        end = int(logged_sums.starts[different[0] + 1]) if more else file.end_offset
         named = self._differences(file, source, names, first, end)
         self._find(
             file.name,
             f"its events from offset {first} up to {end} differ from those that the log accepted: offsets "
             f"{', '.join(map(str, named[:NAMED_MAX])) or 'unknown'}",
-            expected=f"{int(said.rows[different[0]])} events",
+            expected=f"{int(logged_sums.rows[different[0]])} events",
             found=f"{int(rows[different[0]])} events",
         )
 
-    def _said_by_log(self, source: RecordSource, names: MetricNames, start: int, end: int) -> _Edges:
+    def _sums_in_log(self, source: RecordSource, names: MetricNames, start: int, end: int) -> _SliceSums:
         starts, rows, sums = [], [], []
         for first, tables in log_tables(source, names, self._number, start, end):
-            hashes = [row_hashes(self._without_old(table, 1)) for table in tables]
+            hashes = [row_hashes(self._without_expired(table, 1)) for table in tables]
             starts.append(first)
             rows.append(sum(map(len, hashes)))
             sums.append(np.concatenate([np.zeros(1, np.uint64), *hashes]).sum(dtype=np.uint64))
-        return _Edges(np.array(starts, np.int64), np.array(rows, np.int64), np.array(sums, np.uint64))
+        return _SliceSums(np.array(starts, np.int64), np.array(rows, np.int64), np.array(sums, np.uint64))
 
     def _differences(
         self, file: ArchiveFile, source: RecordSource, names: MetricNames, start: int, end: int
@@ -324,14 +321,14 @@ class ArchiveFiles:
         """Return the offsets of [start, end) whose events differ."""
         held: dict[int, int] = {}
         for whole in tables_of(open_file(self._disk, file.local_name)):
-            table = self._without_old(whole, 0)
+            table = self._without_expired(whole, 0)
             offsets = table.column("offset").to_numpy()
             chosen = (offsets >= start) & (offsets < end)
             if chosen.any():
                 held.update(zip(offsets[chosen].tolist(), row_hashes(table)[chosen].tolist(), strict=True))
         tables = (table for _, part in log_tables(source, names, self._number, start, end) for table in part)
         for whole in tables:
-            logged = self._without_old(whole, 0)
+            logged = self._without_expired(whole, 0)
             offsets = logged.column("offset").to_numpy().tolist()
             for offset, digest in zip(offsets, row_hashes(logged).tolist(), strict=True):
                 if held.get(offset) == digest:

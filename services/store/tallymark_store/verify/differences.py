@@ -14,7 +14,7 @@ from tallymark_store.fold.metrics.dimensions import C_CODES, VALUES, WIDTH
 from tallymark_store.fold.tables import cells as c
 from tallymark_store.partition.partition import Partition
 from tallymark_store.verify.findings import Report
-from tallymark_store.verify.recount import Difference, all_cells, compare, is_share, running_totals
+from tallymark_store.verify.recount import Difference, all_cells, compare, is_in_shard, running_totals
 
 NAMED_MAX = 20  # the most differences of one kind that are listed
 _TOTALS = "totals, sets, thresholds or alerts"
@@ -34,8 +34,8 @@ def report_differences(running: Partition, recounted: Partition, folder: str, re
     before = report.count
     passes = max(1, -(-max(running.fold.state.cell_count, recounted.fold.state.cell_count) // PASS_CELLS))
     found: list[Difference] = []
-    for share in range(passes):
-        sides = [running_totals(one.fold, (share, passes)) for one in (running, recounted)]
+    for shard in range(passes):
+        sides = [running_totals(one.fold, (shard, passes)) for one in (running, recounted)]
         found += compare(recounted.fold.schemas, *sides)
     for total in found[:NAMED_MAX]:
         report.find(
@@ -82,8 +82,7 @@ def _report_days(
         key = account, slot, start, combination
         report.find(
             f"the total of account {account}, metric {recounted.schemas.record(slot).schema.code!r}, on the "
-            "day from "
-            f"{start} ns, dimensions {list(combination)}, doesn't match its events",
+            f"day from {start} ns, dimensions {list(combination)}, doesn't match its events",
             file=folder,
             partition=number,
             expected=other.get(key, "none"),
@@ -96,12 +95,12 @@ def _report_days(
 _Key = tuple[int, int, int, tuple[str, ...]]
 
 
-def _days(fold: Fold, share: tuple[int, int]) -> dict[_Key, list[int]]:
+def _days(fold: Fold, shard: tuple[int, int]) -> dict[_Key, list[int]]:
     """Return the day cells of one shard of the accounts, by account, slot, day and dimension values."""
     dims = fold.dimensions.arrays
     texts: dict[int, tuple[str, ...]] = {}
     found: dict[_Key, list[int]] = {}
-    for row in _day_rows(fold, share):
+    for row in _day_rows(fold, shard):
         combination = (row[Cell.KEY] >> 32) & 0xFFFFFFFF
         if combination not in texts:
             codes = dims.combos[combination, C_CODES : C_CODES + WIDTH].tolist()
@@ -111,10 +110,10 @@ def _days(fold: Fold, share: tuple[int, int]) -> dict[_Key, list[int]]:
     return found
 
 
-def _day_rows(fold: Fold, share: tuple[int, int]) -> Iterator[list[int]]:
+def _day_rows(fold: Fold, shard: tuple[int, int]) -> Iterator[list[int]]:
     for cells in all_cells(fold):
         chosen = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF != c.PERIOD
-        chosen &= is_share(cells[:, Cell.ACCOUNT].view(np.uint64), share)
+        chosen &= is_in_shard(cells[:, Cell.ACCOUNT].view(np.uint64), shard)
         yield from cells[chosen].tolist()
 
 

@@ -30,11 +30,12 @@ from tallymark_store.verify import advice
 from tallymark_store.verify.findings import Report
 from tallymark_store.verify.log_files import LogFiles
 from tallymark_store.verify.overlay_disk import OverlayDisk
-from tallymark_store.verify.partition_check import PartitionCheck
-from tallymark_store.verify.scratch_room import Scratch
+from tallymark_store.verify.partition_check import CheckedStore, PartitionCheck
+from tallymark_store.verify.scratch_files import Scratch
 from tallymark_store.wal import Wal, WalConfig, WalStart, open_wal
 from tallymark_store.wal.errors import LogVersionError
 from tallymark_store.wal.recovery import MixedLogError, Recovery
+from tallymark_store.whole_files import read_file
 
 _CLUSTER_FILE = "CLUSTER"
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
@@ -73,8 +74,8 @@ class StoreDirectory:
         self._cluster = cluster
         self.prefix = prefix
         self.window_ns = dedup_window_ns if cluster is None else cluster.dedup_window_ns
-        self.copies: dict[int, str] = {}  # replica ids by partition, from the file REPLICAS
-        self._refused: set[int] = set()  # the partitions that startup would refuse
+        self._replica_ids: dict[int, str] = {}  # replica ids by partition, from the file REPLICAS
+        self._has_refused = False  # whether startup would refuse any replica
 
     def verify(self) -> None:
         """Verify the folder.
@@ -106,34 +107,31 @@ class StoreDirectory:
         try:
             self._check_recovery(found)
             is_log_sound = report.count == count
-            for number in self.numbers(wal):
+            numbers = self._numbers(wal)
+            store = CheckedStore(
+                self.disk, report, self.prefix, self.window_ns, self.scratch, self._replica_ids, numbers
+            )
+            for number in numbers:
                 report.looked_at_partition(number)
-                PartitionCheck(self, wal, found, number).run()
+                check = PartitionCheck(store, wal, found, number)
+                check.run()
+                self._has_refused |= check.is_refused
         finally:
             wal.close()
-        if self._refused:
+        if self._has_refused:
             return
         if not is_start_sound:
             report.advise(advice.WAL_START)
         if not is_log_sound:
             report.advise(advice.TAIL if files.has_open_end else advice.UNNEEDED)
 
-    def refuse(self, partition: int) -> None:
-        """Record that startup would refuse a replica, and add the advice for that."""
-        self._refused.add(partition)
-        self.report.advise(advice.refused(partition))
-
     # ------------------------------------------------------------ small files
 
     def _read(self, name: str) -> bytes | None:
         try:
-            file = self.disk.open(name)
+            return read_file(self.disk, name)
         except FileMissingError:
             return None
-        try:
-            return file.read(0, file.size()).tobytes()
-        finally:
-            file.close()
 
     def _check_cluster_file(self) -> None:
         found = self._read(_CLUSTER_FILE)
@@ -176,12 +174,12 @@ class StoreDirectory:
                 found=f"{len(data)} bytes",
             )
         slots = [_parse(data[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
-        for place, slot in enumerate(slots):
+        for index, slot in enumerate(slots):
             if slot is None:
                 self.report.find(
-                    f"slot {place} of 2 is damaged; startup uses the other slot, if that slot is intact",
+                    f"slot {index} of 2 is damaged; startup uses the other slot, if that slot is intact",
                     file=path,
-                    position=place * SLOT_BYTES,
+                    position=index * SLOT_BYTES,
                 )
         whole = [slot for slot in slots if slot is not None]
         if not whole:
@@ -194,11 +192,12 @@ class StoreDirectory:
                 f"{path}: a save was interrupted between its two slots; the next start finishes it"
             )
         body: _Body = max(whole, key=lambda item: item[0])[1]
-        self.copies = {entry.partition: entry.state.copy_id for entry in body.entries}
+        self._replica_ids = {entry.partition: entry.state.copy_id for entry in body.entries}
         for entry in body.entries:
             if entry.state.is_damaged:
                 self.report.find("this replica is recorded as damaged", file=path, partition=entry.partition)
-                self.refuse(entry.partition)
+                self.report.advise(advice.refused(entry.partition))
+                self._has_refused = True
 
     def _wal_start(self) -> WalStart | None:
         found: list[WalStart] = []
@@ -224,9 +223,9 @@ class StoreDirectory:
                 "the log may have held partitions of which no trace is left", file=f"{self.prefix}wal"
             )
 
-    def numbers(self, wal: Wal) -> list[int]:
+    def _numbers(self, wal: Wal) -> list[int]:
         """Return the partitions known from the log, the file REPLICAS or the cluster."""
-        known = {*wal.partitions, *self.copies}
+        known = {*wal.partitions, *self._replica_ids}
         if self._cluster is not None:
             known |= set(range(self._cluster.partition_count))
         return sorted(known)

@@ -66,20 +66,20 @@ class LogFiles:
                 numbers.append(number)
         numbers.sort()
         log_id = self._log_id(numbers)
-        for place, number in enumerate(numbers):
-            if place and number != numbers[place - 1] + 1:
+        for index, number in enumerate(numbers):
+            if index and number != numbers[index - 1] + 1:
                 self._find(
-                    number, 0, f"the segments from {numbers[place - 1] + 1} up to {number} are missing"
+                    number, 0, f"the segments from {numbers[index - 1] + 1} up to {number} are missing"
                 )
-            self._report.progress(f"log: segment {place + 1} of {len(numbers)}")
+            self._report.progress(f"log: segment {index + 1} of {len(numbers)}")
             self._segment(number, log_id)
             self._report.looked_at("segments")
         if self._open_end is not None:
             name, position = self._open_end
             self._report.find(
                 "bytes at the end of the log are not a complete group: either a write that a crash "
-                "interrupted (then nothing "
-                "acknowledged is in them, and the next start drops them), or damage",
+                "interrupted (then nothing acknowledged is in them, and the next start drops them), or "
+                "damage",
                 file=name,
                 position=position,
             )
@@ -134,7 +134,7 @@ class LogFiles:
                 if bad == limit:
                     return
                 group = self._next(salt, data, number, max(position + ALIGN, bad // ALIGN * ALIGN), limit)
-                self._closed()
+                self._report_open_end()
                 if group is None:
                     # Most likely the header of a group that begins here is damaged.
                     self._open_end = (f"{self._folder}/{segment_name(number)}", bad)
@@ -145,11 +145,11 @@ class LogFiles:
                     f"the data between position {position} and the group at {group.header.position} cannot "
                     "be read",
                 )
-            self._closed()
+            self._report_open_end()
             self._group(number, data, group)
             position = group.header.end
 
-    def _closed(self) -> None:
+    def _report_open_end(self) -> None:
         """Report pending unreadable bytes as damage: more data follows, so they aren't a torn tail."""
         if self._open_end is not None:
             name, position = self._open_end
@@ -172,8 +172,7 @@ class LogFiles:
             # An earlier startup skipped damage here. Recovery reports which replicas are affected.
             self._report.note(
                 f"{self._folder}/{segment_name(number)} at {header.position}: group {header.number} follows "
-                "group "
-                f"{self._expected - 1}"
+                f"group {self._expected - 1}"
             )
         self._expected = header.number + 1
         self._report.looked_at("groups")

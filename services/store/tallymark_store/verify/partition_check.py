@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_runtime.disk import DiskError
+from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.loader import restore
@@ -19,37 +20,55 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.verify import advice
+from tallymark_store.verify.findings import Report
+from tallymark_store.verify.scratch_files import Scratch
 from tallymark_store.wal import DamagedError, Wal
 from tallymark_store.wal.recovery import Recovery
 
 if TYPE_CHECKING:
     from tallymark_store.verify.archived_files import ArchiveFiles
-    from tallymark_store.verify.directory import StoreDirectory
 
 _OTHER_INDEX = "the saved start state (wal-start) disagrees with a record in the log"
 _PASS_CELLS = 4_000_000  # totals that are recounted in one pass over the archive
 
 
+class CheckedStore(NamedTuple):
+    """The facts about a store that the check of each partition needs; see `StoreDirectory`."""
+
+    disk: Disk
+    report: Report
+    prefix: str
+    window_ns: int  # the dedup window
+    scratch: Scratch | None
+    replica_ids: Mapping[int, str]  # by partition
+    numbers: Sequence[int]  # of all partitions
+
+
 class PartitionCheck:
     """Checks one partition's checkpoint and archive, and recounts its totals; see `directory`."""
 
-    def __init__(self, directory: StoreDirectory, wal: Wal, found: Recovery, number: int) -> None:
-        self._directory = directory
-        self._report = directory.report
+    def __init__(self, store: CheckedStore, wal: Wal, found: Recovery, number: int) -> None:
+        self.is_refused = False  # whether startup would refuse the replica
+        self._store = store
+        self._report = store.report
         self._wal = wal
         self._number = number
-        self._scratch = directory.scratch
+        self._scratch = store.scratch
         self._is_damaged = found.is_damaged(number)
         self._corrupt_blocks = 0  # counts only immutable files, which a backup's copy can replace
-        self._disk = directory.disk
-        self._checkpoints = f"{directory.prefix}checkpoints/{folder(number)}"
-        self._archive = f"{directory.prefix}archive/{folder(number)}"
-        self._log = f"{directory.prefix}wal"
+        self._disk = store.disk
+        self._checkpoints = f"{store.prefix}checkpoints/{folder(number)}"
+        self._archive = f"{store.prefix}archive/{folder(number)}"
+        self._log = f"{store.prefix}wal"
+
+    def _refuse(self) -> None:
+        self.is_refused = True
+        self._report.advise(advice.refused(self._number))
 
     def _partition(self) -> Partition:
         return Partition(
             self._number,
-            dedup_window_ns=self._directory.window_ns,
+            dedup_window_ns=self._store.window_ns,
             indexes=self._wal.partitions,
         )
 
@@ -59,14 +78,14 @@ class PartitionCheck:
         running = self._restored()
         index = self._wal.partitions.get(self._number)
         is_sound = self._report.count == count
-        is_mendable = not self._is_damaged and 0 < self._corrupt_blocks == self._report.count - count
+        is_repairable = not self._is_damaged and 0 < self._corrupt_blocks == self._report.count - count
         recounted: Partition | None = None
         if self._is_damaged or index is None:
             if index is not None:
                 self._report.note(f"partition {self._number} was not recounted: its log is damaged")
         elif index.log_start == 0:
             recounted = self._recounted(running)
-        elif running is None and not is_mendable:
+        elif running is None and not is_repairable:
             self._report.find(
                 f"the log begins at offset {index.log_start}, and no usable checkpoint holds the earlier "
                 "state",
@@ -76,11 +95,11 @@ class PartitionCheck:
         if running is None and recounted is not None:
             if not is_sound:
                 self._report.advise(advice.counted_again(self._number))
-        elif is_mendable and index is not None and index.log_start > 0:
+        elif is_repairable and index is not None and index.log_start > 0:
             self._report.advise(advice.checkpoint_file_lost(self._number))
         elif self._is_damaged or not is_sound or (running is None and index is not None):
             # The checkpoint and the log don't give a complete state, so startup would refuse the replica.
-            self._directory.refuse(self._number)
+            self._refuse()
         newest = recounted
         if newest is None and running is not None and not self._is_damaged and index is not None:
             newest = self._replayed(running)
@@ -93,8 +112,8 @@ class PartitionCheck:
         lost = self._lost_archive(names)
         if lost:
             self._report.find(
-                f"the log begins at offset {index.log_start}, and the archive of the earlier events is gone: "
-                f"{lost}",
+                f"the log begins at offset {index.log_start}, and the archive of the earlier events is "
+                f"gone: {lost}",
                 file=self._archive,
                 partition=self._number,
             )
@@ -102,8 +121,7 @@ class PartitionCheck:
         else:
             self._report.note(
                 f"partition {self._number} was not recounted: its log begins at offset {index.log_start}, "
-                "and "
-                f"there is no archive"
+                "and there is no archive"
             )
 
     def _lost_archive(self, names: set[str]) -> str:
@@ -118,7 +136,7 @@ class PartitionCheck:
         if any(name.startswith("events-") for name in names):
             return "archive files exist, but no manifest"
         root = self._disk.at("archive")
-        for number in self._directory.numbers(self._wal):
+        for number in self._store.numbers:
             if manifests.NAME in root.at(folder(number)).list():
                 return f"archiving was on, as the archive of partition {number} shows"
         if not any(name == "wal-0000000000000000.seg" for name in self._disk.at("wal").list()):
@@ -142,8 +160,7 @@ class PartitionCheck:
                 if name not in listed and name != "MANIFEST":
                     report.note(
                         f"{self._checkpoints}/{name} is not listed by the manifest: it is finished, or "
-                        "removed, at the "
-                        f"next start"
+                        "removed, at the next start"
                     )
             if manifest is None:
                 return None
@@ -211,29 +228,29 @@ class PartitionCheck:
         index = partition.index
         while partition.applied < upto:
             row = index.find(partition.applied)
-            place = index.row(row)
+            entry = index.row(row)
             try:
                 meta, body = self._wal.read_record(self._number, row)
                 if meta != index.meta(row):
                     self._report.find(
                         _OTHER_INDEX,
-                        file=f"{self._log}/wal-{place.segment:016d}.seg",
-                        position=place.position,
+                        file=f"{self._log}/wal-{entry.segment:016d}.seg",
+                        position=entry.position,
                         partition=self._number,
                         expected=meta,
                         found=index.meta(row),
                     )
                 partition.apply_logged(meta, body, columns)
                 if self._scratch is not None:
-                    self._scratch.relieve(partition)
+                    self._scratch.enforce_budget(partition)
             except (DamagedError, RemoteProtocolError) as error:
                 self._report.find(
                     error.message,
-                    file=f"{self._log}/wal-{place.segment:016d}.seg",
-                    position=place.position,
+                    file=f"{self._log}/wal-{entry.segment:016d}.seg",
+                    position=entry.position,
                     partition=self._number,
                 )
-                self._directory.refuse(self._number)
+                self._refuse()
                 return False
             if row % 1_000 == 0:
                 self._report.progress(
@@ -278,7 +295,7 @@ class PartitionCheck:
         index = self._wal.partitions[self._number]
         first, last = index.rows_of(start, end)
         for row in range(first, last):
-            place = index.row(row)
+            entry = index.row(row)
             try:
                 meta, _ = self._wal.read_record(self._number, row)
                 problem = "" if meta == index.meta(row) else _OTHER_INDEX
@@ -287,11 +304,11 @@ class PartitionCheck:
             if problem:
                 self._report.find(
                     problem,
-                    file=f"{self._log}/wal-{place.segment:016d}.seg",
-                    position=place.position,
+                    file=f"{self._log}/wal-{entry.segment:016d}.seg",
+                    position=entry.position,
                     partition=self._number,
                 )
-                self._directory.refuse(self._number)
+                self._refuse()
 
     # ------------------------------------------------------------ the archive
 
@@ -318,7 +335,7 @@ class PartitionCheck:
         manifest = files.manifest
         if manifest is None:
             return
-        copy_id = self._directory.copies.get(number)
+        copy_id = self._store.replica_ids.get(number)
         if copy_id is not None and copy_id != manifest.copy_id:
             report.note(f"{self._archive} belongs to an earlier replica: the next start replaces it")
             return
@@ -337,14 +354,14 @@ class PartitionCheck:
         from tallymark_store.archive.parquet_files import open_file
         from tallymark_store.verify.archived_files import log_tables, tables_of
         from tallymark_store.verify.recount import (
-            Gone,
             PeriodTotals,
+            Unrecountable,
             compare,
             dropped_of_kept,
-            leave_erased_sets,
             period_cell_count,
             running_totals,
             without_deleted,
+            zero_erased_sets,
         )
 
         report, number = self._report, self._number
@@ -374,17 +391,16 @@ class PartitionCheck:
             if manifest.covered(index.log_start) != [(0, index.log_start)]:
                 report.note(
                     f"partition {number} was not recounted: its archive begins at offset "
-                    f"{manifest.start_offset}, or "
-                    f"has gaps"
+                    f"{manifest.start_offset}, or has gaps"
                 )
                 return
-            if files.away:
+            if files.remote_only:
                 report.note(
                     f"partition {number} was not recounted: files of its archive are in remote storage"
                 )
                 return
             dropped = dropped_of_kept(manifest.dropped, running.fold)
-            gone = Gone(
+            unrecountable = Unrecountable(
                 running.fold.schemas, dropped, running.applied, len(running.fold.corrections.excluded)
             )
             passes = max(1, -(-period_cell_count(running.fold) // _PASS_CELLS))
@@ -411,23 +427,24 @@ class PartitionCheck:
                         partition=number,
                     )
                 recounted = without_deleted(counted.result(), running.fold)
-                told = running_totals(running.fold, (part, passes))
-                for totals in (told, recounted):
-                    leave_erased_sets(totals, running.fold.schemas, newest.fold.erased)
-                gone.count(told, recounted)
-                gone.unseen -= counted.taken_out
-                for total in compare(running.fold.schemas, gone.without(told), gone.without(recounted)):
+                stored = running_totals(running.fold, (part, passes))
+                for totals in (stored, recounted):
+                    zero_erased_sets(totals, running.fold.schemas, newest.fold.erased)
+                unrecountable.count(stored, recounted)
+                unrecountable.unseen -= counted.taken_out
+                for total in compare(
+                    running.fold.schemas, unrecountable.without(stored), unrecountable.without(recounted)
+                ):
                     report.find(
-                        f"the running total of account {total.account}, metric {total.code!r}, in the period "
-                        "from "
-                        f"{total.start_ns} ns doesn't match the archive and the log",
+                        f"the running total of account {total.account}, metric {total.code!r}, in the "
+                        f"period from {total.start_ns} ns doesn't match the archive and the log",
                         file=self._checkpoints,
                         partition=number,
                         expected=total.recounted,
                         found=total.running,
                     )
                 report.looked_at("totals compared", len(recounted))
-            for item, missing in gone.differences():
+            for item, missing in unrecountable.differences():
                 report.find(
                     f"the number of missing events of metric {item.metric!r} differs from the number "
                     "recorded as dropped",
@@ -438,13 +455,12 @@ class PartitionCheck:
                 )
             if report.count > count:
                 report.advise(advice.DEFECT)
-            if gone.skipped:
+            if unrecountable.skipped:
                 report.note(
-                    f"partition {number}: totals of {gone.skipped} billing periods were compared by event "
-                    "count "
-                    f"only, as raw events of {', '.join(item.metric for item in manifest.dropped)} were "
-                    "dropped"
+                    f"partition {number}: totals of {unrecountable.skipped} billing periods were compared "
+                    "by event count only, as raw events of "
+                    f"{', '.join(item.metric for item in manifest.dropped)} were dropped"
                 )
         except DamagedError as error:
             report.find(error.message, file=self._log, partition=number)
-            self._directory.refuse(number)
+            self._refuse()

@@ -44,7 +44,8 @@ Words = npt.NDArray[np.uint64]
 # the separate sums of the values' low and high 32 bits, so that they can't overflow.
 TOTAL: Final = np.dtype(
     [
-        ("slot", "<i8"), ("account", "<u8"), ("start", "<i8"), ("count", "<i8"), ("low", "<i8"), ("high", "<i8"),
+        ("slot", "<i8"), ("account", "<u8"), ("start", "<i8"), ("count", "<i8"),
+        ("low", "<i8"), ("high", "<i8"),
         ("min", "<i8"), ("max", "<i8"), ("value", "<i8"), ("time", "<i8"), ("offset", "<i8"),
     ]
 )  # fmt: skip
@@ -84,33 +85,31 @@ class PeriodTotals:
         self,
         schemas: SchemaTable,
         upto: int,
-        share: tuple[int, int] = (0, 1),
+        shard: tuple[int, int] = (0, 1),
         rules: LogRules = FIRST,
-        out: Ints = NO_OFFSETS,
+        excluded: Ints = NO_OFFSETS,
     ) -> None:
         self._rules = rules
-        self._out = out
+        self._excluded = excluded
         self.taken_out: int = 0  # how many excluded events were encountered
         self._schemas = schemas
         self._upto = upto
-        self._share = share
+        self._shard = shard
         self._slots = {int(uid): slot for slot, uid in enumerate(schemas.uids[: schemas.count].tolist())}
         self._totals: list[npt.NDArray[Any]] = []
         self._members: list[npt.NDArray[Any]] = []
         # For amounts over time: by slot, account and period, the sum of value times time.
-        self._moments: Counter[tuple[int, int, int]] = (
-            Counter()
-        )
+        self._moments: Counter[tuple[int, int, int]] = Counter()
         self.unknown: set[int] = set()  # uids of metrics that are not among the schemas
 
     def take(self, table: pa.Table) -> None:
         """Count the events of a table, which is sorted like an archive file."""
         offsets = table.column("offset").to_numpy()
         accounts = table.column("account").to_numpy()
-        counted = (offsets < self._upto) & is_share(accounts, self._share)
-        is_out = counted & are_among(offsets, self._out)
-        self.taken_out += int(is_out.sum())
-        counted &= ~is_out
+        counted = (offsets < self._upto) & is_in_shard(accounts, self._shard)
+        is_excluded = counted & are_among(offsets, self._excluded)
+        self.taken_out += int(is_excluded.sum())
+        counted &= ~is_excluded
         if not counted.any():
             return
         if not counted.all():
@@ -173,9 +172,9 @@ class PeriodTotals:
                 for key, moment in zip(keys, moments, strict=True):
                     self._moments[key] += moment
         self._totals.append(totals)
-        self._settle()
+        self._merge_pending()
 
-    def _settle(self) -> None:
+    def _merge_pending(self) -> None:
         """Merge the pending rows once they are as many as the merged rows."""
         for parts, merge in ((self._totals, self._merged), (self._members, self._newest)):
             waiting = sum(len(part) for part in parts[1:])
@@ -231,9 +230,7 @@ class PeriodTotals:
         totals = totals[np.lexsort((*keys, totals["start"], totals["account"], totals["slot"]))]
         first = np.flatnonzero(_groups(totals, ("slot", "account", "start")))
         # The last row has the latest event.
-        merged: npt.NDArray[Any] = totals[
-            np.append(first[1:], len(totals)) - 1
-        ].copy()
+        merged: npt.NDArray[Any] = totals[np.append(first[1:], len(totals)) - 1].copy()
         for name, reduce in (
             ("count", np.add), ("low", np.add), ("high", np.add), ("min", np.minimum), ("max", np.maximum)
         ):  # fmt: skip
@@ -255,7 +252,7 @@ class PeriodTotals:
         return newest
 
 
-class Gone:
+class Unrecountable:
     """Tracks the totals that can't be recounted, because retention may have dropped their raw events.
 
     Attributes:
@@ -271,9 +268,7 @@ class Gone:
         self.skipped = 0
         self._upto = upto  # offsets from here on weren't counted
         # By slot: the manifest's entry, and the starts of the first and last affected periods.
-        self._periods: dict[
-            int, tuple[Dropped, int, int]
-        ] = {}
+        self._periods: dict[int, tuple[Dropped, int, int]] = {}
         self._missing: dict[int, int] = {}
         slots = {int(uid): slot for slot, uid in enumerate(schemas.uids[: schemas.count].tolist())}
         for item in dropped:
@@ -340,7 +335,7 @@ def dropped_of_kept(dropped: Sequence[Dropped], fold: Fold) -> list[Dropped]:
     ]
 
 
-def leave_erased_sets(totals: npt.NDArray[Any], schemas: SchemaTable, erased: Erased) -> None:
+def zero_erased_sets(totals: npt.NDArray[Any], schemas: SchemaTable, erased: Erased) -> None:
     """Zero the set sizes of erased accounts. Their strings are gone, so only operations can be counted."""
     is_set = schemas.agg_types[totals["slot"]] == AggType.COUNT_UNIQUE
     totals["low"][is_set & (erased.offsets_of(totals["account"]) >= 0)] = 0
@@ -362,14 +357,14 @@ def period_starts(schemas: SchemaTable, slot: int, times: Ints) -> Ints:
     return starts
 
 
-def running_totals(fold: Fold, share: tuple[int, int] = (0, 1)) -> npt.NDArray[Any]:
+def running_totals(fold: Fold, shard: tuple[int, int] = (0, 1)) -> npt.NDArray[Any]:
     """Return the period cells of a fold, in memory and in files, in the form of `PeriodTotals.result`.
 
     Raises:
         DamagedError: a file is damaged.
     """
     parts = [
-        cells[_are_of_periods(cells) & is_share(cells[:, Cell.ACCOUNT].view(np.uint64), share)]
+        cells[_are_of_periods(cells) & is_in_shard(cells[:, Cell.ACCOUNT].view(np.uint64), shard)]
         for cells in all_cells(fold)
     ]
     cells = np.concatenate(parts)
@@ -382,7 +377,7 @@ def running_totals(fold: Fold, share: tuple[int, int] = (0, 1)) -> npt.NDArray[A
     ):  # fmt: skip
         totals[name] = cells[:, word]
     aggs = fold.schemas.agg_types[totals["slot"]]
-    for agg, ignored in _MEANINGLESS.items():
+    for agg, ignored in _UNUSED_FIELDS.items():
         for name in ignored:
             totals[name][aggs == agg] = 0
     return _ordered(totals)
@@ -416,7 +411,7 @@ def all_cells(fold: Fold) -> Iterator[Ints]:
 
 
 # The fields that each aggregation doesn't use.
-_MEANINGLESS: Final = {
+_UNUSED_FIELDS: Final = {
     AggType.COUNT: ("low", "high", "min", "max", "value"),
     AggType.COUNT_UNIQUE: ("high", "min", "max", "value", "time", "offset"),
 }
@@ -425,7 +420,7 @@ _MEANINGLESS: Final = {
 def compare(schemas: SchemaTable, running: npt.NDArray[Any], recounted: npt.NDArray[Any]) -> list[Difference]:
     """Return the totals that differ."""
     aggs = schemas.agg_types[recounted["slot"]]
-    for name in _MEANINGLESS[AggType.COUNT_UNIQUE]:
+    for name in _UNUSED_FIELDS[AggType.COUNT_UNIQUE]:
         recounted[name][aggs == AggType.COUNT_UNIQUE] = 0
     running = running[running["count"] != 0]
     if len(running) == len(recounted) and (running == recounted).all():
@@ -434,16 +429,16 @@ def compare(schemas: SchemaTable, running: npt.NDArray[Any], recounted: npt.NDAr
     for side, totals in enumerate((running, recounted)):
         other = recounted if side == 0 else running
         for row in totals[~np.isin(totals, other)].tolist():
-            sides.setdefault(row[:3], ["none", "none"])[side] = _told(
+            sides.setdefault(row[:3], ["none", "none"])[side] = _described(
                 AggType(int(schemas.agg_types[row[0]])), row
             )
     return [
-        Difference(schemas.record(slot).schema.code, account, start, *told)
-        for (slot, account, start), told in sorted(sides.items())
+        Difference(schemas.record(slot).schema.code, account, start, *described)
+        for (slot, account, start), described in sorted(sides.items())
     ]
 
 
-def _told(agg: AggType, row: tuple[int, ...]) -> str:
+def _described(agg: AggType, row: tuple[int, ...]) -> str:
     _, _, _, count, low, high, least, most, value, time, offset = row
     if agg == AggType.COUNT:
         return f"count {count}, last event at {time} ns, offset {offset}"
@@ -451,13 +446,15 @@ def _told(agg: AggType, row: tuple[int, ...]) -> str:
         return f"{count} operations, {low} members"
     total = (high << 64) + (low & (2**64 - 1))
     if aggregation_of(agg).is_over_time:
-        return f"count {count}, sum {total}, moment {moment_of(least, most, value)}, last change at {time} ns, offset {offset}"
-    return f"count {count}, sum {total}, min {least}, max {most}, last value {value} at {time} ns, offset {offset}"
+        moment = moment_of(least, most, value)
+        return f"count {count}, sum {total}, moment {moment}, last change at {time} ns, offset {offset}"
+    last = f"last value {value} at {time} ns, offset {offset}"
+    return f"count {count}, sum {total}, min {least}, max {most}, {last}"
 
 
-def is_share(accounts: Words, share: tuple[int, int]) -> npt.NDArray[np.bool_]:
+def is_in_shard(accounts: Words, shard: tuple[int, int]) -> npt.NDArray[np.bool_]:
     """Return a mask of the accounts in a shard, given as (index, number of shards)."""
-    part, of = share
+    part, of = shard
     if of == 1:
         return np.ones(len(accounts), np.bool_)
     chosen: npt.NDArray[np.bool_] = (accounts * _GOLDEN >> np.uint64(33)) % np.uint64(of) == np.uint64(part)

@@ -232,7 +232,8 @@ async def test_only_folded_and_durable_events_are_archived() -> None:
     events = [event(1, "sum") for _ in range(3)]
     world.driver.append(0, events, [(9, 0, BASE, 3, 1)], BASE + 100 * SECOND)
     await world.archiver.take_all()
-    assert world.manifest().end_offset == world.end - 3 == world.driver.partitions[0].applied  # type: ignore[union-attr]
+    archived = world.manifest().end_offset  # type: ignore[union-attr]
+    assert archived == world.end - 3 == world.driver.partitions[0].applied
     world.check()
 
 

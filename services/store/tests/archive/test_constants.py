@@ -1,4 +1,6 @@
-"""Merges of files with constant columns: the same constant in all files, in some, or a different one in each."""
+"""Merges of files with constant columns: the same constant in all files, in some, or a different one in
+each.
+"""
 
 from __future__ import annotations
 

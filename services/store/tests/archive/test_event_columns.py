@@ -23,6 +23,7 @@ from tallymark_store.archive.merge import merge, merge_files
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.wal import DamagedError
+from tallymark_store.whole_files import checksum
 
 from ..archive_helpers import APPEND, DIMENSIONS, PARTITION, Log, events_of, table_of, usual_log
 
@@ -197,7 +198,8 @@ def test_many_different_properties_are_kept() -> None:
         log.batch(
             [
                 {
-                    "account": i % 7, "code": "a", "value": 1, "id": encode_event_id(uuid.UUID(int=r * 10_000 + i)),
+                    "account": i % 7, "code": "a", "value": 1,
+                    "id": encode_event_id(uuid.UUID(int=r * 10_000 + i)),
                     "properties": {"p": str(i % 3), "request": f"{r}/{i}" * 9},
                 }
                 for i in range(5_000)
@@ -255,7 +257,8 @@ def test_a_slice_ends_between_records() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(slices, "SLICE_EVENTS", 25)
         assert slices.plan_slice(log.source, 0, log.end)[1:] == (30, 0, start + 30)  # type: ignore[index]
-        assert slices.plan_slice(log.source, start + 30, log.end)[1:] == (30, start + 30, log.end)  # type: ignore[index]
+        rest = slices.plan_slice(log.source, start + 30, log.end)
+        assert rest[1:] == (30, start + 30, log.end)  # type: ignore[index]
         patch.setattr(slices, "SLICE_BYTES", 1)
         assert slices.plan_slice(log.source, 0, log.end)[1:] == (10, 0, start + 10)  # type: ignore[index]
         patch.undo()
@@ -314,7 +317,7 @@ def test_a_file_is_the_same_whenever_it_is_written() -> None:
     disks = [MemoryDisk(), MemoryDisk()]
     files = [usual_log().archived(disk) for disk in disks]
     assert files[0] == files[1]
-    assert parquet_files.checksum(disks[0], files[0][0].name) == (files[0][0].bytes, files[0][0].crc32c)
+    assert checksum(disks[0], files[0][0].name) == (files[0][0].bytes, files[0][0].crc32c)
 
 
 def test_files_are_merged_without_mapping_them(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -322,7 +322,8 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     reading._in_steps = in_steps
     partition: Any = SimpleNamespace(partition=0, index=SimpleNamespace(log_start=7))
     assert await reading.run(partition, lambda: None) == "answer"
-    present = world.archiver.archives[0].reader.damaged(world.manifest().files[0], "it is missing")  # type: ignore[union-attr]
+    first = world.manifest().files[0]  # type: ignore[union-attr]
+    present = world.archiver.archives[0].reader.damaged(first, "it is missing")
     reads = iter([present])
     with pytest.raises(ArchiveDamagedError):
         await reading.run(partition, lambda: None)

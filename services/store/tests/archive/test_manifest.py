@@ -94,7 +94,9 @@ def test_power_may_go_at_every_step_of_publishing(lose_all: bool) -> None:
 
 
 def test_a_loaded_manifest_survives_a_power_cut() -> None:
-    """A process ends between a manifest's rename and its sync; the next process loads it, and the power goes."""
+    """A process ends between a manifest's rename and its sync; the next process loads it, and the power
+    goes.
+    """
     step = 0
     while True:
         disk = published(*OLD)

@@ -25,6 +25,7 @@ from tallymark_store.archive import reader as reading
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.reader import ArchiveReader
+from tallymark_store.archive.view import ArchiveView
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import TotalsScan
@@ -66,7 +67,9 @@ def split_of(log: Log, rng: random.Random) -> int:
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(4, of=16))
 def test_totals_equal_a_recount(seed: int) -> None:
-    """Each aggregation, range, filter and breakdown is exact, wherever the archive ends and the log begins."""
+    """Each aggregation, range, filter and breakdown is exact, wherever the archive ends and the log
+    begins.
+    """
     log = random_log(seed)
     rng = random.Random(seed + 700)
     log.uniques_max = rng.choice((16, 1_024))
@@ -158,7 +161,9 @@ def pages(log: archive_helpers.Log, source: MemorySource, archived: Any, **asked
 @settings(deadline=None, max_examples=15)
 @given(steps=STEPS, choices=st.randoms(use_true_random=False))
 def test_events_are_given_back_as_from_the_log(steps: list[Any], choices: random.Random) -> None:
-    """Pages with every kind of id, value and property set are the same, byte for byte, whatever is archived."""
+    """Pages with every kind of id, value and property set are the same, byte for byte, whatever is
+    archived.
+    """
     check_pages(steps, choices)
 
 
@@ -184,11 +189,11 @@ def check_pages(steps: list[Any], choices: random.Random) -> None:
         files = log.archived(disk, 0, end) if end else []
         if len(files) > 1 and choices.random() < 0.5:
             files = [merge_files(disk, archive_helpers.PARTITION, tuple(files))]
-        view = ArchiveReader(disk, archive_helpers.PARTITION, memory).view(
-            Manifest(archive_helpers.PARTITION, "", end, tuple(files))
-        )
+        reader = ArchiveReader(disk, archive_helpers.PARTITION, memory)
+        view = ArchiveView(reader, Manifest(archive_helpers.PARTITION, "", end, tuple(files)))
         metrics = [
-            ScanMetric("a", 5, AggType.SUM, 0, 2**62), ScanMetric("b", 6, AggType.COUNT_UNIQUE, 0, 2**62), None,
+            ScanMetric("a", 5, AggType.SUM, 0, 2**62), ScanMetric("b", 6, AggType.COUNT_UNIQUE, 0, 2**62),
+            None,
         ]  # fmt: skip
         if log.schemas.slot_of_uid(8) >= 0:
             since = log.schemas.offsets_of(log.schemas.slot_of_uid(8))[0]
@@ -414,7 +419,7 @@ def test_small_row_groups_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> N
     assert not len(log.reader._decoded)
 
 
-def test_a_step_asks_for_one_file_at_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_step_asks_for_one_remote_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """A step reads several files.
 
     The caller fetches one file at a time, and the step after a fetch doesn't fail.
@@ -451,7 +456,7 @@ def test_readers_of_a_store_share_one_budget(monkeypatch: pytest.MonkeyPatch) ->
     files = log.manifest.files
     rooms = reading.ReaderMemory(footers_bytes=1)
     readers = [ArchiveReader(disk, PARTITION, rooms) for _ in range(2)]
-    views = [reader.view(log.manifest) for reader in readers]
+    views = [ArchiveView(reader, log.manifest) for reader in readers]
     first = readers[0].map(files[0], views[0]._generation)
     for reader, view in zip(readers, views, strict=True):
         for file in files[:4]:
@@ -468,7 +473,7 @@ def test_removed_files_push_no_others_out_of_the_cache(monkeypatch: pytest.Monke
     disk = log.archive(random.Random(3), log.fold.applied)
     used, *others = log.manifest.files
     reader = ArchiveReader(disk, PARTITION)
-    view = reader.view(log.manifest)
+    view = ArchiveView(reader, log.manifest)
     held = reader.map(used, view._generation)
     reader.keep(others)
     assert reader.map(used, view._generation) is held

@@ -53,7 +53,7 @@ class Death(BaseException):
 
 
 class Wrong:
-    """A home that fails, or ends the process, at its n-th call."""
+    """A remote storage that fails, or ends the process, at its n-th call."""
 
     def __init__(self, target: Any, calls: int, error: type[BaseException] = OSError) -> None:
         self._target = target
@@ -82,7 +82,7 @@ class Wrong:
 
 def uploaded(world: World, target: Any, cache_bytes: int = 1) -> Uploader:
     """Start the archiver with remote storage."""
-    world.others |= {"home": RemoteStorage(lambda: target), "cache_bytes": cache_bytes}
+    world.others |= {"remote": RemoteStorage(lambda: target), "cache_bytes": cache_bytes}
     world.start()
     return uploader(world)
 
@@ -96,7 +96,7 @@ def uploader(world: World) -> Uploader:
 async def settle(world: World) -> None:
     for _ in range(8):
         await world.archiver.take_all()
-    while await uploader(world).tend():
+    while await uploader(world).run_round():
         pass
 
 
@@ -135,7 +135,7 @@ async def events(world: World) -> list[tuple[int, int, int]]:
                 try:
                     read.step()
                 except FileAwayError as error:
-                    async with world.archiver.files.at_hand(0, error.file):
+                    async with world.archiver.files.local_copy(0, error.file):
                         read.step()
         except ArchiveDamagedError as error:
             if world.archiver.files.damaged(0, error.message, error.reader, error.file):
@@ -161,7 +161,7 @@ async def test_final_files_are_uploaded_and_are_read_from_there() -> None:
     assert world.archiver.files.fetched_bytes == 0
     assert await events(world) == world.in_log()
     assert world.archiver.files.fetched_bytes == sum(file.bytes for file in files)
-    await uploader(world).tend()
+    await uploader(world).run_round()
     assert cached(world) == []
     # A life later, with room for all: each is fetched once, and is there after another start.
     uploaded(world, target, 10**9)
@@ -186,7 +186,7 @@ async def test_the_cache_keeps_what_was_read_last() -> None:
     view = world.archiver.archives.view(0)
     assert view is not None
     view._reader.map(files[0], view._generation)
-    await uploader(world).tend()
+    await uploader(world).run_round()
     assert cached(world) == [files[0].local_name]
     assert world.archiver.files.cache.bytes == files[0].bytes
 
@@ -212,7 +212,7 @@ def rot(target: MemoryTarget) -> None:
 
 
 async def test_objects_in_remote_storage_are_verified(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The manifest never lists a damaged object as being at home; reading an object that rots later is an
+    """The manifest never lists a damaged object as remote; reading an object that rots later is an
     error.
     """
     world, target = World(), MemoryTarget()
@@ -298,7 +298,7 @@ async def test_a_final_file_that_cannot_be_read_is_tried_twice() -> None:
         world.driver.partitions[0].index.log_start = first.end_offset
         for _ in range(failures):
             world.folder().fail_next("read", name=first.name)
-        await uploader(world).tend()
+        await uploader(world).run_round()
         assert "can't be read" in uploader(world).problem
         await settle(world)
         assert uploader(world).problem == ""
@@ -389,7 +389,7 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
         patch.setattr(MemoryDisk, "remove", remove)
         with pytest.raises(DiskError):
             await world.archiver.take_all()
-    await uploader(world).tend()
+    await uploader(world).run_round()
     assert {file.name for file in own_manifest(world).files} <= set(world.folder().list())
     await settle(world)
     assert await events(world) == world.in_log()
@@ -405,7 +405,7 @@ async def test_a_remote_storage_that_fails_holds_up_nothing() -> None:
         for _ in range(6):
             world.send(9)
             await world.archiver.take_all()
-            await uploader(world).tend()
+            await uploader(world).run_round()
         for _ in range(4):
             await world.archiver.take_all()
         assert own_manifest(world).end_offset == world.end
@@ -449,7 +449,7 @@ async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before:
         await world.archiver.archives.open_all()
         with monkeypatch.context() as patch, contextlib.suppress(Death):
             dying(patch, of)
-            while await uploader(world).tend():
+            while await uploader(world).run_round():
                 pass
             is_over = True
         world.driver.crash(lose_all=lose_all)
@@ -460,7 +460,7 @@ async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before:
         assert await events(world) == world.in_log()
         assert len(away(world)) == before + 1
         assert target.names(FOLDER) == [file.object_name for file in away(world)]
-        await uploader(world).tend()
+        await uploader(world).run_round()
         assert cached(world) == []
         assert world.reports == []
         steps += 1
@@ -476,7 +476,7 @@ async def test_a_discarded_copy_leaves_no_objects() -> None:
     assert before
     world.copies[0] = "second"
     uploaded(world, target, 1)
-    await uploader(world).tend()  # its archive is still here: who knows whether it is needed
+    await uploader(world).run_round()  # its archive is still here: who knows whether it is needed
     assert target.names(FOLDER) == before
     await settle(world)
     assert target.names(FOLDER) == []
@@ -523,7 +523,7 @@ async def test_readers_of_a_file_share_one_fetch(monkeypatch: pytest.MonkeyPatch
     first, second = away(world)[:2]
 
     async def read(file: manifests.ArchiveFile) -> int:
-        async with world.archiver.files.at_hand(0, file) as name:
+        async with world.archiver.files.local_copy(0, file) as name:
             return world.folder().open(name).size()
 
     readers = [asyncio.create_task(read(first)) for _ in range(3)]
@@ -535,7 +535,7 @@ async def test_readers_of_a_file_share_one_fetch(monkeypatch: pytest.MonkeyPatch
     gate.set()
     assert await asyncio.gather(*readers[1:]) == [first.bytes] * 2
     assert world.archiver.files.fetched_bytes == first.bytes
-    await uploader(world).tend()
+    await uploader(world).run_round()
     assert cached(world) == []
 
 
@@ -543,7 +543,7 @@ async def test_files_in_remote_storage_are_written_again_when_events_are_dropped
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The keeper fetches them while nobody waits. The old object goes once a new manifest is in force."""
-    target = FolderTarget(tmp_path / "home")
+    target = FolderTarget(tmp_path / "remote")
     monkeypatch.setattr(retention, "DAY_NS", 10**9 * DAY_NS)
     world = Kept()
     uploaded(world, target)
@@ -556,18 +556,18 @@ async def test_files_in_remote_storage_are_written_again_when_events_are_dropped
     uploaded(world, Wrong(target, 0))
     for _ in range(3):
         await world.archiver.take_all()  # they can't be had now
-        await uploader(world).tend()
+        await uploader(world).run_round()
     assert uploader(world).problem
     assert world.archiver.counters.failures == 0
     uploaded(world, target)
     await world.archiver.archives.open_all()
-    async with world.archiver.files.at_hand(
+    async with world.archiver.files.local_copy(
         0, away(world)[0]
     ) as name:  # for somebody who reads it by an earlier manifest
         for _ in range(6):
             await settle(world)
         assert cached(world) == [name]
-    await uploader(world).tend()
+    await uploader(world).run_round()
     assert cached(world) == []
     assert uploader(world).problem == ""
     manifest = own_manifest(world)
@@ -615,7 +615,7 @@ async def test_a_snapshot_brings_the_files_in_remote_storage(
                 try:
                     read.step()
                 except FileAwayError as error:
-                    async with archiver(cluster, name).files.at_hand(0, error.file):
+                    async with archiver(cluster, name).files.local_copy(0, error.file):
                         read.step()
             page = read.result()
             found += [event.offset for event in page.events]

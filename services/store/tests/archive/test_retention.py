@@ -27,7 +27,7 @@ from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.parquet_files import open_file
-from tallymark_store.archive.retention import Rule, coarse, cutoff_ns, is_due, sweep
+from tallymark_store.archive.retention import Rule, coarsened, cutoff_ns, is_due, sweep
 from tallymark_store.fold.metrics.schemas import DAY_NS
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.archived_files import Dropped
@@ -209,11 +209,11 @@ def test_many_metrics_of_a_file_share_times_to_look_again(monkeypatch: pytest.Mo
     """A range of metrics has the lowest of their times, so no event is dropped too late."""
     monkeypatch.setattr(retention, "DUE_MAX", 4)
     ranges = [(uid, uid, 1_000 - uid * (-1) ** uid) for uid in range(3, 40)]
-    due = coarse(ranges)
+    due = coarsened(ranges)
     assert len(due) <= 4
     for uid, _, at in ranges:
         assert [told for first, last, told in due if first <= uid <= last and told <= at]
-    assert coarse([(3, 5, 9), (3, 5, 7), (1, 1, 8)]) == ((1, 1, 8), (3, 5, 7))
+    assert coarsened([(3, 5, 9), (3, 5, 7), (1, 1, 8)]) == ((1, 1, 8), (3, 5, 7))
 
 
 async def test_a_file_is_not_opened_before_it_is_due(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -217,7 +217,8 @@ async def test_an_archive_that_reaches_beyond_the_snapshot_is_cut(
     for other in sorted(cluster.nodes):
         for _ in range(8):
             await archiver(cluster, other).take_all()  # and no checkpoint
-    offset = checkpoint.load_manifest(cluster.disks[leader].at("checkpoints").at("p-0000")).offset  # type: ignore[union-attr]
+    newest = checkpoint.load_manifest(cluster.disks[leader].at("checkpoints").at("p-0000"))
+    offset = newest.offset  # type: ignore[union-attr]
     files = manifest_of(cluster, leader).files
     assert any(file.start_offset < offset < file.end_offset for file in files)
     await cluster.start(name)
@@ -248,7 +249,7 @@ async def test_files_that_are_sent_outlive_a_merge(cluster: Cluster, monkeypatch
     """The files are removed once they are sent."""
     leader, _, sequence = await behind(cluster)
     end = archiver(cluster, leader).archives.end_offset(0)
-    lent: Any = await archiver(cluster, leader).snapshots.lend("who", 0, end)
+    lent: Any = await archiver(cluster, leader).snapshots.pin_up_to("who", 0, end)
     monkeypatch.setattr(merge_policy, "FAN_IN", 2)
     sequence = await fill(cluster, sequence, batches=1)  # merges follow a new file
     await caught_up(cluster)
@@ -257,7 +258,7 @@ async def test_files_that_are_sent_outlive_a_merge(cluster: Cluster, monkeypatch
     folder = archive_folder(cluster, leader)
     assert len(manifest_of(cluster, leader).files) < len(lent.files)
     assert all(incoming_archive.is_sound(folder, file.name, file) for file in lent.files)
-    archiver(cluster, leader).snapshots.give_back("who")
+    archiver(cluster, leader).snapshots.unpin("who")
     sequence = await fill(cluster, sequence, batches=1)
     await caught_up(cluster)
     for _ in range(4):

@@ -18,7 +18,7 @@ from tallymark_protocol.messages import StoreBackup, StoreBackupRead
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, PeriodType
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint, checkpointer, spill_writer, spiller
-from tallymark_store.checkpoints.spilled_files import settling, write_cells
+from tallymark_store.checkpoints.spilled_files import files_to_compact, write_cells
 from tallymark_store.engine.alert_tail import _new_alerts
 from tallymark_store.fold import Fold, cold_groups
 from tallymark_store.fold.cell_floors import drop_cells
@@ -44,9 +44,11 @@ from ..store_driver import DAY, metric
 SUM, SET, EVER = range(3)  # slots
 THRESHOLDS = [AlertThreshold(code="t", value=20, recurring=True)]
 SCHEMAS = [
-    metric(5, code="sum", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR, filters=[DimensionFilter(key="k")], thresholds=THRESHOLDS),
+    metric(5, code="sum", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR,
+           filters=[DimensionFilter(key="k")], thresholds=THRESHOLDS),
     metric(6, code="set", agg_type=AggType.COUNT_UNIQUE, period_type=PeriodType.CALENDAR),
-    metric(7, code="ever", agg_type=AggType.SUM, period_type=PeriodType.LIFETIME, time_zone="America/New_York"),
+    metric(7, code="ever", agg_type=AggType.SUM, period_type=PeriodType.LIFETIME,
+           time_zone="America/New_York"),
 ]  # fmt: skip
 
 
@@ -165,7 +167,7 @@ def test_a_month_is_merged_when_its_further_files_are_large() -> None:
 
     def merged(*sizes: int) -> int:
         files: Any = [SimpleNamespace(records=size) for size in sizes]
-        return len(settling(files))
+        return len(files_to_compact(files))
 
     assert [merged(9), merged(9, 9), merged(9, 10**6), merged(9, 200, 10**6)] == [0, 2, 0, 2]
     assert [merged(9, 10**6, 10**6), merged(300, 2_000, 10**4), merged(600, 2_000, 10**4)] == [3, 0, 3]

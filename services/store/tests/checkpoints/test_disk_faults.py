@@ -282,7 +282,7 @@ async def test_a_checkpoint_that_always_fails_holds_up_no_others(cluster: Cluste
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(writer, "write", refuse)
-        patch.setattr(checkpointer, "COUNTED_AGAIN_NS", 0)
+        patch.setattr(checkpointer, "NEEDS_LOG_RETRY_NS", 0)
         taker(cluster)._interval_ns = 1
         await cluster.until(lambda: 1 in node.manifests)
 
@@ -311,7 +311,7 @@ async def test_a_merge_of_ids_that_does_not_fit_leaves_nothing_behind(
     with pytest.raises(DiskFullError):
         await merger.merge(0)
     assert disk.list() == before
-    monkeypatch.setattr(merger, "_room", DiskReserve(2**62))
+    monkeypatch.setattr(merger, "_reserve", DiskReserve(2**62))
     with pytest.raises(DiskFullError, match="make room"):
         await merger.merge(0)
     assert not node.store.partitions[0].needs_log
@@ -446,7 +446,7 @@ async def test_an_archive_is_lent_after_a_read_that_fails_once(cluster: Cluster)
     assert end > 0
     cluster.disks["a"].fail_next("read", name="events-")
     with pytest.raises(UnavailableError, match="can't be read"):
-        await archiver(cluster).snapshots.lend("who", 0, end)
+        await archiver(cluster).snapshots.pin_up_to("who", 0, end)
     assert archiver(cluster).archives.problem(0) == ""
-    assert await archiver(cluster).snapshots.lend("who", 0, end) is not None
-    archiver(cluster).snapshots.give_back("who")
+    assert await archiver(cluster).snapshots.pin_up_to("who", 0, end) is not None
+    archiver(cluster).snapshots.unpin("who")

@@ -55,7 +55,7 @@ async def test_a_failed_checkpoint_is_overdue_until_another_succeeds(
     with pytest.raises(DiskError):
         await node.checkpointer.take()
     await cluster.until(node.checkpointer.overdue_ns)
-    monkeypatch.setattr(schedule, "STATE_SHARE", 1)
+    monkeypatch.setattr(schedule, "STATE_DIVISOR", 1)
     monkeypatch.setattr(checkpointer, "spacing_ns", lambda _: 1)
     await cluster.until(lambda: node.checkpointer.overdue_ns() == 0)
     assert node.manifests[0].offset == node.store.partitions[0].log_end

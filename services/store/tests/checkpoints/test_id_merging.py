@@ -207,7 +207,7 @@ def test_ids_are_written_anew_after_spilled_ones_have_left_the_window() -> None:
     events = [event(1, "sum", value=1, id=encode_event_id(i)) for i in range(20)]
     assert driver.append(0, events, [(7, 20, now, 20, 20)], now).stored == 20
     driver.sync()
-    written = driver.write_checkpoint(0, rotten=driver.manifests[0].state_file)
+    written = driver.write_checkpoint(0, damaged_state_file=driver.manifests[0].state_file)
     driver.publish(0, written)
     driver.crash()
     assert driver.manifests[0] == written
@@ -306,19 +306,19 @@ async def test_a_merge_is_not_published_over_a_changed_list(cluster: Cluster) ->
     await checkpointed(cluster, range(4))
     manifests = merger._manifests._newest
     before = manifests[0]
-    exchange: Callable[..., Any] = merger._exchange
+    exchange: Callable[..., Any] = merger._publish_output
 
     async def late(*args: Any) -> None:
         manifests[0] = msgspec.structs.replace(before, id_files=before.id_files[1:])
         await exchange(*args)
         manifests[0] = before
 
-    merger._exchange = late  # type: ignore[method-assign]
+    merger._publish_output = late  # type: ignore[method-assign]
     assert await merger.merge(0)
     assert merger.count == 0
     assert checkpoint.load_manifest(folder_of(cluster)) == before
     assert len([name for name in folder_of(cluster).list() if name.startswith("ids-")]) == 5
-    merger._exchange = exchange  # type: ignore[method-assign]
+    merger._publish_output = exchange  # type: ignore[method-assign]
     await checkpointed(cluster, range(4, 5))
     assert len([name for name in folder_of(cluster).list() if name.startswith("ids-")]) == 5
     assert await merger.merge(0)
@@ -335,18 +335,18 @@ async def test_a_merge_leaves_the_files_of_a_copy_that_began_meanwhile(cluster: 
     next(task for task in node._background._tasks if "IdMerger" in repr(task.get_coro())).cancel()
     await checkpointed(cluster, range(4))
     manifests, partitions = merger._manifests, node.store.partitions
-    exchange: Callable[..., Any] = merger._exchange
+    exchange: Callable[..., Any] = merger._publish_output
 
     async def late(*args: Any) -> None:
         old, newest = partitions[0], manifests[0]
         partitions[0] = copy.copy(old)
-        manifests._unsure[0] = partitions[0], newest
+        manifests._in_doubt[0] = partitions[0], newest
         manifests._newest[0] = msgspec.structs.replace(newest, offset=10)
         await exchange(*args)
         partitions[0], manifests._newest[0] = old, newest
-        del manifests._unsure[0]
+        del manifests._in_doubt[0]
 
-    merger._exchange = late  # type: ignore[method-assign]
+    merger._publish_output = late  # type: ignore[method-assign]
     assert await merger.merge(0)
     assert merger.count == 0
     assert set(checkpoint.files_of(manifests[0])) <= set(folder_of(cluster).list())

@@ -29,7 +29,7 @@ from tallymark_store.checkpoints import (
 from tallymark_store.checkpoints import checkpointer as checkpointer_module
 from tallymark_store.checkpoints import spiller as spilling_module
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.checkpoints.integrity import UnsoundError, check_files, damage_in_use
+from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, damage_in_use
 from tallymark_store.fold import cold_groups
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.fold.spilled_copies import spilled_copies
@@ -179,9 +179,9 @@ def test_a_state_that_replaces_a_rotten_one_does_not_stand_in_for_it(is_switched
     expected = driver.partitions[0].digest()
     driver.spill_cells()
     disk.flip_bit(before.state_file, 100)
-    written = driver.write_checkpoint(0, rotten=before.state_file)
+    written = driver.write_checkpoint(0, damaged_state_file=before.state_file)
     assert written.offset == before.offset
-    with pytest.raises(UnsoundError):
+    with pytest.raises(DamagedFileError):
         check_files(disk, before)
     if is_switched:
         driver.publish(0, written)
@@ -276,7 +276,7 @@ def test_a_failing_disk_keeps_no_unfinished_file(operation: str, kind: str) -> N
     before = driver.files()
     name = "" if operation == "sync_dir" else kind
     if kind == "alerts-":
-        asyncio.run(driver.spilling().relieve())
+        asyncio.run(driver.spilling().enforce_budget())
         before = driver.files()
     driver.checkpoints(0).fail_next(operation, name=name, number=errno.ENOSPC)
     with pytest.raises(DiskError):
@@ -297,13 +297,13 @@ def test_no_file_is_begun_that_may_not_fit() -> None:
     spilling = driver.spilling(reserve_bytes=1_000_000)
     writes = driver.disk.write_count
     driver.disk.capacity = used(driver) + 1_004_000
-    for relieve in (spilling.relieve, spilling.relieve_alerts):
+    for enforce_budget in (spilling.enforce_budget, spilling.enforce_alert_budget):
         with pytest.raises(DiskFullError):
-            asyncio.run(relieve())
+            asyncio.run(enforce_budget())
     assert driver.disk.write_count == writes
     driver.disk.capacity += 1_000_000
-    asyncio.run(spilling.relieve())
-    asyncio.run(spilling.relieve_alerts())
+    asyncio.run(spilling.enforce_budget())
+    asyncio.run(spilling.enforce_alert_budget())
     assert (
         driver.partitions[0].fold.state.cell_bytes() == driver.partitions[0].fold.alerts.record_bytes() == 0
     )
@@ -371,7 +371,7 @@ def test_a_damaged_filter_hides_no_cell() -> None:
     file.write_sync(file.size() - 64, [bytes(64)])
     driver.crash()
     assert driver.partitions[0].digest() == before
-    with pytest.raises(UnsoundError):
+    with pytest.raises(DamagedFileError):
         check_files(disk, driver.manifests[0])
     with pytest.raises(DamagedError, match=name):
         driver.partitions[0].fold.state.spilled.files[-1].warm_up()
@@ -426,12 +426,12 @@ def test_a_set_that_cannot_spill_is_not_tried_again_and_again(monkeypatch: pytes
     monkeypatch.setattr(cold_groups, "coldest", lambda *args: tried.append(args) or coldest(*args))
     monkeypatch.setattr(spilling_module, "WAITS_MAX", 3)
     for _ in range(6):
-        asyncio.run(spilling.relieve())
+        asyncio.run(spilling.enforce_budget())
     assert len(tried) == 2
     assert fold.state.set_bytes() > 0
     driver.append(0, [event(2, "set", value=i, time=BASE) for i in range(900)], [(8, 3, BASE, 900, 3)], BASE)
     driver.sync()
-    asyncio.run(spilling.relieve())
+    asyncio.run(spilling.enforce_budget())
     assert len(tried) == 3
     driver.check_digests()
 
@@ -450,7 +450,7 @@ def test_files_of_a_discarded_copy_are_not_used(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(spilling._writer, "_offload", replaced)
     files = list(partition.fold.state.spilled.files)
-    asyncio.run(spilling.relieve())
+    asyncio.run(spilling.enforce_budget())
     assert partition.fold.state.spilled.files == files
 
 
@@ -463,7 +463,7 @@ def test_a_copy_that_begins_anew_has_no_damage(kind: str, monkeypatch: pytest.Mo
     driver.send(3)
     driver.sync()
     if kind == "alerts-":
-        asyncio.run(driver.spilling().relieve())
+        asyncio.run(driver.spilling().enforce_budget())
     spilling = driver.spilling()
     fresh = Partition(0, dedup_window_ns=1, indexes=driver.wal.partitions, salt=1)
 
@@ -474,7 +474,7 @@ def test_a_copy_that_begins_anew_has_no_damage(kind: str, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(spilled_files, "open_cells", begins_anew)
     monkeypatch.setattr(spilled_files, "open_alerts", begins_anew)
-    asyncio.run(spilling.relieve() if kind == "cells-" else spilling.relieve_alerts())
+    asyncio.run(spilling.enforce_budget() if kind == "cells-" else spilling.enforce_alert_budget())
     assert driver.partitions[0] is fresh
     assert fresh.error is None
 
@@ -495,13 +495,13 @@ async def test_damage_of_a_copy_that_is_gone_says_nothing_of_the_new_one(cluster
 def test_a_merge_that_fails_stops_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cells and alerts go on leaving memory, smaller files are merged, and the merge is tried again later."""
     monkeypatch.setattr(spilled_files, "MERGED_FILES", 3)
-    monkeypatch.setattr(spill_merger, "RETRY_TURNS", 2)
+    monkeypatch.setattr(spill_merger, "RETRY_POLLS", 2)
     driver = filled()
     spilling = driver.spilling()
     real, tries = spilled_files.write_cells, []
 
     def write(disk: Any, name: str, number: int, records: Any, count: int, *args: Any) -> Any:
-        if spilling.merger._turns == turn:
+        if spilling.merger._polls == turn:
             tries.append(count)
             raise DiskFullError("write", name, errno.ENOSPC)
         return real(disk, name, number, records, count, *args)
@@ -513,8 +513,8 @@ def test_a_merge_that_fails_stops_nothing_else(monkeypatch: pytest.MonkeyPatch) 
     fold = driver.partitions[0].fold
 
     async def once() -> None:
-        await spilling.relieve()
-        await spilling.relieve_alerts()
+        await spilling.enforce_budget()
+        await spilling.enforce_alert_budget()
         await spilling.merger.merge([driver.partitions[0]])
 
     asyncio.run(once())
@@ -549,7 +549,7 @@ def test_one_partition_that_the_disk_refuses_does_not_stop_the_others(
 
     monkeypatch.setattr(spilling, "spill", spill)
     with pytest.raises(DiskFullError):
-        asyncio.run(spilling.relieve())
+        asyncio.run(spilling.enforce_budget())
     assert driver.partitions[0].fold.state.cell_bytes() == 0
 
 
@@ -583,8 +583,8 @@ def test_there_are_never_more_files_than_can_be_sent(monkeypatch: pytest.MonkeyP
     driver.send(3)
     driver.sync()
     spilling = driver.spilling()
-    asyncio.run(spilling.relieve())
-    asyncio.run(spilling.relieve_alerts())
+    asyncio.run(spilling.enforce_budget())
+    asyncio.run(spilling.enforce_alert_budget())
     fold = driver.partitions[0].fold
     assert (len(fold.state.spilled.files), len(fold.alerts.files.files)) == (2 * MONTH_KEYS, 2)
     assert fold.state.cell_bytes() > 0
@@ -601,7 +601,7 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
     check_files(disk, manifest)
     name = getattr(manifest, kind)[-1]
     disk.flip_bit(name, 4_200 if kind != "alert_files" else 100)
-    with pytest.raises(UnsoundError, match=name) as found:
+    with pytest.raises(DamagedFileError, match=name) as found:
         check_files(disk, manifest)
     assert damage_in_use(driver.partitions[0], found.value) is not None
     files = []
@@ -614,7 +614,7 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
     taker: Any = SimpleNamespace(
         _dedup_window_ns=1, _store=SimpleNamespace(wal=driver.wal), _salt=5, _id_bytes=0
     )
-    with pytest.raises(UnsoundError):
+    with pytest.raises(DamagedFileError):
         Installer._load(taker, transfer, disk)
 
 
@@ -752,7 +752,10 @@ async def test_a_cluster_spills_and_agrees(cluster: Cluster) -> None:
     await cluster.start()
     sequence = await fill(cluster, 0, batches=3)
     await cluster.until(
-        lambda: all(node.spilling.spilled_groups for node in cluster.nodes.values())  # type: ignore[union-attr]
+        lambda: all(
+            node.spilling.spilled_groups  # type: ignore[union-attr]
+            for node in cluster.nodes.values()
+        )
     )
     await settled(cluster)
     await recycle(cluster)
@@ -793,7 +796,7 @@ async def test_the_log_stays_until_a_checkpoint_has_the_totals_that_were_counted
     alone: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The old checkpoint lists the rotten file, so a restart would have nothing else than the log."""
-    monkeypatch.setattr(checkpointer_module, "COUNTED_AGAIN_NS", 2**62)  # only when it is told to
+    monkeypatch.setattr(checkpointer_module, "NEEDS_LOG_RETRY_NS", 2**62)  # only when it is told to
     checkpointer = await counted_again(alone)
     partition = alone.nodes["a"].store.partitions[0]
     await checkpointer.take([])  # as another partition's turn
@@ -810,7 +813,7 @@ async def test_a_start_does_not_trust_the_checkpoint_that_had_rotted(
     alone: Cluster, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     """Until the next checkpoint the log has everything. After that it may be dropped."""
-    monkeypatch.setattr(checkpointer_module, "COUNTED_AGAIN_NS", 2**62)
+    monkeypatch.setattr(checkpointer_module, "NEEDS_LOG_RETRY_NS", 2**62)
     checkpointer = await counted_again(alone, waits=not end.startswith("stopped"))
     if end.startswith("stopped"):
         assert alone.nodes["a"].store.partitions[0].error is not None

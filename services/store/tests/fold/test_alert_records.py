@@ -168,7 +168,9 @@ RISING = Metric(AggType.SUM, PeriodType.LIFETIME, "UTC", [])
 def test_any_history_of_thresholds_agrees_with_the_model(
     chosen: list[Metric], drawn: list[tuple[Any, ...]], seed: int
 ) -> None:
-    """ALERT-1: metrics are added and deleted, events are refused, and the log is cut and restarted anywhere."""
+    """ALERT-1: metrics are added and deleted, events are refused, and the log is cut and restarted
+    anywhere.
+    """
     check_history(history(chosen, drawn), seed)
 
 
@@ -203,7 +205,8 @@ def test_long_histories_of_thresholds_agree_with_the_model(agg: AggType, seed: i
         drawn.append(("events", batch))
         if i in (10, 20):
             drawn.append(
-                ("add", 0, [AlertThreshold(code="", value=values[5 + i // 20], recurring=i == 20), *metric.thresholds[:1]])
+                ("add", 0, [AlertThreshold(code="", value=values[5 + i // 20], recurring=i == 20),
+                            *metric.thresholds[:1]])
             )  # fmt: skip
     reference = check_history(history([metric], drawn), seed)
     assert len(reference.alerts) > (4 if agg in {AggType.MIN, AggType.AVERAGE} else 20)  # these seldom rise
@@ -262,7 +265,8 @@ def test_alert_records_survive_restarts_and_checkpoints(seed: int) -> None:
             is_unique = records[code].schema.agg_type == AggType.COUNT_UNIQUE
             batch.append(
                 event(
-                    rng.choice([1, 2, 3]), code, value=rng.randrange(9) if is_unique else rng.choice([1, 2, 5, -4]),
+                    rng.choice([1, 2, 3]), code,
+                    value=rng.randrange(9) if is_unique else rng.choice([1, 2, 5, -4]),
                     operation=rng.choice(list(OperationType)) if is_unique else 0,
                     time=now - rng.choice([0, 1, DAY, MONTH]) if rng.random() < 0.7 else None,
                 )

@@ -36,7 +36,8 @@ BIG = 2**63 - 1
 ACCOUNTS = (0, 1, 7, 2**63, 2**64 - 1)
 
 SCHEMAS = [
-    MetricSchema(code="count", thresholds=[AlertThreshold(code="a", value=3), AlertThreshold(code="b", value=5, recurring=True)]),
+    MetricSchema(code="count", thresholds=[AlertThreshold(code="a", value=3),
+                                           AlertThreshold(code="b", value=5, recurring=True)]),
     MetricSchema(
         code="sum",
         agg_type=AggType.SUM,
@@ -71,7 +72,8 @@ SCHEMAS = [
         thresholds=[AlertThreshold(code="u", value=2, recurring=True)],
     ),
     MetricSchema(
-        code="signed", agg_type=AggType.COUNT_UNIQUE, unique_type=UniqueType.INT64, period_type=PeriodType.LIFETIME
+        code="signed", agg_type=AggType.COUNT_UNIQUE, unique_type=UniqueType.INT64,
+        period_type=PeriodType.LIFETIME,
     ),
     MetricSchema(
         code="names",

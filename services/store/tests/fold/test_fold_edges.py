@@ -85,7 +85,8 @@ def test_a_day_with_too_many_combinations_keeps_its_exact_total() -> None:
     before = digest_of(fold)
     run(fold, [("batch", limit + 1, more, None, BASE)])
     assert digest_of(fold) != before
-    assert period_stats(fold, 1, slot, BASE)[0].sum == int128.to_bytes(2 * limit + 6)  # type: ignore[union-attr]
+    stats = period_stats(fold, 1, slot, BASE)[0]
+    assert stats.sum == int128.to_bytes(2 * limit + 6)  # type: ignore[union-attr]
     rows = day_rows(fold, 1, slot, day[0], day[1] + DAY)
     assert rows.overflowed == [day[0]]
     assert [r.stats.count for r in rows.rows] == [1]

@@ -1,4 +1,6 @@
-"""RULES records: newer rules begin at the same offset on every copy, and wait until every store knows them."""
+"""RULES records: newer rules begin at the same offset on every copy, and wait until every store knows
+them.
+"""
 
 from __future__ import annotations
 

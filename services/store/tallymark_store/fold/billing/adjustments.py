@@ -189,7 +189,8 @@ class Adjustments:
             return None
         bills = self._bills
         return AdjustmentLine(
-            name, one.change, one.correction, one.is_revert, one.created_ns, one.settlement, one.settled_ns, uid,
+            name, one.change, one.correction, one.is_revert, one.created_ns, one.settlement,
+            one.settled_ns, uid,
             bills.details.get(name), bill=bills.settled.get(name), plans=bills.differences.get(name, []),
         )  # fmt: skip
 

@@ -113,7 +113,7 @@ class ClosedPage(msgspec.Struct, frozen=True, tag="closed", forbid_unknown_field
 
 
 class LinesFinal(msgspec.Struct, frozen=True, tag="lines_final", forbid_unknown_fields=True):
-    """Reports that lines with postponed adjustments (`bills.PostponedAdjustment`) are now closed or sealed."""
+    """Reports that lines with a `bills.PostponedAdjustment` are now closed or sealed."""
 
     lines: list[tuple[int, int, int]]  # account, metric uid, and the end of the last closed or sealed line
 

@@ -134,7 +134,7 @@ class ReviewFlags(msgspec.Struct, dict=True):
         return self.of_all.is_due and self.of_all.cause_offset >= own.seen_below
 
     def ends_of(self, accounts: Iterable[int]) -> dict[int, int]:
-        """Return the entries of `ends` for these accounts, unless the flag of all accounts applies to them."""
+        """Return these accounts' entries of `ends`, unless the flag of all accounts applies to them."""
         return {
             account: self.ends[account]
             for account in accounts

@@ -206,8 +206,8 @@ class Dimensions:
             for value in values:
                 if declared and value not in declared:
                     raise InvalidRequestError(
-                        f"dimension {key!r} doesn't declare the value {value!r:.200}: such events are in the "
-                        "OTHER row of a breakdown, which can't be filtered"
+                        f"dimension {key!r} doesn't declare the value {value!r:.200}: such events are in "
+                        "the OTHER row of a breakdown, which can't be filtered"
                     )
                 number = self.number_of(value.encode("utf-8", "surrogatepass"), slot * WIDTH + d)
                 if number >= 0:

@@ -187,7 +187,8 @@ def merged_days(
     while True:
         groups, merged = np.empty(2 * capacity, np.int64), np.empty((capacity, Merged.WORDS), np.int64)
         count = core.merge_days(
-            fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native, account, slot,
+            fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native,
+            account, slot,
             *starts, wanted, len(wanted), dimensions, len(dimensions), per_day, groups, merged, capacity,
         )  # fmt: skip
         if count < 0:

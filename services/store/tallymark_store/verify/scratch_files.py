@@ -32,10 +32,10 @@ class Scratch:
         self._disk = disk
         self._cell_bytes = cell_bytes
         self._alert_bytes = alert_bytes
-        self._lives = 0  # counts the partitions, to make their file names unique
+        self._partition_count = 0  # counts the partitions, to make their file names unique
         self._counted: _Counted | None = None
 
-    def relieve(self, partition: Partition) -> None:
+    def enforce_budget(self, partition: Partition) -> None:
         """Spill the coldest cells and oldest alert records if the partition exceeds a budget.
 
         Raises:
@@ -43,14 +43,14 @@ class Scratch:
             DamagedError: a file there is damaged.
         """
         if self._counted is None or self._counted.partition is not partition:
-            self._lives += 1
+            self._partition_count += 1
             self._counted = _Counted(partition, self)
         fold = partition.fold
         if (
             fold.state.cell_bytes() + fold.state.set_bytes() > self._cell_bytes
             or fold.alerts.record_bytes() > self._alert_bytes
         ):
-            _finish(self._counted.relieve())
+            _finish(self._counted.enforce_budget())
 
     def manifests(self, partitions: dict[int, Partition], pins: Pins) -> Manifests:
         """Return a `Manifests` that removes a recounted partition's files once they are unused."""
@@ -64,7 +64,7 @@ class Scratch:
             pins,
             budget_bytes=self._cell_bytes,
             alert_budget_bytes=self._alert_bytes,
-            token=self._lives,
+            token=self._partition_count,
             offload=_inline,
             on_damage=_refuse,
         )
@@ -79,14 +79,14 @@ class _Counted:
         self._manifests = scratch.manifests(partitions, pins)
         self._spilling = scratch.spilling(partitions, pins)
 
-    async def relieve(self) -> None:
-        await self._spilling.relieve()
-        await self._spilling.relieve_alerts()
+    async def enforce_budget(self) -> None:
+        await self._spilling.enforce_budget()
+        await self._spilling.enforce_alert_budget()
         await self._spilling.merger.merge([self.partition])
         await self._manifests.remove_unlisted(self.partition)
 
 
-def spill_what_is_over(partition: Partition, disk: Disk) -> None:
+def spill_ended_time(partition: Partition, disk: Disk) -> None:
     """Spill all ended periods and days to the partition's folder under `disk`. Raises DiskError."""
     spilling = Scratch(disk, cell_bytes=0, alert_bytes=0).spilling({partition.partition: partition}, Pins())
     _finish(spilling.spill_below(partition, cutoff_for_ended(partition.judged.last_append_ns)))

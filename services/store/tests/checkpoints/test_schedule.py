@@ -8,7 +8,7 @@ import itertools
 
 import pytest
 
-from tallymark_store.checkpoints.schedule import PENDING_BYTES, Standing, due
+from tallymark_store.checkpoints.schedule import PENDING_BYTES, Backlog, due
 
 HOUR = 3_600 * 10**9
 
@@ -28,8 +28,8 @@ def test_turns_come_one_after_the_other(partitions: int, cells: int) -> None:
         for number in behind:
             behind[number] += step
         events += step * partitions
-        standings = {number: Standing(count, 0, cells // partitions) for number, count in behind.items()}
-        numbers = due(standings, interval_ns=HOUR, events_max=events_max)
+        backlogs = {number: Backlog(count, 0, cells // partitions) for number, count in behind.items()}
+        numbers = due(backlogs, interval_ns=HOUR, events_max=events_max)
         if events > 3 * round_events:
             most = max(most, sum(behind.values()))
             turns += numbers
@@ -44,20 +44,20 @@ def test_turns_come_one_after_the_other(partitions: int, cells: int) -> None:
 
 def test_time_brings_a_turn_where_anything_happened() -> None:
     """A partition with few events has its turn after the interval, and one without events never."""
-    standings = {
-        0: Standing(1, HOUR, 10),
-        1: Standing(0, 2 * HOUR, 10),
-        2: Standing(5, HOUR - 1, 10, 0, 1_000),
+    backlogs = {
+        0: Backlog(1, HOUR, 10),
+        1: Backlog(0, 2 * HOUR, 10),
+        2: Backlog(5, HOUR - 1, 10, 0, 1_000),
     }
-    assert due(standings, interval_ns=HOUR, events_max=100) == [0]
+    assert due(backlogs, interval_ns=HOUR, events_max=100) == [0]
     assert due({}, interval_ns=HOUR, events_max=100) == []
-    assert due({1: standings[1]}, interval_ns=HOUR, events_max=100) == []
+    assert due({1: backlogs[1]}, interval_ns=HOUR, events_max=100) == []
 
 
 def test_the_partition_with_most_events_beyond_its_checkpoint_is_first() -> None:
     """After a start that has folded many events, partitions differ much."""
-    standings = {0: Standing(50, 0, 10), 1: Standing(90, 0, 10)}
-    assert due(standings, interval_ns=HOUR, events_max=100) == [1]
+    backlogs = {0: Backlog(50, 0, 10), 1: Backlog(90, 0, 10)}
+    assert due(backlogs, interval_ns=HOUR, events_max=100) == [1]
 
 
 MINUTE = HOUR // 60
@@ -81,19 +81,19 @@ def test_a_log_of_a_tenth_of_the_state_brings_a_turn(
 
     Such turns are a minute apart, or more where the interval is long.
     """
-    standings = {0: Standing(1, waited_ns, 10, log_bytes, 4_000), 1: Standing(0, waited_ns, 10, 0, 6_000)}
-    assert due(standings, interval_ns=interval_ns, events_max=100) == ([0] if is_due else [])
+    backlogs = {0: Backlog(1, waited_ns, 10, log_bytes, 4_000), 1: Backlog(0, waited_ns, 10, 0, 6_000)}
+    assert due(backlogs, interval_ns=interval_ns, events_max=100) == ([0] if is_due else [])
 
 
 def test_a_turn_comes_before_a_small_log_is_full() -> None:
     """A tenth of the state may be more than the log can hold."""
-    standings = {0: Standing(1, MINUTE, 10, 250, 10**9)}
-    assert due(standings, interval_ns=HOUR, events_max=100) == []
-    assert due(standings, interval_ns=HOUR, events_max=100, log_bytes_max=1_000) == [0]
+    backlogs = {0: Backlog(1, MINUTE, 10, 250, 10**9)}
+    assert due(backlogs, interval_ns=HOUR, events_max=100) == []
+    assert due(backlogs, interval_ns=HOUR, events_max=100, log_bytes_max=1_000) == [0]
 
 
 def test_many_month_records_bring_a_turn() -> None:
     """They leave memory with a checkpoint, so the partition with the most has its turn at once."""
-    few = {0: Standing(1, 0, 10, pending_bytes=1), 1: Standing(1, 0, 10, pending_bytes=PENDING_BYTES - 2)}
+    few = {0: Backlog(1, 0, 10, pending_bytes=1), 1: Backlog(1, 0, 10, pending_bytes=PENDING_BYTES - 2)}
     assert due(few, interval_ns=HOUR, events_max=100) == []
     assert due({**few, 2: few[0]}, interval_ns=HOUR, events_max=100) == [1]

@@ -1,0 +1,137 @@
+"""A query's view of an archive: selects the files of one manifest, and reads their rows or events."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from tallymark_store.archive.archived_events import EventsCursor
+from tallymark_store.archive.manifest import Manifest
+from tallymark_store.archive.reader import ArchiveReader, OpenedFiles, RowGroups, Wanted
+from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.archived_rows import Columns, IntArray
+from tallymark_store.queries.scan.bucket_plan import are_timed_in
+
+_BOUNDS_MAX: Final = 4_096  # the most cached results of `time_bounds`
+
+
+class ArchiveView:
+    """An archive as of one manifest (`queries.scan.archived_rows.Archived`)."""
+
+    def __init__(self, reader: ArchiveReader, manifest: Manifest) -> None:
+        """Fix the view to the reader's current manifest. Call it on the event loop."""
+        self.start_offset = manifest.start_offset
+        self.end_offset = manifest.end_offset
+        self.gaps = manifest.gaps
+        self.dropped = manifest.dropped
+        self._reader = reader
+        self._files = manifest.files
+        self._generation = reader.generation
+        self._time_bounds = reader.time_bounds_of(manifest)
+
+    def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
+        """Return half-open bounds for the event times at offsets [first, last); None without files."""
+        key, known = (first, min(last, self.end_offset)), self._time_bounds
+        if key not in known:
+            if not (files := self._between(*key)):
+                return None
+            if len(known) >= _BOUNDS_MAX:
+                known.clear()
+            known[key] = min(file.min_time_ns for file in files), max(file.max_time_ns for file in files) + 1
+        return known[key]
+
+    def _between(self, first: int, last: int) -> list[ArchiveFile]:
+        return [file for file in self._files if file.start_offset < last and file.end_offset > first]
+
+    def _timed(self, starts: IntArray, ends: IntArray, first: int, last: int) -> OpenedFiles:
+        files = self._between(first, last)
+        low = np.array([file.min_time_ns for file in files], np.int64)
+        high = np.array([file.max_time_ns for file in files], np.int64)
+        timed = are_timed_in(low, high, starts, ends).tolist()
+        chosen = [file for file, is_timed in zip(files, timed, strict=True) if is_timed]
+        return OpenedFiles(self._reader, self._generation, chosen)
+
+    def rows(
+        self,
+        *,
+        uid: int,
+        account: int | None,
+        starts: IntArray,
+        ends: IntArray,
+        first: int,
+        last: int,
+        has_texts: bool,
+        has_operations: bool,
+        has_numbers: bool,
+        has_sets: bool,
+        appends_from: int,
+        last_account: int | None = None,
+    ) -> RowsCursor:
+        """See `Archived.rows`."""
+        wanted = Wanted(uid, account, starts, ends, first, last, last_account)
+        names = []
+        if has_numbers:
+            names.append("value")
+        if has_texts:
+            names += ["value_kind", "value_text"]
+        if has_operations:
+            names.append("operation")
+        if has_sets:
+            names.append("dimensions")
+        files = self._timed(starts, ends, first, last)
+        return RowsCursor(files, wanted, names, appends_from)
+
+    def events(
+        self,
+        *,
+        uid: int | None,
+        account: int | None,
+        start_ns: int,
+        end_ns: int,
+        first: int,
+        last: int,
+        count: int,
+        event_ids: Sequence[bytes] = (),
+    ) -> EventsCursor:
+        """See `Archived.events`."""
+        starts, ends = np.array([start_ns], np.int64), np.array([end_ns], np.int64)
+        wanted = Wanted(uid, account, starts, ends, first, last)
+        return EventsCursor(self._timed(starts, ends, first, last), wanted, count, event_ids)
+
+
+class RowsCursor:
+    """Reads the matching row groups one by one (`queries.scan.archived_rows.ArchivedRows`)."""
+
+    def __init__(self, files: OpenedFiles, wanted: Wanted, names: Sequence[str], appends_from: int) -> None:
+        self.columns: Columns | None = None
+        self._files = files
+        self._wanted = wanted
+        self._names = names
+        self._appends_from = appends_from
+        self._next_file = 0
+        self._file: RowGroups | None = None  # the current file
+        self._groups: list[int] = []  # its row groups yet to read
+
+    def rewind(self) -> None:
+        """Begin again with the first file."""
+        self._next_file = 0
+        self._groups = []
+        self.columns = None
+
+    def advance(self) -> bool:
+        """Open the next file, or read the next row group of this one; return False when all were read."""
+        self.columns = None
+        if self._file is not None and self._groups:
+            group, names = self._groups.pop(), self._names
+            if self._file.index.offset_high[group] >= self._appends_from:
+                names = [*names, "append_time_ns"]
+            self.columns = self._file.columns(group, names, has_uids=self._wanted.uid is not None)
+        elif self._next_file < len(self._files):
+            self._file = self._files.open(self._next_file)
+            self._next_file += 1
+            self._groups = self._file.index.groups(*self._wanted)[::-1]
+        else:
+            self._file = None
+        return self._file is not None
