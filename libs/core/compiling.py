@@ -21,18 +21,18 @@ from pathlib import Path
 
 from tallymark_core.header import LIBRARY, NATIVE, header_digest, read_header
 
-# By the platform tag of each published wheel, zig's name of its target.
+# Maps the platform tag of each published wheel to zig's name for that target.
 WHEEL_TARGETS = {
     "manylinux_2_17_x86_64": "x86_64-linux-gnu.2.17",
     "manylinux_2_17_aarch64": "aarch64-linux-gnu.2.17",
     "macosx_11_0_arm64": "aarch64-macos.11.0",
 }
-# Integers wrap, and structs are laid over arrays of numbers.
+# The code relies on wrapping signed integers, and on structs that overlay arrays of numbers.
 FLAGS = ["-std=c17", "-O3", "-fPIC", "-fwrapv", "-fno-strict-aliasing", "-fvisibility=hidden"]
 
 
 class CompileError(Exception):
-    """There is no compiler, or it has refused the sources; the message says which."""
+    """No compiler was found, or compilation failed; the message says which."""
 
 
 def find_compiler() -> list[str] | None:
@@ -67,7 +67,7 @@ def zig_compiler(target: str = "") -> list[str]:
     """
     if importlib.util.find_spec("ziglang") is None:
         raise CompileError("no working C compiler was found, and the ziglang package isn't installed")
-    # Without a target it compiles for the very processor that it runs on.
+    # Without a target, zig would use every instruction set extension of this machine's processor.
     return [sys.executable, "-m", "ziglang", "cc", "-target", target or _own_target()]
 
 
@@ -79,7 +79,7 @@ def _own_target() -> str:
 
 
 def compile_core(target: Path = LIBRARY, flags: tuple[str, ...] = (), compiler: Sequence[str] = ()) -> None:
-    """Compile the library. Processes that run with the old one keep it.
+    """Compile the library. Running processes keep the version that they have loaded.
 
     Raises:
         CompileError: why there is no new library.
@@ -107,7 +107,7 @@ def build(
     """
     digest = header_digest(read_header())
     with tempfile.TemporaryDirectory() as folder:
-        # A build leaves nothing behind, unless the caller names a cache for zig's own libraries.
+        # zig's caches go to the temporary folder, unless the caller has set ZIG_GLOBAL_CACHE_DIR.
         environment = {"ZIG_GLOBAL_CACHE_DIR": folder, **os.environ, "ZIG_LOCAL_CACHE_DIR": folder}
 
         def run(*arguments: str) -> None:

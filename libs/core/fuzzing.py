@@ -26,7 +26,7 @@ FUZZ = Path(__file__).parent / "fuzz"
 CORPUS = FUZZ / "corpus"
 SANITIZERS = ("-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=undefined")
 ENVIRONMENT = {**os.environ, "ASAN_OPTIONS": "allocator_may_return_null=1"}
-_RUNS = 2_000  # of the loop at a time
+_RUNS = 2_000  # inputs for each start of the mutation loop
 
 
 def build_targets(
@@ -36,7 +36,9 @@ def build_targets(
     *,
     has_engine: bool = False,
 ) -> None:
-    """Compile the targets and the core to a program: with libFuzzer if the compiler `has_engine`, else with `driver.c`.
+    """Compile the fuzz targets and the core into one program.
+
+    It uses libFuzzer if `has_engine` is set, and `driver.c` otherwise.
 
     Raises:
         CompileError: the compiler refuses the sources, or lacks the engine.

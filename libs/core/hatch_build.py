@@ -52,6 +52,6 @@ class CoreBuildHook(BuildHookInterface):
         except compiling.CompileError as error:
             raise RuntimeError(f"{error}\nTo install the SDK alone, set TALLYMARK_CORE=0.") from None
         build_data["artifacts"].append("tallymark_core.so")
-        # A Python for both of Apple's processors names both, and the library is for one.
+        # A universal2 Python reports both of Apple's architectures, but the library is built for one.
         own = f"macosx-11.0-{platform.machine()}" if sys.platform == "darwin" else sysconfig.get_platform()
         build_data["tag"] = "py3-none-" + own.replace("-", "_").replace(".", "_")

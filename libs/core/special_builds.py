@@ -20,10 +20,10 @@ import compiling
 
 PACKAGE = compiling.NATIVE.parent
 _ASAN_OPTIONS = (
-    "detect_leaks=0",  # Python keeps memory until its end
+    "detect_leaks=0",  # Python doesn't free all its memory at exit
     "allocator_may_return_null=1",
     "malloc_context_size=0",  # the stack of an allocation shows only Python's own C functions
-    # Pages that go back to the system are soon needed again, and each costs a fault.
+    # Freed pages are soon needed again, so returning them to the system only adds page faults.
     "allocator_release_to_os_interval_ms=-1",
     f"clear_shadow_mmap_threshold={2**26}",
 )
@@ -47,7 +47,7 @@ def sanitized_environment() -> dict[str, str]:
     ]
     return {
         **os.environ,
-        # Before the package of this installation.
+        # Takes precedence over the installed package.
         "PYTHONPATH": str(_folder("sanitized", ["gcc"], _SANITIZERS)),
         "LD_PRELOAD": " ".join(libraries),
         "ASAN_OPTIONS": ":".join(_ASAN_OPTIONS),

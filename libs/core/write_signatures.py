@@ -50,8 +50,8 @@ def layouts() -> str:
     """Return the types of `tallymark_core.layouts`."""
     text = "# `make signatures` writes this file from the headers in `native/api`, which document each field.\n\n"
     text += "LAYOUTS: dict[str, dict[str, int]]\n"
-    for name, places in LAYOUTS.items():
-        text += f"\nclass {name}:\n" + "".join(f"    {field}: int\n" for field in places)
+    for name, offsets in LAYOUTS.items():
+        text += f"\nclass {name}:\n" + "".join(f"    {field}: int\n" for field in offsets)
     return text
 
 

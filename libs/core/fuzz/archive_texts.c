@@ -1,13 +1,13 @@
-/* Texts from an archive's Parquet files, which anybody may have written: property sets as JSON, and values as
- * text. */
+/* Fuzzes the strings of an archive's Parquet files, which are untrusted: property sets as JSON, and text
+ * values. */
 #include "events.h"
 
 enum { SEPARATOR = '\n', KINDS = 3 };
 
-/* Read the texts as property sets, and walk through those as scans do. */
+/* Parse the strings as property sets, and iterate over their properties as a scan does. */
 static uint64_t parse_sets(const uint8_t *data, int64_t size, const int32_t *ends, int64_t count) {
-    uint8_t *sets = room(size, 1);
-    tm_interval *bounds = room(count + 1, sizeof *bounds);
+    uint8_t *sets = allocate(size, 1);
+    tm_interval *bounds = allocate(count + 1, sizeof *bounds);
     int64_t used = tm_parse_sets(data, ends, count, sets, size, bounds);
     if (used < 0) return 1;
     must(used <= size);
@@ -21,11 +21,11 @@ static uint64_t parse_sets(const uint8_t *data, int64_t size, const int32_t *end
 
 static uint64_t tag_texts(
     const uint8_t *data, int64_t size, const int32_t *ends, int64_t count, int64_t first_kind) {
-    int8_t *kinds = room(count, 1);
+    int8_t *kinds = allocate(count, 1);
     for (int64_t i = 0; i < count; i++) kinds[i] = (int8_t)((first_kind + i) % KINDS);
     int64_t out_size = size + 9 * count;
-    uint8_t *out = room(out_size, 1);
-    tm_interval *bounds = room(count, sizeof *bounds);
+    uint8_t *out = allocate(out_size, 1);
+    tm_interval *bounds = allocate(count, sizeof *bounds);
     int64_t used = tm_tag_texts(kinds, data, ends, count, out, bounds);
     must(used <= out_size);
     return used < 0 ? 1 : join_bytes(0, out, used);
@@ -34,14 +34,14 @@ static uint64_t tag_texts(
 static uint64_t run(const uint8_t *data, int64_t size) {
     int64_t count = 1;
     for (int64_t i = 0; i < size; i++) count += data[i] == SEPARATOR;
-    int32_t *ends = room(count + 1, sizeof *ends);
+    int32_t *ends = allocate(count + 1, sizeof *ends);
     int64_t text = 0;
     for (int64_t i = 0; i < size; i++)
         if (data[i] == SEPARATOR) ends[++text] = (int32_t)i;
     ends[count] = (int32_t)size;
     uint64_t digest = parse_sets(data, size, ends, count);
-    /* Separators stand at the beginning of each text but the first, where JSON has none: read each text by
-     * itself, too. */
+    /* Every string but the first starts with the separator, which isn't valid JSON. Parse each one without
+     * it, too. */
     for (int64_t k = 0; k < count; k++) {
         int64_t start = ends[k] + (k > 0), end = ends[k + 1];
         const int32_t own[] = {0, (int32_t)(end - start)};

@@ -1,5 +1,7 @@
-/* Files of cells that have left memory, as the fold, scans and merges read them. The file's header, index and
- * filter have passed their checksums; a block may be damaged, or have a right checksum over wrong records. */
+/* Fuzzes cell files, as the fold, scans and merges read them.
+ *
+ * The file's header, index and filter have passed their checksums. A block may be damaged, or have a valid
+ * checksum over invalid records. */
 #include "fold/cell_groups.h"
 
 #include "totals.h"
@@ -8,7 +10,7 @@ enum { COMBINATIONS = 64 };
 
 typedef struct {
     tm_cell_file_view file;
-    totals state; /* with nothing in memory, and room for the whole file */
+    totals state; /* empty, with capacity for the whole file */
 } opened;
 
 static const tm_cell_block *blocks_of(const uint8_t *data) {
@@ -17,24 +19,24 @@ static const tm_cell_block *blocks_of(const uint8_t *data) {
 
 static opened open_file(const uint8_t *data, int64_t count, int64_t records) {
     const tm_cell_block *blocks = blocks_of(data);
-    tm_group_name *index = room(count, sizeof *index);
+    tm_group_name *index = allocate(count, sizeof *index);
     for (int64_t block = 0; block < count; block++) index[block] = name_of(&blocks[block].records[0]);
-    uint64_t *filter = room(8, sizeof *filter); /* a line that every group passes */
+    uint64_t *filter = allocate(8, sizeof *filter); /* a Bloom filter that every group passes */
     memset(filter, 0xFF, 64);
     tm_cell_file_view file = {
         blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN}, {INT64_MAX, INT64_MAX}, 0, 0, 0};
-    totals_capacity rooms = {.cells = records,
+    totals_capacity capacities = {.cells = records,
         .members = MEMBERS_PER_RECORD * records,
         .rows = THRESHOLD_POSITIONS_MAX * records,
         .combinations = COMBINATIONS};
-    return (opened){file, new_totals(rooms, 1)};
+    return (opened){file, new_totals(capacities, 1)};
 }
 
 /* Merge the file with itself: each group must come out once. */
 static uint64_t merge(const tm_cell_file_view *file) {
     tm_cell_file_view files[] = {*file, *file};
     int64_t cursors[] = {0, 0}, lengths[] = {-1, -1}, checked[] = {-1, -1}, merged = 0, count;
-    tm_cell *out = room(file->records, sizeof *out);
+    tm_cell *out = allocate(file->records, sizeof *out);
     uint64_t digest = 0;
     while ((count = tm_merge_groups(files, 2, cursors, lengths, checked, out, file->records)) > 0) {
         merged += count;
@@ -48,10 +50,10 @@ static uint64_t merge(const tm_cell_file_view *file) {
 static uint64_t copy(const opened *from, const tm_fold *fold) {
     const totals *state = &from->state;
     tm_fold copied = *fold;
-    copied.cells = room(from->file.records, sizeof *copied.cells);
-    copied.members = room(MEMBERS_PER_RECORD * from->file.records, sizeof *copied.members);
-    copied.rows = room(THRESHOLD_POSITIONS_MAX * from->file.records, sizeof *copied.rows);
-    copied.counters = room(1, sizeof *copied.counters);
+    copied.cells = allocate(from->file.records, sizeof *copied.cells);
+    copied.members = allocate(MEMBERS_PER_RECORD * from->file.records, sizeof *copied.members);
+    copied.rows = allocate(THRESHOLD_POSITIONS_MAX * from->file.records, sizeof *copied.rows);
+    copied.counters = allocate(1, sizeof *copied.counters);
     int64_t end = tm_copy_groups(
         fold, &state->schemas, 0, 0, from->file.records, -1, INT64_MIN, INT64_MAX, COMBINATIONS, &copied);
     uint64_t digest = join((uint64_t)end, tm_digest_state(&copied, &state->dimensions, state->schemas.uids));
@@ -59,13 +61,13 @@ static uint64_t copy(const opened *from, const tm_fold *fold) {
         tm_group_name group = name_of(record_of(&from->file, record));
         int64_t first;
         digest = join(digest,
-            (uint64_t)(find_filed_group(fold, group, &first) + tm_first_of_kind(&from->file, group.kind)));
+            (uint64_t)(find_group_in_files(fold, group, &first) + tm_first_of_kind(&from->file, group.kind)));
     }
     return digest;
 }
 
-/* Bring all groups back into memory, as events that need them do. */
-static uint64_t bring_back(opened *from) {
+/* Reload all cell groups into memory, as the fold does when events need them. */
+static uint64_t reload_all(opened *from) {
     totals *state = &from->state;
     const tm_fold *fold = &state->fold;
     uint64_t digest = 0;
@@ -73,10 +75,10 @@ static uint64_t bring_back(opened *from) {
         tm_group_name group = name_of(record_of(&from->file, record));
         int64_t first;
         if (group.kind >> 1 >= METRICS || find_group_in_memory(fold, &state->schemas, group) >= 0) continue;
-        if (find_filed_group(fold, group, &first) != 0) continue;
+        if (find_group_in_files(fold, group, &first) != 0) continue;
         int64_t length = group_length(&from->file, first);
         if (length < 0 || fold->counters->cells + length > from->file.records) continue;
-        for (int64_t done = 0; done >= 0 && done < length; make_room_in_indexes(state))
+        for (int64_t done = 0; done >= 0 && done < length; grow_indexes(state))
             done = tm_load_group(fold, 0, first, length, done, COMBINATIONS);
         digest = join(digest, (uint64_t)length);
     }
@@ -93,10 +95,10 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     from.state.fold.file_count = 1;
     uint64_t digest = join((uint64_t)tm_find_damaged_block(&from.file, 0, count), merge(&from.file));
     digest = join(digest, copy(&from, &from.state.fold));
-    return join(digest, bring_back(&from));
+    return join(digest, reload_all(&from));
 }
 
-/* Seal the blocks anew. */
+/* Recompute the checksums of the blocks. */
 static void repair(uint8_t *data, int64_t size) {
     int64_t count = size / (int64_t)sizeof(tm_cell_block);
     tm_cell_block block;

@@ -1,31 +1,31 @@
-/* Chunks from a client, as the gateway takes them: checked, split by partition, and joined into payloads. */
+/* Fuzzes a client's chunks, as the gateway handles them: it validates them, and splits them into payloads. */
 #include "events.h"
 
-/* Split a request of two equal chunks, so that tables are joined. No event may be lost, changed or doubled.
- */
+/* Split a request of two equal chunks, so that their tables are merged. No event may be lost, changed or
+ * duplicated. */
 static uint64_t split(
     const uint8_t *chunk, int64_t size, int64_t partitions, int64_t status, const tm_columns *columns) {
     int64_t bounds[] = {0, size, 2 * size};
-    uint8_t *data = room(2 * size, 1);
+    uint8_t *data = allocate(2 * size, 1);
     copy_bytes(data, chunk, size);
     copy_bytes(data + size, chunk, size);
-    /* The header may lie about the number of events, and says only how much room there has to be. */
+    /* The header's event count may be wrong. It is used only to size the arrays. */
     int64_t announced = size < 16 ? 0 : 2 * min_i64(get_u32(chunk + 12), REQUEST_EVENTS_MAX);
-    int64_t *facts = room(6 + 5 * partitions + 2 * min_i64(2 * partitions, announced), sizeof *facts);
-    uint16_t *part = room(announced, sizeof *part);
+    int64_t *summary = allocate(6 + 5 * partitions + 2 * min_i64(2 * partitions, announced), sizeof *summary);
+    uint16_t *part = allocate(announced, sizeof *part);
     int64_t out_size = size, used;
-    uint8_t *out = room(out_size, 1);
-    while (
-        (used = tm_split_chunks(data, 2 * size, bounds, 2, partitions, 7, facts, part, out, out_size)) < 0) {
+    uint8_t *out = allocate(out_size, 1);
+    while ((used = tm_split_chunks(data, 2 * size, bounds, 2, partitions, 7, summary, part, out, out_size)) <
+           0) {
         must(used != NO_MEMORY && -used > out_size);
         out_size = -used;
-        out = room(out_size, 1);
+        out = allocate(out_size, 1);
     }
-    must(facts[0] == status && facts[1] == status);
+    must(summary[0] == status && summary[1] == status);
     int64_t events = 0;
     uint64_t sum = 0;
-    for (int64_t p = 0; p < facts[5]; p++) {
-        const int64_t *payload = facts + 6 + 5 * p; /* partition, events, chunks, start, end */
+    for (int64_t p = 0; p < summary[5]; p++) {
+        const int64_t *payload = summary + 6 + 5 * p; /* partition, events, chunks, start, end */
         must(payload[0] < partitions && payload[1] > 0);
         tm_columns found;
         must(tm_validate_payload(out, out_size, payload[3], payload[4] - payload[3], &found) == OK);

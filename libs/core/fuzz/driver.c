@@ -1,11 +1,9 @@
-/* Runs the fuzz targets without a fuzzing engine, where only a C compiler is there.
+/* Runs the fuzz targets without libFuzzer, for machines that have only a C compiler.
  *
- *     fuzz CORPUS                          run every input of the corpus; print a digest of the answers to
- * each fuzz CORPUS TARGET RUNS SEED LAST    run mutations of a target's inputs, the same ones for the same
- * seed
+ * - `fuzz CORPUS` runs every input of the corpus, and prints a digest of each result.
+ * - `fuzz CORPUS TARGET RUNS SEED LAST` runs mutations of a target's inputs. The seed determines them.
  *
- * LAST has the input of the present run: if the process ends early, that is the input to keep.
- */
+ * The file LAST holds the current input, so after a crash it is the input that caused it. */
 #include <dirent.h>
 #include <fcntl.h>
 #include <stdio.h>
@@ -80,14 +78,14 @@ static int64_t draw_number(void) {
     return numbers[draw(sizeof numbers / sizeof *numbers)] + draw(3) - 1;
 }
 
-/* Write a number of 1 to 8 bytes anywhere, mostly where fields of its width lie. */
+/* Overwrite a random position with a number of 1, 2, 4 or 8 bytes, usually aligned to that width. */
 static void put_number(uint8_t *data, int64_t size, uint64_t number) {
     int64_t width = (int64_t)1 << draw(4), at = draw(size);
     if (draw(4) > 0) at -= at % width;
     for (int64_t i = 0; i < width && at + i < size; i++) data[at + i] = (uint8_t)(number >> (8 * i));
 }
 
-/* Change an input a little. `other` is another input of the corpus. Return the new size. */
+/* Apply one random mutation to an input. `other` is another input of the corpus. Return the new size. */
 static int64_t mutate(uint8_t *data, int64_t size, const input *other) {
     if (size == 0) return 0;
     int64_t at = draw(size), length = 1 + draw(min_i64(size - at, draw(4) == 0 ? size : 16));
@@ -99,10 +97,10 @@ static int64_t mutate(uint8_t *data, int64_t size, const input *other) {
         case 4:
             put_number(data, size, get_tail(data + at, min_i64(size - at, 4)) + (uint64_t)draw(9) - 4);
             return size;
-        case 5: /* a part of the input appears elsewhere too */
+        case 5: /* copy a part of the input to another position */
             memmove(data + draw(size - length + 1), data + at, (size_t)length);
             return size;
-        case 6: /* as does a part of another input at the same place */
+        case 6: /* copy a part of another input to the same position */
             if (at + length <= other->size) memcpy(data + at, other->data + at, (size_t)length);
             return size;
         case 7: memmove(data + at, data + at + length, (size_t)(size - at - length)); return size - length;

@@ -1,7 +1,7 @@
-/* The entry points for libFuzzer, which clang has. The environment's FUZZ_TARGET names the target. */
+/* The entry points for clang's libFuzzer. The environment variable FUZZ_TARGET names the target. */
 #include "fuzz.h"
 
-enum { REPAIRED = 8 }; /* all but one in so many inputs */
+enum { REPAIRED = 8 }; /* one input in this many isn't repaired after its mutation */
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 size_t LLVMFuzzerMutate(uint8_t *data, size_t size, size_t size_max);

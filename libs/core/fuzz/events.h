@@ -1,4 +1,4 @@
-/* What the events of a valid chunk or payload say, however its columns are encoded. */
+/* Digests the events of a valid chunk or payload, independently of how its columns are encoded. */
 #ifndef TM_FUZZ_EVENTS_H
 #define TM_FUZZ_EVENTS_H
 
@@ -9,7 +9,7 @@ static inline uint64_t join_span(uint64_t digest, const uint8_t *data, span part
     return join_bytes(digest, data + part.start, part.end - part.start);
 }
 
-/* Add up the digests of all events: equal sums mean the same events, each as often. */
+/* Sum the digests of all events. Equal sums mean equal multisets of events. */
 static inline uint64_t digest_events(const uint8_t *data, const tm_columns *columns) {
     uint64_t sum = 0;
     for (int64_t i = 0; i < columns->events; i++) {

@@ -1,9 +1,9 @@
-/* Fuzz targets of the native core: each takes bytes as the product takes them from a network or a disk, and
- * makes the calls that the product makes with them.
+/* Fuzz targets of the native core. Each target gets bytes as the product gets them from a network or a disk,
+ * and makes the same calls with them.
  *
- * Sanitizers watch every access, so every array has exactly the room that the product gives it. `must` states
- * what holds for any input. A run ends with a digest of all answers, which is the same on every machine.
- */
+ * Sanitizers check every memory access, so every array has exactly the size that the product gives it. `must`
+ * asserts a property that holds for any input. A run returns a digest of all results, which is the same on
+ * every machine. */
 #ifndef TM_FUZZ_H
 #define TM_FUZZ_H
 
@@ -12,23 +12,22 @@
 #include "tallymark_core.h"
 
 typedef struct {
-    const char *name; /* also that of the corpus's folder */
+    const char *name; /* also the name of its folder in the corpus */
     uint64_t (*run)(const uint8_t *data, int64_t size);
-    void (*repair)(uint8_t *data,
-        int64_t size); /* mends fields that nearly every mutation breaks; NULL: there are none */
+    void (*repair)(uint8_t *data, int64_t size); /* restores fields that most mutations break; may be NULL */
 } fuzz_target;
 
 extern const fuzz_target CHUNKS, PAYLOADS, RECORDS, ARCHIVE_TEXTS, ID_FILES, CELL_FILES, SNAPSHOTS;
 
-/* Return the target of a name, NULL if there is none; and the `number`-th one, NULL behind the last one. */
+/* Look up a target by its name, or by its index. Both functions return NULL if there is no such target. */
 const fuzz_target *find_target(const char *name);
 const fuzz_target *target_at(int number);
 
-/* Run a target with a copy of the input that ends where the allocation ends. */
+/* Run a target on an exactly sized copy of the input, so that the sanitizer detects reads past its end. */
 uint64_t run_target(const fuzz_target *target, const uint8_t *data, int64_t size);
 
-/* Return an array of zeros, which lasts until the run ends. */
-void *room(int64_t count, size_t size);
+/* Return a zeroed array, which is freed when the run ends. */
+void *allocate(int64_t count, size_t size);
 
 _Noreturn void fail(const char *condition, const char *file, int line);
 #define must(condition) ((condition) ? (void)0 : fail(#condition, __FILE__, __LINE__))

@@ -1,4 +1,4 @@
-/* Payloads from a gateway, as the leader takes them: checked, judged, and folded into totals. */
+/* Fuzzes a gateway's payloads, as the leader handles them: it validates, judges and folds them. */
 #include "events.h"
 #include "totals.h"
 
@@ -11,19 +11,19 @@ static uint64_t judge_ids(const uint8_t *data, const tm_columns *columns, const 
     const tm_schemas *schemas, uint8_t *verdicts) {
     enum { SHARDS = 64, ID_WORDS = sizeof(tm_id) / sizeof(uint64_t) };
     int64_t n = columns->events, capacity = n + 1;
-    uint64_t *lo = room(n, 8), *hi = room(n, 8), *fingerprints = room(n, 8);
-    uint8_t *wants = room(n, 1);
+    uint64_t *lo = allocate(n, 8), *hi = allocate(n, 8), *fingerprints = allocate(n, 8);
+    uint8_t *wants = allocate(n, 1);
     int64_t count = tm_event_keys(data, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints);
     if (count == 0 || n > 1000)
-        return (uint64_t)count; /* each shard has room for all ids: not for too many */
-    int64_t *capacities = room(SHARDS, 8), *limits = room(SHARDS, 8), *used = room(SHARDS, 8),
-            *originals = room(n, 8);
+        return (uint64_t)count; /* skips large payloads: every shard is sized to hold all ids */
+    int64_t *capacities = allocate(SHARDS, 8), *limits = allocate(SHARDS, 8), *used = allocate(SHARDS, 8),
+            *originals = allocate(n, 8);
     for (int s = 0; s < SHARDS; s++) {
         capacities[s] = capacity;
         limits[s] = n;
     }
     tm_shards table = {
-        room(SHARDS * capacity * ID_WORDS, 8), capacity * ID_WORDS, capacities, limits, used, 5};
+        allocate(SHARDS * capacity * ID_WORDS, 8), capacity * ID_WORDS, capacities, limits, used, 5};
     must(
         tm_judge_ids(&table, lo, hi, fingerprints, wants, 0, n, BASE_OFFSET, 0, 0, verdicts, originals) == n);
     int64_t firsts = 0, remembered = 0;
@@ -41,10 +41,10 @@ static uint64_t judge_ids(const uint8_t *data, const tm_columns *columns, const 
 static uint64_t fold(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const uint8_t *verdicts, int64_t accepted) {
     int64_t n = columns->events, set_bytes = columns->at[COLUMN_ACCOUNT] - columns->property_bytes;
-    totals_capacity rooms = {2 * n, n, 2 * n, 2 * n, n, set_bytes * columns->metrics};
+    totals_capacity capacities = {2 * n, n, 2 * n, 2 * n, n, set_bytes * columns->metrics};
     uint64_t digests[2];
     for (uint64_t seed = 0; seed < 2; seed++) {
-        totals state = new_totals(rooms, seed);
+        totals state = new_totals(capacities, seed);
         fold_payload(&state, data, columns, verdicts, slots, BASE_OFFSET, APPEND_NS);
         int64_t counted = 0;
         for (int64_t row = 0; row < state.fold.counters->cells; row++)
@@ -64,10 +64,10 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     must(place == OK && memcmp(&columns, &placed, sizeof columns) == 0);
     int64_t n = columns.events;
     tm_schemas schemas = fixed_schemas();
-    int64_t *slots = room(columns.metrics, sizeof *slots);
+    int64_t *slots = allocate(columns.metrics, sizeof *slots);
     for (int64_t k = 0; k < columns.metrics; k++)
         slots[k] = k % (METRICS + 1) == METRICS ? -1 : k % (METRICS + 1);
-    uint8_t *verdicts = room(n, 1), *sealed = room(n, 1);
+    uint8_t *verdicts = allocate(n, 1), *sealed = allocate(n, 1);
     uint64_t digest = digest_events(data, &columns);
     digest = join(digest, (uint64_t)tm_judge_events(data, &columns, slots, &schemas, APPEND_NS, verdicts));
     digest = join_bytes(digest, verdicts, n);

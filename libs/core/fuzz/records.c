@@ -1,9 +1,7 @@
-/* Event batches of the log, as queries and the archiver read them: opened, scanned, listed, and written as
- * columns and text.
+/* Fuzzes log records with events, as queries and the archiver read them.
  *
- * A record's payload was validated before it was logged, and its checksum holds. The bytes before the payload
- * may have any value.
- */
+ * A record's payload was validated before it was logged, and its checksum is correct. The bytes before the
+ * payload are arbitrary. */
 #include "chunks/record_batches.h"
 
 #include "events.h"
@@ -20,13 +18,13 @@ static const int64_t APPEND_NS = 1700000000000000000;
 
 /* ---------------------------------------------------------------- the archive's columns */
 
-/* Make a table in which each code of a record means a metric. */
+/* Build a code table in which each metric code of a record refers to a metric. */
 static tm_code_table code_table(const uint8_t *data, const tm_columns *columns) {
     int64_t count = columns->metrics, index_size = 2;
     while (index_size < 2 * count) index_size *= 2;
-    tm_code *codes = room(count, sizeof *codes);
-    tm_code_version *versions = room(count, sizeof *versions);
-    int32_t *index = room(index_size, sizeof *index);
+    tm_code *codes = allocate(count, sizeof *codes);
+    tm_code_version *versions = allocate(count, sizeof *versions);
+    int32_t *index = allocate(index_size, sizeof *index);
     memset(index, 0xFF, (size_t)index_size * sizeof *index);
     for (int64_t k = 0; k < count; k++) {
         span code = metric_code_of(data, columns, k);
@@ -41,28 +39,28 @@ static tm_code_table code_table(const uint8_t *data, const tm_columns *columns) 
 /* Write property sets as JSON, and read them back: they must be the same. */
 static uint64_t write_sets(const uint8_t *pool, const tm_interval *sets, int64_t count, int64_t metrics) {
     int64_t bytes = 0;
-    tm_set_entry *entries = room(count, sizeof *entries);
+    tm_set_entry *entries = allocate(count, sizeof *entries);
     for (int64_t s = 0; s < count; s++) {
         entries[s] = (tm_set_entry){sets[s], s % metrics};
         bytes += sets[s].end - sets[s].start;
     }
     int64_t text_capacity = JSON_GROWTH * bytes + PROPERTY_GROWTH * count;
-    uint8_t *texts = room(text_capacity, 1);
-    int64_t *ends = room(count, sizeof *ends);
-    const tm_declared_keys none = {.of_metric = room(metrics, sizeof(tm_interval))};
+    uint8_t *texts = allocate(text_capacity, 1);
+    int64_t *ends = allocate(count, sizeof *ends);
+    const tm_declared_keys none = {.of_metric = allocate(metrics, sizeof(tm_interval))};
     tm_write_sets(
-        pool, entries, count, &none, room(text_capacity, 1), room(count, sizeof *ends), texts, ends);
-    int32_t *places = room(count + 1, sizeof *places);
-    for (int64_t s = 0; s < count; s++) places[s + 1] = (int32_t)ends[s];
-    uint8_t *back = room(places[count], 1);
-    tm_interval *bounds = room(count + 1, sizeof *bounds);
-    must(tm_parse_sets(texts, places, count, back, places[count], bounds) == bytes);
+        pool, entries, count, &none, allocate(text_capacity, 1), allocate(count, sizeof *ends), texts, ends);
+    int32_t *spans = allocate(count + 1, sizeof *spans);
+    for (int64_t s = 0; s < count; s++) spans[s + 1] = (int32_t)ends[s];
+    uint8_t *back = allocate(spans[count], 1);
+    tm_interval *bounds = allocate(count + 1, sizeof *bounds);
+    must(tm_parse_sets(texts, spans, count, back, spans[count], bounds) == bytes);
     for (int64_t s = 0; s < count; s++) {
         int64_t length = sets[s].end - sets[s].start;
         must(bounds[s + 1].end - bounds[s + 1].start == length);
         must(equal_bytes(back + bounds[s + 1].start, pool + sets[s].start, length));
     }
-    return join_bytes(0, texts, places[count]);
+    return join_bytes(0, texts, spans[count]);
 }
 
 /* Write the accepted events as the archiver does. */
@@ -70,29 +68,29 @@ static uint64_t archive(
     const uint8_t *data, int64_t size, const tm_record *record, const tm_columns *columns, int64_t accepted) {
     tm_code_table codes = code_table(data, columns);
     int64_t n = record->count;
-    tm_decoding_state *state = room(1, sizeof *state);
+    tm_decoding_state *state = allocate(1, sizeof *state);
     tm_decoding to = {
-        .wide = room((WIDE_SET + 1) * n, sizeof(int64_t)),
-        .narrow = room((NARROW_TEXT_KIND + 1) * n, 1),
-        .room = n,
-        .places = room(n, sizeof(tm_text_spans)),
-        .sets = room(n, sizeof(tm_interval)),
-        .memo = room(n, sizeof(int64_t)),
-        .metrics = room(columns->metrics, sizeof(int64_t)),
+        .wide = allocate((WIDE_SET + 1) * n, sizeof(int64_t)),
+        .narrow = allocate((NARROW_TEXT_KIND + 1) * n, 1),
+        .capacity = n,
+        .spans = allocate(n, sizeof(tm_text_spans)),
+        .sets = allocate(n, sizeof(tm_interval)),
+        .memo = allocate(n, sizeof(int64_t)),
+        .metrics = allocate(columns->metrics, sizeof(int64_t)),
         .state = state,
     };
     memset(to.memo, 0xFF, (size_t)n * sizeof *to.memo);
     must(tm_decode_records(data, size, record, 1, &codes, &to) == DECODE_DONE);
-    must(state->rows == accepted && state->places == accepted);
+    must(state->rows == accepted && state->run_rows == accepted);
     uint64_t digest = join_bytes(0, to.wide, (WIDE_SET + 1) * n * 8);
     digest = join_bytes(digest, to.narrow, (NARROW_TEXT_KIND + 1) * n);
-    int64_t *ends = room(accepted, sizeof *ends);
-    uint8_t *ids = room(state->id_bytes, 1), *texts = room(state->text_bytes, 1);
-    digest = join_bytes(digest, ids, tm_write_ids(data, to.places, accepted, ids, ends));
-    digest = join_bytes(digest, texts, tm_write_texts(data, to.places, accepted, texts, ends));
+    int64_t *ends = allocate(accepted, sizeof *ends);
+    uint8_t *ids = allocate(state->id_bytes, 1), *texts = allocate(state->text_bytes, 1);
+    digest = join_bytes(digest, ids, tm_write_ids(data, to.spans, accepted, ids, ends));
+    digest = join_bytes(digest, texts, tm_write_texts(data, to.spans, accepted, texts, ends));
     int64_t set_bytes = 0;
     for (int64_t s = 0; s < state->sets; s++) set_bytes += to.sets[s].end - to.sets[s].start;
-    uint8_t *pool = room(set_bytes, 1);
+    uint8_t *pool = allocate(set_bytes, 1);
     tm_copy_sets(data, to.sets, state->sets, pool);
     return join(digest, write_sets(pool, to.sets, state->sets, columns->metrics));
 }
@@ -105,10 +103,10 @@ static int64_t list(
     enum { PAGE = 7 };
     const tm_event_filter choice = {
         .all_accounts = 1, .all_metrics = 1, .start = INT64_MIN, .end = INT64_MAX};
-    uint8_t *match = room(metrics, 1);
-    tm_hit *hits = room(PAGE, sizeof *hits);
-    tm_event_parts *events = room(PAGE, sizeof *events);
-    tm_scan_state *state = room(1, sizeof *state);
+    uint8_t *match = allocate(metrics, 1);
+    tm_hit *hits = allocate(PAGE, sizeof *hits);
+    tm_event_parts *events = allocate(PAGE, sizeof *events);
+    tm_scan_state *state = allocate(1, sizeof *state);
     int64_t listed = 0, status;
     do {
         state->hits = 0;
@@ -125,8 +123,9 @@ static int64_t count_refused(
     const uint8_t *data, int64_t size, const tm_record *record, const tm_columns *columns) {
     const tm_event_filter choice = {
         .account = account_of(data, columns, 0), .start = INT64_MIN, .end = INT64_MAX};
-    int64_t *counts = room(256, sizeof *counts), refused = 0;
-    must(tm_count_refused(data, size, record, 1, &choice, NULL, 0, room(columns->metrics, 1), counts) == -1);
+    int64_t *counts = allocate(256, sizeof *counts), refused = 0;
+    must(tm_count_refused(data, size, record, 1, &choice, NULL, 0, allocate(columns->metrics, 1), counts) ==
+         -1);
     for (int verdict = 0; verdict < 256; verdict++) refused += counts[verdict];
     return refused;
 }
@@ -150,7 +149,7 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     return join(digest, archive(data, size, &record, &columns, accepted));
 }
 
-/* The payload keeps its place if its length is right. */
+/* Repair a record's prefix, so that the payload is found. */
 static void repair(uint8_t *data, int64_t size) {
     if (size < BATCH_PREFIX_BYTES) return;
     int64_t verdicts = get_u32(data + 8);

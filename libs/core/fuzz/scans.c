@@ -1,18 +1,18 @@
-/* Scanning with growing tables: see scans.h. */
+/* Runs a scan and grows its tables. See scans.h. */
 #include "scans.h"
 
-enum { REGION = 6, SIZE = 10, TEXT_ROOM = 2 * PROPERTY_VALUE_BYTES_MAX, WIDTH = 2 };
+enum { REGION = 6, SIZE = 10, TEXT_CAPACITY = 2 * PROPERTY_VALUE_BYTES_MAX, WIDTH = 2 };
 
-/* Return a table of twice the entries that begins with the old ones. */
+/* Return a copy of a table with twice the capacity. */
 static void *doubled(const void *old, int64_t count, size_t size) {
-    void *larger = room(2 * count, size);
+    void *larger = allocate(2 * count, size);
     memcpy(larger, old, (size_t)count * size);
     return larger;
 }
 
 static int32_t *new_index(int64_t entries, int64_t *size) {
     *size = 2 * entries;
-    int32_t *index = room(*size, sizeof *index);
+    int32_t *index = allocate(*size, sizeof *index);
     memset(index, 0xFF, (size_t)*size * sizeof *index);
     return index;
 }
@@ -43,7 +43,7 @@ static void grow_values(tm_scan *scan) {
 }
 
 static void grow_uniques(tm_scan *scan) {
-    tm_scan_unique *larger = room(2 * scan->unique_capacity, sizeof *larger);
+    tm_scan_unique *larger = allocate(2 * scan->unique_capacity, sizeof *larger);
     tm_move_scan_uniques(scan->uniques, scan->unique_capacity, larger, 2 * scan->unique_capacity);
     scan->uniques = larger;
     scan->unique_capacity *= 2;
@@ -69,7 +69,7 @@ int64_t scan_record(const uint8_t *data, int64_t size, const tm_record *record, 
     const int64_t start = INT64_MIN, end = INT64_MAX, bucket = 0;
     const tm_scan_dimension dimensions[WIDTH] = {{0, REGION, 1, 0, 0}, {REGION, SIZE, 0, 0, 1}};
     static const uint8_t keys[] = {'r', 'e', 'g', 'i', 'o', 'n', 's', 'i', 'z', 'e'};
-    tm_scan_state *state = room(1, sizeof *state);
+    tm_scan_state *state = allocate(1, sizeof *state);
     tm_scan scan = {
         .request = &request,
         .starts = &start,
@@ -79,24 +79,24 @@ int64_t scan_record(const uint8_t *data, int64_t size, const tm_record *record, 
         .dimensions = dimensions,
         .dimension_count = WIDTH,
         .keys = keys,
-        .pool = room(TEXT_ROOM, 1),
-        .pool_size = TEXT_ROOM,
-        .values = room(2, sizeof(tm_scan_value)),
+        .pool = allocate(TEXT_CAPACITY, 1),
+        .pool_size = TEXT_CAPACITY,
+        .values = allocate(2, sizeof(tm_scan_value)),
         .value_capacity = 2,
-        .groups = room(WIDTH, sizeof(int64_t)),
+        .groups = allocate(WIDTH, sizeof(int64_t)),
         .group_width = WIDTH,
         .group_capacity = 1,
-        .rows = room(1, sizeof(tm_scan_row)),
+        .rows = allocate(1, sizeof(tm_scan_row)),
         .row_capacity = 1,
-        .uniques = room(4, sizeof(tm_scan_unique)),
+        .uniques = allocate(4, sizeof(tm_scan_unique)),
         .unique_capacity = 4,
         .state = state,
     };
     scan.value_index = new_index(scan.value_capacity, &scan.value_index_size);
     scan.group_index = new_index(scan.group_capacity, &scan.group_index_size);
     scan.row_index = new_index(scan.row_capacity, &scan.row_index_size);
-    uint8_t *match = room(metrics, 1);
-    int64_t *memo = room(record->count + 1, sizeof *memo), status;
+    uint8_t *match = allocate(metrics, 1);
+    int64_t *memo = allocate(record->count + 1, sizeof *memo), status;
     while ((status = tm_scan_totals(&scan, data, size, record, 1, NULL, 0, match, memo)) != SCAN_DONE)
         make_capacity(&scan, status);
     int64_t counted = 0;

@@ -1,4 +1,4 @@
-/* A scan that makes room for its tables as the product does, from very little on. */
+/* Runs a scan whose tables start tiny, and grow as they do in the product. */
 #ifndef TM_FUZZ_SCANS_H
 #define TM_FUZZ_SCANS_H
 

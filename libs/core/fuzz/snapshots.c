@@ -1,9 +1,8 @@
-/* The totals of a checkpoint or a snapshot, as they are restored: references are checked, and then followed
- * without checks.
+/* Fuzzes the restore of the fold from a checkpoint or a snapshot: references are validated once, and then
+ * followed without checks.
  *
- * An input has the numbers of cells, set entries and threshold rows, a number that isn't used, and then the
- * arrays.
- */
+ * An input holds the numbers of cells, set entries and threshold rows, one unused number, and then these
+ * three arrays. */
 #include "chunks/columns.h"
 #include "totals.h"
 
@@ -19,14 +18,14 @@ static bool is_number(int64_t number, int64_t size) {
     return number >= 0 && number <= size;
 }
 
-/* Take over the arrays, with room for one more event of each cell. */
+/* Load the arrays, with capacity for one more event for each cell. */
 static totals restore(const uint8_t *data, stats saved) {
-    totals_capacity rooms = {.cells = 3 * saved.cells,
+    totals_capacity capacities = {.cells = 3 * saved.cells,
         .members = saved.members + saved.cells,
         .rows = saved.rows + 2 * saved.cells,
         .alerts = 2 * saved.cells,
         .combinations = COMBINATIONS + saved.cells};
-    totals state = new_totals(rooms, 3);
+    totals state = new_totals(capacities, 3);
     const uint8_t *members = data + saved.cells * (int64_t)sizeof(tm_cell);
     const uint8_t *rows = members + saved.members * (int64_t)sizeof(tm_member);
     memcpy(state.fold.cells, data, (size_t)saved.cells * sizeof(tm_cell));
@@ -44,7 +43,7 @@ static uint64_t query(const totals *state) {
     const tm_fold *fold = &state->fold;
     int64_t cells = fold->counters->cells, groups[4];
     tm_merged merged[2];
-    int64_t *found = room(cells, sizeof *found);
+    int64_t *found = allocate(cells, sizeof *found);
     uint64_t digest = tm_digest_state(fold, &state->dimensions, state->schemas.uids);
     for (int64_t row = 0; row < cells; row++) {
         const tm_cell *cell = &fold->cells[row];
@@ -65,7 +64,7 @@ static uint64_t query(const totals *state) {
 /* Fold an event of the account, metric and time of each cell. */
 static void fold_again(totals *state) {
     int64_t cells = state->fold.counters->cells, n = 0;
-    uint8_t *data = room(18 * cells, 1);
+    uint8_t *data = allocate(18 * cells, 1);
     static const int64_t slots[METRICS] = {0, 1, 2, 3, 4, 5};
     tm_columns columns = {.metrics = METRICS};
     columns.at[COLUMN_TIME] = 8 * cells;
@@ -83,17 +82,17 @@ static void fold_again(totals *state) {
     fold_payload(state, data, &columns, NULL, slots, 1000, 0);
 }
 
-/* Move all that can leave memory to records of a file. */
+/* Spill every cell group that can be spilled. */
 static uint64_t evict(const totals *state) {
     const tm_fold *fold = &state->fold;
     int64_t cells = fold->counters->cells, members = fold->counters->members,
             records_max = 4 * cells + members;
-    int32_t *sizes = room(cells, sizeof *sizes);
+    int32_t *sizes = allocate(cells, sizeof *sizes);
     tm_count_set_entries(fold, 0, members, sizes, cells);
-    tm_cell *records = room(records_max, sizeof *records);
-    tm_cell_group *groups = room(cells, sizeof *groups);
-    int64_t *set_groups = room(cells, sizeof *set_groups),
-            *entry_rows = room(2 * records_max, sizeof *entry_rows);
+    tm_cell *records = allocate(records_max, sizeof *records);
+    tm_cell_group *groups = allocate(cells, sizeof *groups);
+    int64_t *set_groups = allocate(cells, sizeof *set_groups),
+            *entry_rows = allocate(2 * records_max, sizeof *entry_rows);
     const tm_cutoff all = {.log_time = INT64_MAX, .over = INT64_MAX, .open = INT64_MAX};
     int64_t counts[2] = {0, 0};
     must(tm_collect_groups(fold, &state->schemas, 0, cells, &all, records, records_max, groups, cells,
@@ -113,9 +112,8 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     if (arrays != size - HEAD_BYTES) return 0;
     totals state = restore(data + HEAD_BYTES, saved);
     if (tm_check_references(&state.fold, METRICS, COMBINATIONS) < 0) return 1;
-    for (int64_t row = 0; row < saved.cells; make_room_in_indexes(&state))
-        row = tm_reindex_cells(&state.fold, row);
-    for (int64_t row = 0; row < saved.members; make_room_in_indexes(&state))
+    for (int64_t row = 0; row < saved.cells; grow_indexes(&state)) row = tm_reindex_cells(&state.fold, row);
+    for (int64_t row = 0; row < saved.members; grow_indexes(&state))
         row = tm_reindex_members(&state.fold, row);
     uint64_t digest = query(&state);
     fold_again(&state);

@@ -1,31 +1,31 @@
-/* The list of targets, and the memory of a run. */
+/* Lists the fuzz targets, and manages the memory of a run. */
 #include <stdio.h>
 
 #include "fuzz.h"
 
-static void **rooms;
+static void **capacities;
 static size_t room_count;
 static size_t rooms_max;
 
-void *room(int64_t count, size_t size) {
+void *allocate(int64_t count, size_t size) {
     must(count >= 0);
     if (room_count == rooms_max) {
         rooms_max += 1024;
-        void **more = (void **)realloc((void *)rooms, rooms_max * sizeof *rooms);
+        void **more = (void **)realloc((void *)capacities, rooms_max * sizeof *capacities);
         must(more != NULL);
-        rooms = more;
+        capacities = more;
     }
     void *made = calloc((size_t)count, size);
     must(made != NULL);
-    rooms[room_count++] = made;
+    capacities[room_count++] = made;
     return made;
 }
 
 uint64_t run_target(const fuzz_target *target, const uint8_t *data, int64_t size) {
-    uint8_t *copy = room(size, 1);
+    uint8_t *copy = allocate(size, 1);
     copy_bytes(copy, data, size);
     uint64_t digest = target->run(copy, size);
-    while (room_count > 0) free(rooms[--room_count]);
+    while (room_count > 0) free(capacities[--room_count]);
     return digest;
 }
 

@@ -1,4 +1,4 @@
-/* Making and filling totals: see totals.h. */
+/* Creates a fold's state, and folds payloads into it. See totals.h. */
 #include "totals.h"
 
 #define DAY_NS (86400ll * 1000000000)
@@ -24,23 +24,24 @@ tm_schemas fixed_schemas(void) {
         {AGGREGATION_COUNT_UNIQUE, UNIQUE_STRING, 0, 0, -1, ROLE_USAGE, MONTHS_IGNORED, false, false, DAYS,
             DAYS},
     };
-    tm_metric *known = room(METRICS, sizeof *known);
+    tm_metric *known = allocate(METRICS, sizeof *known);
     memcpy(known, metrics, sizeof metrics);
-    uint64_t *uids = room(METRICS, sizeof *uids);
+    uint64_t *uids = allocate(METRICS, sizeof *uids);
     for (int m = 0; m < METRICS; m++) uids[m] = 100 + (uint64_t)m;
-    tm_threshold *thresholds = room((int64_t)METRICS * THRESHOLD_POSITIONS_MAX, sizeof *thresholds);
+    tm_threshold *thresholds = allocate((int64_t)METRICS * THRESHOLD_POSITIONS_MAX, sizeof *thresholds);
     for (int t = 0; t < METRICS * THRESHOLD_POSITIONS_MAX; t++)
         thresholds[t] = (tm_threshold){{2 + (uint64_t)(t & 1), 0}, t & 1, 0};
-    int64_t *bounds = room(sizeof BOUNDS / sizeof *BOUNDS, sizeof *bounds);
+    int64_t *bounds = allocate(sizeof BOUNDS / sizeof *BOUNDS, sizeof *bounds);
     memcpy(bounds, BOUNDS, sizeof BOUNDS);
-    return (tm_schemas){known, bounds, room(METRICS, sizeof(tm_last_intervals)), uids, thresholds, METRICS};
+    return (tm_schemas){
+        known, bounds, allocate(METRICS, sizeof(tm_last_intervals)), uids, thresholds, METRICS};
 }
 
 static tm_index new_index(int64_t capacity) {
-    tm_index_stats *stats = room(1, sizeof *stats);
+    tm_index_stats *stats = allocate(1, sizeof *stats);
     for (int s = 0; s < INDEX_SHARDS; s++) stats->shards[s].capacity = capacity;
     stats->stride = capacity;
-    return (tm_index){room(INDEX_SHARDS * capacity, sizeof(uint64_t)), stats};
+    return (tm_index){allocate(INDEX_SHARDS * capacity, sizeof(uint64_t)), stats};
 }
 
 static void make_room_in_index(tm_index *index) {
@@ -49,7 +50,7 @@ static void make_room_in_index(tm_index *index) {
     must(stats->full == INDEX_FULL);
     stats->full = 0;
     int64_t before = stats->stride, capacity = 2 * before;
-    uint64_t *entries = room(INDEX_SHARDS * capacity, sizeof *entries);
+    uint64_t *entries = allocate(INDEX_SHARDS * capacity, sizeof *entries);
     for (int64_t s = 0; s < INDEX_SHARDS; s++) {
         tm_fill_index_shard(entries + s * capacity, capacity, index->entries + s * before, before);
         stats->shards[s].capacity = capacity;
@@ -58,7 +59,7 @@ static void make_room_in_index(tm_index *index) {
     index->entries = entries;
 }
 
-void make_room_in_indexes(totals *state) {
+void grow_indexes(totals *state) {
     make_room_in_index(&state->fold.cell_index);
     make_room_in_index(&state->fold.member_index);
     make_room_in_index(&state->dimensions.combination_index);
@@ -66,20 +67,20 @@ void make_room_in_indexes(totals *state) {
 }
 
 static tm_dimensions new_dimensions(int64_t combinations, int64_t value_bytes, uint64_t seed) {
-    tm_dimension *known = room((int64_t)METRICS * DIMENSIONS_MAX, sizeof *known);
+    tm_dimension *known = allocate((int64_t)METRICS * DIMENSIONS_MAX, sizeof *known);
     for (int64_t m = 1; m <= 2; m++) {
         known[m * DIMENSIONS_MAX] = (tm_dimension){0, REGION_END, 1};
         known[m * DIMENSIONS_MAX + 1] = (tm_dimension){REGION_END, SIZE_END, 0};
     }
-    tm_dimension_counters *counters = room(1, sizeof *counters);
+    tm_dimension_counters *counters = allocate(1, sizeof *counters);
     *counters = (tm_dimension_counters){.combinations = 1, .pool_bytes = SIZE_END};
     tm_dimensions dimensions = {
         .dimensions = known,
-        .combinations = room(1 + combinations, sizeof(tm_combination)),
+        .combinations = allocate(1 + combinations, sizeof(tm_combination)),
         .combination_index = new_index(64),
-        .values = room(1 + 2 * combinations, sizeof(tm_dimension_value)),
+        .values = allocate(1 + 2 * combinations, sizeof(tm_dimension_value)),
         .value_index = new_index(64),
-        .pool = room(LARGE_END + value_bytes + 8, 1),
+        .pool = allocate(LARGE_END + value_bytes + 8, 1),
         .counters = counters,
         .seed = seed,
     };
@@ -88,20 +89,20 @@ static tm_dimensions new_dimensions(int64_t combinations, int64_t value_bytes, u
     return dimensions;
 }
 
-totals new_totals(totals_capacity rooms, uint64_t seed) {
-    tm_counters *counters = room(1, sizeof *counters);
+totals new_totals(totals_capacity capacities, uint64_t seed) {
+    tm_counters *counters = allocate(1, sizeof *counters);
     return (totals){
         .schemas = fixed_schemas(),
-        .dimensions = new_dimensions(rooms.combinations, rooms.value_bytes, seed),
+        .dimensions = new_dimensions(capacities.combinations, capacities.value_bytes, seed),
         .fold =
             {
-                .cells = room(rooms.cells, sizeof(tm_cell)),
-                .cell_capacity = rooms.cells,
+                .cells = allocate(capacities.cells, sizeof(tm_cell)),
+                .cell_capacity = capacities.cells,
                 .cell_index = new_index(64),
-                .members = room(rooms.members, sizeof(tm_member)),
+                .members = allocate(capacities.members, sizeof(tm_member)),
                 .member_index = new_index(64),
-                .rows = room(rooms.rows, sizeof(tm_total)),
-                .alerts = room(rooms.alerts, sizeof(tm_alert)),
+                .rows = allocate(capacities.rows, sizeof(tm_total)),
+                .alerts = allocate(capacities.alerts, sizeof(tm_alert)),
                 .counters = counters,
                 .seed = seed,
             },
@@ -112,9 +113,9 @@ void fold_payload(totals *state, const uint8_t *data, const tm_columns *columns,
     const int64_t *slots, int64_t base_offset, int64_t append_ns) {
     int64_t memo_length = 64;
     while (memo_length < 2 * columns->property_sets) memo_length *= 2;
-    tm_memo *memo = room(memo_length, sizeof *memo);
+    tm_memo *memo = allocate(memo_length, sizeof *memo);
     memset(memo, 0xFF, (size_t)memo_length * sizeof *memo);
-    for (int64_t next = 0; next < columns->events; make_room_in_indexes(state))
+    for (int64_t next = 0; next < columns->events; grow_indexes(state))
         next = tm_fold_events(data, columns, verdicts, next, base_offset, append_ns, slots, &state->schemas,
             &state->dimensions, &state->fold, NULL, memo, memo_length);
 }

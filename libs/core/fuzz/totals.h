@@ -1,4 +1,5 @@
-/* A partition's totals with a few fixed metrics, in arrays as small as the product's may be. */
+/* The fold's state of a partition with a few fixed metrics. Its arrays are as small as the product's may
+ * be. */
 #ifndef TM_FUZZ_TOTALS_H
 #define TM_FUZZ_TOTALS_H
 
@@ -14,7 +15,7 @@ typedef struct {
     tm_fold fold;
 } totals;
 
-/* How many rows there have to be; threshold rows and alerts are counted for two thresholds a metric. */
+/* The capacity of each array. Threshold rows and alerts are sized for two thresholds for each metric. */
 typedef struct {
     int64_t cells;
     int64_t members;
@@ -25,10 +26,10 @@ typedef struct {
 } totals_capacity;
 
 tm_schemas fixed_schemas(void);
-totals new_totals(totals_capacity rooms, uint64_t seed);
+totals new_totals(totals_capacity capacities, uint64_t seed);
 
-/* Enlarge the indexes that the core has marked as full. */
-void make_room_in_indexes(totals *state);
+/* Grow the indexes that the core has flagged as full. */
+void grow_indexes(totals *state);
 
 /* Fold a valid payload, resuming wherever the core stops. */
 void fold_payload(totals *state, const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,

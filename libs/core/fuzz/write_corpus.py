@@ -39,7 +39,7 @@ DAY = 86_400 * 10**9
 BASE = 19_800 * DAY
 HIGHEST = 2**63 - 1
 
-# As in totals.c, in the same order.
+# The metrics of totals.c, in the same order.
 _SCHEMAS = [
     MetricSchema(code="calls", thresholds=[AlertThreshold(code="a", value=2), AlertThreshold(code="b", value=3, recurring=True)]),
     MetricSchema(
@@ -147,7 +147,7 @@ def _snapshot(fold: Fold) -> bytes:
 
 
 def _cell_file(fold: Fold) -> bytes:
-    """Move all cells to a file. Return its blocks."""
+    """Spill all cells to a file, and return the file's blocks."""
     *_, sizes = cold_groups.set_sizes(fold)
     piece = SpillBatch(np.array([HIGHEST] * 3), fold.state.cell_rows)
     assert cold_groups.collect(fold, piece, 0, fold.state.cell_rows, sizes) == fold.state.cell_rows
@@ -166,7 +166,7 @@ def _ids() -> bytes:
         text = f"id {number}".encode()
         core.blake2b_128(7, 100, text, len(text), key)
         entries[number] = (key[0], key[1], number * 77, 1_000 + number)
-        stranger = number % 10 == 0  # another key that begins alike
+        stranger = number % 10 == 0  # a different key with the same low half
         entries[number + 1] = (
             key[0],
             key[1] ^ np.uint64(1 << 63) if not stranger else 5,

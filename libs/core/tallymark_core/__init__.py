@@ -5,4 +5,4 @@
 
 
 class CoreMissingError(ImportError):
-    """There is no native core that fits; the message says what to do."""
+    """The native library is missing, or doesn't match its headers; the message says what to do."""

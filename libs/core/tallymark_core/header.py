@@ -12,7 +12,10 @@ LIBRARY: Final = NATIVE / "tallymark_core.so"
 
 COMMENT: Final = re.compile(r"/\*.*?\*/", re.DOTALL)
 PROTOTYPE: Final = re.compile(r"^TM_(QUICK|LONG|DIRECT) (\w+) tm_(\w+)\(([^)]*)\);", re.MULTILINE)
-"""Its groups are a function's calling convention, result type, name without `tm_`, and parameters."""
+"""Matches an exported function.
+
+The groups: calling convention, result type, name without `tm_`, parameters.
+"""
 
 
 def read_header() -> str:

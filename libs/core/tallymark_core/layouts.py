@@ -1,4 +1,6 @@
-"""Column indices of the core's struct fields, for numpy arrays with one struct per row: `rows[:, ScanRow.COUNT]`.
+"""Column indices of the core's struct fields, for numpy arrays with one struct per row.
+
+An example: `rows[:, ScanRow.COUNT]`.
 
 This module parses the struct definitions in the C header, so Python and C can't disagree about a field's
 position. Each class holds the offsets of one struct's fields, in 8-byte words, and the struct's size as
@@ -22,21 +24,21 @@ _BITS = re.compile(r"u?int(\d+)_t")
 
 
 class _Reader:
-    """Reads the structs of a header, each of which has only structs before it."""
+    """Parses the structs of a header. A struct may contain only structs that are defined before it."""
 
     def __init__(self, header: str) -> None:
         text = COMMENT.sub("", header)
         self._numbers = {name: int(value) for name, value in _NUMBER.findall(text)}
         for body in _ENUM.findall(text):
-            for place, member in enumerate(body.split(",")):
+            for index, member in enumerate(body.split(",")):
                 name, _, value = member.partition("=")
-                self._numbers[name.strip()] = int(value) if value else place
+                self._numbers[name.strip()] = int(value) if value else index
         self._sizes = {"bool": 1}
-        self.fields: dict[str, dict[str, int]] = {}  # by struct: the place of each field, in bytes
+        self.fields: dict[str, dict[str, int]] = {}  # by struct: the byte offset of each field
         for body, name in _STRUCT.findall(text):
             tokens = iter(_TOKEN.findall(body))
             next(tokens)  # the brace
-            with suppress(KeyError):  # of a length that is computed: no row of numbers has that
+            with suppress(KeyError):  # skips structs with a computed array length; none is used as a row
                 self.fields["tm_" + name], self._sizes["tm_" + name] = self._members(tokens, is_union=False)
 
     def _size(self, kind: str) -> int:
@@ -44,7 +46,7 @@ class _Reader:
         return self._sizes[kind] if bits is None else int(bits[1]) // 8
 
     def _members(self, tokens: Iterator[str], *, is_union: bool) -> tuple[dict[str, int], int]:
-        """Return the places of the fields up to the closing brace, and the size of all."""
+        """Parse fields up to the closing brace. Return their byte offsets, and their total size."""
         found: dict[str, int] = {}
         at = size = 0
         for kind in tokens:
@@ -61,7 +63,7 @@ class _Reader:
                 inner, length, name = {}, 8, next(tokens)
             step = min(length, 8)
             if name == ";":
-                name = ""  # its fields are those of the struct around it
+                name = ""  # anonymous: its fields belong to the enclosing struct
             elif next(tokens) == "[":
                 count = next(tokens)
                 length *= int(count) if count.isdigit() else self._numbers[count]
@@ -69,16 +71,16 @@ class _Reader:
             at = -(-at // step) * step
             if name:
                 found[name] = at
-            found |= {f"{name}_{field}" if name else field: at + place for field, place in inner.items()}
+            found |= {f"{name}_{field}" if name else field: at + offset for field, offset in inner.items()}
             size = max(size, at + length)
             at = 0 if is_union else at + length
         return found, size
 
     def layouts(self) -> dict[str, dict[str, int]]:
-        """Return the classes of this module, each with the places of its struct's fields."""
+        """Return the attributes of each class of this module: the word offsets of its struct's fields."""
         return {
             "".join(part.capitalize() for part in name.split("_")[1:]): {
-                **{field.upper(): place // 8 for field, place in fields.items() if place % 8 == 0},
+                **{field.upper(): offset // 8 for field, offset in fields.items() if offset % 8 == 0},
                 "WORDS": self._sizes[name] // 8,
             }
             for name, fields in self.fields.items()
@@ -86,4 +88,4 @@ class _Reader:
 
 
 LAYOUTS = _Reader(read_header()).layouts()
-globals().update({name: type(name, (), places) for name, places in LAYOUTS.items()})
+globals().update({name: type(name, (), offsets) for name, offsets in LAYOUTS.items()})

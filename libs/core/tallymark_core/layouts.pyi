@@ -40,8 +40,8 @@ class Columns:
 class Splitter:
     PARTITION_COUNT: int
     SEED: int
-    FACTS: int
-    PART: int
+    SUMMARY: int
+    EVENT_PARTITIONS: int
     OUT: int
     OUT_SIZE: int
     WORDS: int
@@ -122,7 +122,7 @@ class Id:
     LO: int
     HI: int
     FINGERPRINT: int
-    MARK: int
+    STAMP: int
     WORDS: int
 
 class IdFile:
@@ -137,7 +137,7 @@ class Chunk:
     PRODUCER: int
     SEQUENCE: int
     PACKED: int
-    MARK: int
+    STAMP: int
     RECORD_BASE: int
     APPEND_NS: int
     WORDS: int
@@ -471,10 +471,10 @@ class SideRow:
     ALERTS_DUE_NS: int
     ALERTS_PERCENT: int
     ALERTS_THRESHOLDS_HASH: int
-    HISTORY: int
-    HISTORY_CHANGED_NS: int
-    HISTORY_MEASURED_NS: int
-    HISTORY_USAGE: int
+    RECOUNT: int
+    RECOUNT_CHANGED_NS: int
+    RECOUNT_MEASURED_NS: int
+    RECOUNT_USAGE: int
     TURNS_NS: int
     WORDS: int
 
@@ -516,10 +516,10 @@ class WholeGrant:
     SIDE_ROW_ALERTS_DUE_NS: int
     SIDE_ROW_ALERTS_PERCENT: int
     SIDE_ROW_ALERTS_THRESHOLDS_HASH: int
-    SIDE_ROW_HISTORY: int
-    SIDE_ROW_HISTORY_CHANGED_NS: int
-    SIDE_ROW_HISTORY_MEASURED_NS: int
-    SIDE_ROW_HISTORY_USAGE: int
+    SIDE_ROW_RECOUNT: int
+    SIDE_ROW_RECOUNT_CHANGED_NS: int
+    SIDE_ROW_RECOUNT_MEASURED_NS: int
+    SIDE_ROW_RECOUNT_USAGE: int
     SIDE_ROW_TURNS_NS: int
     WORDS: int
 
@@ -564,10 +564,10 @@ class GrantChange:
     BEFORE_SIDE_ROW_ALERTS_DUE_NS: int
     BEFORE_SIDE_ROW_ALERTS_PERCENT: int
     BEFORE_SIDE_ROW_ALERTS_THRESHOLDS_HASH: int
-    BEFORE_SIDE_ROW_HISTORY: int
-    BEFORE_SIDE_ROW_HISTORY_CHANGED_NS: int
-    BEFORE_SIDE_ROW_HISTORY_MEASURED_NS: int
-    BEFORE_SIDE_ROW_HISTORY_USAGE: int
+    BEFORE_SIDE_ROW_RECOUNT: int
+    BEFORE_SIDE_ROW_RECOUNT_CHANGED_NS: int
+    BEFORE_SIDE_ROW_RECOUNT_MEASURED_NS: int
+    BEFORE_SIDE_ROW_RECOUNT_USAGE: int
     BEFORE_SIDE_ROW_TURNS_NS: int
     WORDS: int
 
@@ -714,17 +714,17 @@ class BoundaryRule:
     WORDS: int
 
 class FeatureBoundaries:
-    TERMS: int
-    TERMS_START: int
-    TERMS_END: int
+    RULES: int
+    RULES_START: int
+    RULES_END: int
     ZONE: int
     BEGINS_NS: int
     WORDS: int
 
 class ChainBoundaries:
-    TERMS: int
-    TERMS_START: int
-    TERMS_END: int
+    RULES: int
+    RULES_START: int
+    RULES_END: int
     IS_WHOLE: int
     WORDS: int
 
@@ -922,7 +922,7 @@ class AccountRow:
     LEFT: int
     USED: int
     OVERAGE: int
-    HAS_ROOM: int
+    ALLOWS_TAKE: int
     RECURRING_AMOUNT: int
     RECURRING_USED: int
     WINDOW: int
@@ -1207,7 +1207,7 @@ class DecodingState:
 class Decoding:
     WIDE: int
     NARROW: int
-    ROOM: int
+    CAPACITY: int
     SPANS: int
     SETS: int
     MEMO: int

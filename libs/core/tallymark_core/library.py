@@ -1,6 +1,6 @@
 """Locates and loads the native library, checks that it matches the sources, and exposes its functions.
 
-`core` has a function for each prototype in `native/tallymark_core.h`, without the `tm_` prefix. This module
+`core` has a function for each prototype in the headers in `native/api`, without the `tm_` prefix. This module
 parses the prototypes, so Python and C can't disagree about arguments. The library keeps no reference to its
 arguments: the caller's arrays must only stay alive until the call returns.
 
@@ -24,7 +24,7 @@ from tallymark_core.header import COMMENT, LIBRARY, PROTOTYPE, header_digest, re
 from tallymark_core.signatures import Signatures
 
 NO_MEMORY: Final = -(2**63)
-"""The status of a function that needed memory and got none."""
+"""Returned by a core function whose allocation failed."""
 
 _STRUCTURE: Final = re.compile(r"^typedef struct \{\n((?:    [^{}]*\n)*)\} tm_(\w+);", re.MULTILINE)
 _NUMBERS: Final = {
@@ -36,10 +36,10 @@ _NUMBERS: Final = {
 
 
 def _data_offset() -> int:
-    """Return where a numpy array's object holds the address of its data; 0 if it is nowhere that we know.
+    """Return the offset of the data pointer within a numpy array object, or 0 if the layout is unexpected.
 
-    numpy's own way to the address takes several microseconds. The field's place is part of numpy's binary
-    interface, and is checked here with an array.
+    `array.ctypes.data` takes several microseconds, so this module reads the pointer directly. Its offset is
+    part of numpy's ABI, and is checked here with a sample array.
     """
     sample = np.zeros(3, dtype=np.int64)
     offset = object.__basicsize__
@@ -59,12 +59,12 @@ def _address(array: np.ndarray[Any, Any]) -> ctypes.c_void_p:
 
 
 class Found:
-    """Numbers that the core writes for Python to read at once: memory that is kept from call to call.
+    """A reusable output buffer, for a few numbers that the core writes and Python reads immediately.
 
     Attributes:
         array: the numbers.
         address: where the core writes them.
-        words: the same numbers, which Python reads in half the time.
+        words: a memoryview of the array, which is twice as fast to index.
     """
 
     def __init__(self, count: int) -> None:
@@ -74,12 +74,12 @@ class Found:
 
 
 class _Pointer:
-    """The conversion of an argument to a pointer."""
+    """A ctypes argument type that converts arrays, `bytes`, structures and None to pointers."""
 
     @staticmethod
     def from_param(value: Any) -> Any:
         """Return what ctypes passes for an argument."""
-        if type(value) is np.ndarray:  # as `_address` does, without another call
+        if type(value) is np.ndarray:  # `_address`, inlined for speed
             if not _DATA or not value.flags.c_contiguous:
                 return _address(value)
             return _pointer_at(id(value) + _DATA)
@@ -91,12 +91,12 @@ class _Pointer:
 
 
 class Structure(ctypes.Structure):
-    """A struct of the header, filled by its fields' names.
+    """A struct of the core, initialized by keyword arguments.
 
-    It keeps the arrays and structs whose addresses it has. A field that is a struct itself takes a tuple.
+    It keeps alive the arrays and structs that it points to. A field that is a struct itself takes a tuple.
 
     Attributes:
-        address: of the struct, which lives as long as this object.
+        address: the address of the struct, valid while this object lives.
     """
 
     __slots__ = ("_kept", "address")  # without slots, ctypes accepts a misspelled field and leaves NULL
@@ -112,7 +112,7 @@ class Structure(ctypes.Structure):
             if type(value) is int:
                 setattr(self, name, value)
             elif type(value) is np.ndarray and _DATA and value.flags.c_contiguous:
-                # As `_address` does, without another call.
+                # `_address`, inlined for speed.
                 setattr(self, name, _pointer_at(id(value) + _DATA))
             else:
                 setattr(self, name, _field(value))
@@ -127,7 +127,7 @@ def _field(value: Any) -> Any:
 
 
 class ArrayGroup:
-    """Arrays that the core takes together. A subclass names them, and says how the struct is filled.
+    """Arrays that the core receives in one struct. A subclass declares them, and builds the struct.
 
     Attributes:
         native: the struct with the arrays' addresses.
@@ -145,7 +145,7 @@ class ArrayGroup:
         raise NotImplementedError
 
     def replace(self, **changes: Any) -> Self:
-        """Return a group with other arrays in place of some."""
+        """Return a copy of this group in which some arrays are replaced."""
         return type(self)(**{**self._arrays(), **changes})
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
@@ -156,7 +156,7 @@ class ArrayGroup:
 
 
 def _structures(text: str) -> dict[str, type[Structure]]:
-    """Make a class for each struct of the header that has only pointers, numbers, and structs before it."""
+    """Make a ctypes class for each struct that contains only pointers, numbers and earlier structs."""
     found: dict[str, type[Structure]] = {}
     for body, name in _STRUCTURE.findall(text):
         fields: list[tuple[str, Any]] = []

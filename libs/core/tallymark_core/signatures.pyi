@@ -35,8 +35,8 @@ class Signatures:
         chunk_count: int,
         partition_count: int,
         seed: int,
-        facts: Pointer,
-        part: Pointer,
+        summary: Pointer,
+        event_partitions: Pointer,
         out: Pointer,
         out_size: int,
         /,
@@ -45,7 +45,7 @@ class Signatures:
         self, splitter: Address, data: Address, size: int, bounds: Address, chunk_count: int, /
     ) -> int: ...
     def bounds(self, schemas: Pointer, metric: int, time: int, is_day: bool, bounds: Pointer, /) -> None: ...
-    def find_billings(self, billings: Pointer, account: int, rows: Pointer, room: int, /) -> int: ...
+    def find_billings(self, billings: Pointer, account: int, rows: Pointer, capacity: int, /) -> int: ...
     def index_billings(self, billings: Pointer, row: int, end: int, /) -> int: ...
     def unindex_billings(self, billings: Pointer, row: int, end: int, /) -> None: ...
     def own_month(self, billings: Pointer, account: int, time: int, bounds: Pointer, /) -> bool: ...
@@ -170,7 +170,7 @@ class Signatures:
         fence_count: int,
         keys_lo: Pointer,
         chosen: Pointer,
-        many: int,
+        chosen_count: int,
         blocks: Pointer,
         /,
     ) -> None: ...
@@ -184,7 +184,7 @@ class Signatures:
         wants: Pointer,
         chosen: Pointer,
         begin: int,
-        many: int,
+        chosen_count: int,
         floor_offset: int,
         verdicts: Pointer,
         originals: Pointer,
@@ -227,7 +227,7 @@ class Signatures:
         self,
         judge: Address,
         metrics: Address,
-        moment: Address,
+        context: Address,
         billings: Address,
         payload: Address,
         length: int,
@@ -314,7 +314,14 @@ class Signatures:
         self, fold: Pointer, schemas: Pointer, cells: Pointer, first: int, end: int, /
     ) -> int: ...
     def scan_levels(
-        self, fold: Pointer, metric: int, by_combination: bool, keeps_zero: bool, found: Pointer, room: int, /
+        self,
+        fold: Pointer,
+        metric: int,
+        by_combination: bool,
+        keeps_zero: bool,
+        found: Pointer,
+        capacity: int,
+        /,
     ) -> int: ...
     def find_new_values(
         self,
@@ -360,7 +367,7 @@ class Signatures:
         schemas: Pointer,
         first: int,
         end: int,
-        cut: Pointer,
+        cutoff: Pointer,
         records: Pointer,
         record_capacity: int,
         groups: Pointer,
@@ -410,7 +417,7 @@ class Signatures:
         end: int,
         records: Pointer,
         out: Pointer,
-        room: int,
+        capacity: int,
         count: Pointer,
         /,
     ) -> int: ...
@@ -435,7 +442,7 @@ class Signatures:
         lengths: Pointer,
         checked: Pointer,
         out: Pointer,
-        room: int,
+        capacity: int,
         /,
     ) -> int: ...
     def list_period_reads(
@@ -446,7 +453,7 @@ class Signatures:
         account: int,
         time: int,
         wanted: Address,
-        room: int,
+        capacity: int,
         /,
     ) -> int: ...
     def list_event_reads(
@@ -460,7 +467,7 @@ class Signatures:
         fold: Pointer,
         billings: Pointer,
         wanted: Pointer,
-        room: int,
+        capacity: int,
         /,
     ) -> int: ...
     def list_run_reads(
@@ -474,7 +481,7 @@ class Signatures:
         fold: Pointer,
         billings: Pointer,
         wanted: Pointer,
-        room: int,
+        capacity: int,
         /,
     ) -> int: ...
     def blocks_of_groups(self, files: Pointer, wanted: Pointer, count: int, blocks: Pointer, /) -> None: ...
@@ -499,7 +506,7 @@ class Signatures:
         feature: int,
         cost: int,
         time: int,
-        place: int,
+        event_offset: int,
         offset: int,
         append_ns: int,
         /,
@@ -559,10 +566,17 @@ class Signatures:
         /,
     ) -> int: ...
     def read_balance(
-        self, ledger: Pointer, account: int, feature: int, now: int, room: Pointer, /
+        self, ledger: Pointer, account: int, feature: int, now: int, balance: Pointer, /
     ) -> None: ...
     def read_balances(
-        self, ledger: Pointer, accounts: Pointer, features: Pointer, count: int, now: int, rooms: Pointer, /
+        self,
+        ledger: Pointer,
+        accounts: Pointer,
+        features: Pointer,
+        count: int,
+        now: int,
+        balances: Pointer,
+        /,
     ) -> None: ...
     def first_grant(self, ledger: Pointer, account: int, feature: int, /) -> int: ...
     def judge_grants(
@@ -698,11 +712,11 @@ class Signatures:
         per_day: bool,
         groups: Pointer,
         merged: Pointer,
-        room: int,
+        capacity: int,
         /,
     ) -> int: ...
     def rank_period(
-        self, fold: Pointer, metric: int, start: int, rank_by: int, heap: Pointer, room: int, /
+        self, fold: Pointer, metric: int, start: int, rank_by: int, heap: Pointer, capacity: int, /
     ) -> int: ...
     def scan_days(
         self,
@@ -714,7 +728,7 @@ class Signatures:
         choices: Pointer,
         choice_count: int,
         found: Pointer,
-        room: int,
+        capacity: int,
         /,
     ) -> int: ...
     def scan_accounts(
@@ -726,15 +740,15 @@ class Signatures:
         end: int,
         lowest: int,
         found: Pointer,
-        room: int,
+        capacity: int,
         /,
     ) -> int: ...
     def scan_periods(
-        self, fold: Pointer, metric: int, first: int, end: int, found: Pointer, room: int, /
+        self, fold: Pointer, metric: int, first: int, end: int, found: Pointer, capacity: int, /
     ) -> int: ...
     def digest_state(self, fold: Pointer, dimensions: Pointer, uids: Pointer, /) -> int: ...
     def list_accounts(
-        self, ledger: Pointer, feature: int, row: Pointer, end: int, accounts: Pointer, room: int, /
+        self, ledger: Pointer, feature: int, row: Pointer, end: int, accounts: Pointer, capacity: int, /
     ) -> int: ...
     def read_accounts(
         self,
@@ -799,7 +813,7 @@ class Signatures:
         code_length: int,
         match: Pointer,
         hits: Pointer,
-        room: int,
+        capacity: int,
         state: Pointer,
         /,
     ) -> int: ...
@@ -826,7 +840,9 @@ class Signatures:
     def index_scan_values(
         self, pool: Pointer, values: Pointer, count: int, index: Pointer, size: int, /
     ) -> None: ...
-    def move_scan_uniques(self, old: Pointer, old_capacity: int, uniques: Pointer, room: int, /) -> None: ...
+    def move_scan_uniques(
+        self, old: Pointer, old_capacity: int, uniques: Pointer, capacity: int, /
+    ) -> None: ...
     def add_days_to_rows(
         self,
         scan: Pointer,
@@ -851,7 +867,7 @@ class Signatures:
         begin: int,
         /,
     ) -> int: ...
-    def rank_rows(self, rows: Pointer, used: int, rank_by: int, heap: Pointer, room: int, /) -> int: ...
+    def rank_rows(self, rows: Pointer, used: int, rank_by: int, heap: Pointer, capacity: int, /) -> int: ...
     def plan_buckets(
         self,
         schemas: Pointer,
@@ -884,7 +900,7 @@ class Signatures:
         /,
     ) -> None: ...
     def parse_sets(
-        self, data: Pointer, ends: Pointer, count: int, out: Pointer, room: int, bounds: Pointer, /
+        self, data: Pointer, ends: Pointer, count: int, out: Pointer, capacity: int, bounds: Pointer, /
     ) -> int: ...
     def tag_texts(
         self, kinds: Pointer, data: Pointer, ends: Pointer, count: int, out: Pointer, bounds: Pointer, /
@@ -943,7 +959,7 @@ class Signatures:
     def text_keys(self, pool: Pointer, ends: Pointer, count: int, keys: Pointer, /) -> None: ...
     def row_keys(self, words: Pointer, count: int, width: int, keys: Pointer, /) -> None: ...
     def number_keys(
-        self, keys: Pointer, count: int, table: Pointer, capacity: int, room: int, numbers: Pointer, /
+        self, keys: Pointer, count: int, table: Pointer, capacity: int, free_entries: int, numbers: Pointer, /
     ) -> int: ...
     def move_numbers(
         self, table: Pointer, capacity: int, larger: Pointer, larger_capacity: int, /

@@ -1,5 +1,6 @@
-"""Runs the native core's fuzz targets under gcc's sanitizers: the core must handle any bytes from the network
-or a disk.
+"""Runs the native core's fuzz targets under gcc's sanitizers.
+
+The core must handle any bytes from the network or a disk.
 """
 
 import runpy
@@ -32,14 +33,14 @@ def program(tmp_path_factory):
 
 
 def finish(command):
-    """Run a command that must succeed. Return what it prints."""
+    """Run a command that must succeed, and return its output."""
     done = subprocess.run(command, env=FUZZING["ENVIRONMENT"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5_000:]
     return done.stdout
 
 
 def test_each_input_of_the_corpus_passes(program):
-    """The corpus has inputs of every target, and those that once broke one."""
+    """The corpus has inputs for every target, including those that once caused a crash."""
     answers = finish([program, FUZZING["CORPUS"]]).splitlines()
     assert {answer.split("/")[0] for answer in answers} == set(RUNS)
 

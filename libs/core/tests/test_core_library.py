@@ -27,7 +27,7 @@ def constant(name: str) -> int:
 
 
 def test_limits_are_those_of_the_protocol():
-    """Python and C each have the limits; both refuse the same bytes."""
+    """Python and C each define the limits, and must refuse the same input."""
     names = re.findall(r"^#define (\w+_MAX|\w+_NS_MAX|PRODUCER_\w+)\b", read_header(), re.MULTILINE)
     assert len(names) >= 18
     assert {name: constant(name) for name in names} == {name: getattr(limits, name) for name in names}
@@ -57,16 +57,14 @@ def test_formats_are_those_of_the_protocol():
 
 
 def test_signatures_are_those_of_the_header():
-    """`make signatures` writes them."""
+    """The generated stubs are up to date; `make signatures` regenerates them."""
     written = runpy.run_path(str(CORE / "write_signatures.py"))
     assert written["signatures"]() == written["TARGET"].read_text()
     assert written["layouts"]() == (CORE / "tallymark_core" / "layouts.pyi").read_text()
 
 
 def test_a_struct_is_a_row_of_numbers():
-    """A field's place follows from the sizes of those before it: halves of words, pairs, arrays, structs and
-    unions.
-    """
+    """Field offsets are right for 32-bit fields, arrays, nested structs and unions."""
     assert (layouts.Cell.KEY, layouts.Cell.METRIC, layouts.Cell.COUNT, layouts.Cell.WORDS) == (2, 2, 3, 12)
     assert (layouts.Alert.METRIC, layouts.Alert.PERIOD_END, layouts.Alert.VALUE_HI) == (1, 3, 5)
     assert (layouts.Counters.FREE_ROWS, layouts.Counters.SPILLED) == (6, 30)
@@ -74,14 +72,14 @@ def test_a_struct_is_a_row_of_numbers():
 
 
 def test_a_library_of_another_header_is_refused():
-    """After an update without a build the struct's fields could lie elsewhere."""
+    """After an update without a rebuild, the library could have other struct layouts than the header."""
     header = read_header().replace("int64_t count;", "int32_t count;", 1)
     with pytest.raises(CoreMissingError, match="install Tallymark again"):
         Core(LIBRARY, header)
 
 
 def test_only_contiguous_arrays_are_taken():
-    """The core knows an address and a length, and no strides."""
+    """The core gets only an address and a length, so it can't follow strides."""
     with pytest.raises(ctypes.ArgumentError, match="contiguous"):
         core.is_ordered(np.zeros(8, dtype=np.uint64)[::2], 4)
     with pytest.raises(TypeError, match="contiguous"):

@@ -1,33 +1,36 @@
-/* Tallymark's native core: everything that touches columns of events and the state that they change.
+/* The interface of Tallymark's native core, which does all per-event work on columns of events.
  *
- * This header is the core's table of contents. Each group below names the file that has it. Structs are laid
- * over arrays that Python owns, so their fields are 64 bits wide unless a comment says otherwise, and their
- * order is part of the formats on disk where a checkpoint holds the array.
+ * Each header below declares one subject; the source files are in the folders next to `api`. Python parses
+ * these headers in this order (`header.py`), so a struct must be defined before it is used.
  *
- * Rules: a function returns a status or a count, never aborts, grows nothing, and has no global state. Bytes
- * from a network or a disk are validated before anything is read through them. Functions that only read take
- * const state, so that threads may read while others do; `tm_schemas.cache` is scratch, and each thread needs
- * its own.
+ * Structs overlay arrays that Python owns. Their fields are 64 bits wide unless declared otherwise. If
+ * checkpoints store an array, the order of its struct's fields is part of the on-disk format.
  *
- * Python reads the prototypes below to learn each function's arguments. TM_QUICK functions take microseconds
- * and keep Python's lock; TM_LONG functions run without it. TM_DIRECT functions are quick, too, and take
- * their pointers as `bytes` and as addresses: every message calls them, and the address of an array costs as
- * much as the call.
- */
+ * A function returns a status or a count, never aborts, never grows a table, and has no global state. When it
+ * runs out of space, it returns the position at which to resume; Python grows the table and calls it again.
+ * Bytes from a network or a disk are validated before they are read. Read-only functions take const state and
+ * may run in several threads at once, but each thread needs its own `tm_schemas.cache`.
+ *
+ * Each exported function has one of three calling conventions:
+ *
+ * - TM_QUICK: takes microseconds, and holds the GIL.
+ * - TM_LONG: releases the GIL.
+ * - TM_DIRECT: like TM_QUICK, but Python passes pointers as `bytes` or as integer addresses. These functions
+ *   run for every message, and taking an array's address would cost as much as the call itself. */
 #ifndef TALLYMARK_CORE_H
 #define TALLYMARK_CORE_H
 
-#include "api/common.h"     /* common */
-#include "api/chunks.h"     /* chunks */
-#include "api/metrics.h"    /* metrics */
-#include "api/judge.h"      /* judge */
-#include "api/fold.h"       /* fold */
-#include "api/cell_files.h" /* cell_files */
-#include "api/ledger.h"     /* ledger */
-#include "api/caps.h"       /* caps */
-#include "api/queries.h"    /* queries */
-#include "api/scans.h"      /* scans */
-#include "api/archive.h"    /* archive */
-#include "api/uploads.h"    /* uploads */
+#include "api/common.h"     /* limits, format constants, hashes, the hash index */
+#include "api/chunks.h"     /* validating chunks and payloads, and splitting them by partition */
+#include "api/metrics.h"    /* metric definitions, billing periods, billing days */
+#include "api/judge.h"      /* verdicts, and deduplication of event ids and chunks */
+#include "api/fold.h"       /* cells, sets, dimensions and thresholds */
+#include "api/cell_files.h" /* spilling cells to files, and reloading them */
+#include "api/ledger.h"     /* grants, monthly usage, overage and alerts of features */
+#include "api/caps.h"       /* counting and enforcing caps */
+#include "api/queries.h"    /* totals from cells, balances, estimates */
+#include "api/scans.h"      /* scans over raw events in the log and the archive */
+#include "api/archive.h"    /* converting and sorting events for the archive */
+#include "api/uploads.h"    /* hashing the rows of usage files, measuring request bodies */
 
 #endif

@@ -157,8 +157,8 @@ class Splitter:
         self._native = core.structures["splitter"](
             partition_count=partition_count,
             seed=seed,
-            facts=room.facts,
-            part=room.part,
+            summary=room.facts,
+            event_partitions=room.part,
             out=room.out,
             out_size=len(room.out),
         )

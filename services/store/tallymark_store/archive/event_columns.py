@@ -145,7 +145,7 @@ class Slice:
         columns = core.structures["decoding"](
             wide=self._wide,
             narrow=self._narrow,
-            room=self._wide.shape[1],
+            capacity=self._wide.shape[1],
             spans=places,
             sets=sets,
             memo=memo,

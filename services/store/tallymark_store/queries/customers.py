@@ -38,7 +38,7 @@ _FIGURES: Final = [  # that an entitlement completes
     AccountRow.LEFT,
     AccountRow.USED,
     AccountRow.OVERAGE,
-    AccountRow.HAS_ROOM,
+    AccountRow.ALLOWS_TAKE,
     AccountRow.RUNS_OUT_NS,
     AccountRow.HAS_RUN_OUT,
 ]
@@ -210,7 +210,7 @@ class CustomerSelection:
             is_outgrown |= np.array([one in self._refused for one in accounts_of(rows).tolist()], np.bool_)
             found &= is_outgrown == where.is_outgrown
         if where.is_allowed is not None:
-            found &= (rows[:, AccountRow.HAS_ROOM] != 0) == where.is_allowed
+            found &= (rows[:, AccountRow.ALLOWS_TAKE] != 0) == where.is_allowed
         if where.used_since_ns is not None:
             found &= rows[:, AccountRow.USED_UNTIL_NS] > where.used_since_ns
         return found

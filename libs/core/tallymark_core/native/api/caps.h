@@ -1,75 +1,73 @@
-/* Interface: caps. */
+/* Counts usage against caps, and refuses events that would exceed one. The source is `ledger/caps.c`. */
 #ifndef TM_API_CAPS_H
 #define TM_API_CAPS_H
 
 #include "api/ledger.h"
 
-/* ---------------------------------------------------------------- caps */
-
-#define TENTATIVE INT64_MAX /* the offset of what is counted only while a payload is judged */
-#define CAP_SLACK_NS \
-    (300ll * 1000000000) /* an event counts in a window that began so long after the event's time */
-#define CAP_ALERTS_NS \
-    (86400ll * 1000000000)        /* the window in which the alerts of a customer's caps are limited */
-#define TEXT_SHARED 0xFFFFFFFDu   /* the count of a whole account, or of its events without the dimension */
-#define TEXT_VALUES 0xFFFFFFFEu   /* how many values have a count; without a shape, how many alerts */
-#define TEXT_ASSIGNED 0xFFFFFFFFu /* no count, but an account's rules: see `tm_assign_caps` */
+#define TENTATIVE INT64_MAX /* the undo offset of counts that are made only while a payload is judged */
+/* An event counts in a window that started at most this long after its event time. */
+#define CAP_SLACK_NS (300ll * 1000000000)
+#define CAP_ALERTS_NS (86400ll * 1000000000) /* the window of the limit on an account's cap alerts */
+#define TEXT_SHARED 0xFFFFFFFDu   /* counts a whole account, or its events that lack the dimension */
+#define TEXT_VALUES 0xFFFFFFFEu   /* counts distinct dimension values; with a zero shape, alerts */
+#define TEXT_ASSIGNED 0xFFFFFFFFu /* not a count: stores an account's rules (`tm_assign_caps`) */
 
 enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE, WINDOW_PLAN_MONTH };
-enum { CAPS_NEED_RULES = 1, CAPS_NEED_ROOM = 2, CAPS_REFUSED = 3 };
+enum { CAPS_NEED_RULES = 1, CAPS_NEED_SPACE = 2, CAPS_REFUSED = 3 };
 enum { REFUSED_FULL = 1, REFUSED_TOO_LARGE = 2, REFUSED_MISSING = 3, REFUSED_LATE = 4, REFUSED_VALUES = 5 };
 
-/* The same for caps that count the same usage in the same windows. */
+/* Identifies a cap's shape. Caps that count the same usage in the same windows have equal shapes. */
 typedef struct {
-    int64_t checksum; /* CRC-32, but never 0. Callers can make it collide */
-    uint64_t lo;      /* with `hi`, BLAKE2b; both are 0 in a log's rules before version 13 */
+    int64_t checksum; /* CRC-32, but never 0; a caller could force collisions */
+    uint64_t lo;      /* `lo` and `hi` are a BLAKE2b digest; both are 0 before rules version 13 */
     uint64_t hi;
 } tm_shape;
 
-/* A rule: a cap as the core has it. */
+/* A **rule**: a cap, encoded for the core. An account's rules are consecutive rows. */
 typedef struct {
-    tm_shape shape;      /* a checksum of 0 ends a set of rules */
-    int64_t values_max;  /* of an account in a window */
-    int64_t value_bytes; /* a value counts once more for each so many bytes; 0: it counts once */
-    int64_t alerts_max;  /* of all rules of an account that have this limit; 0: there is none */
+    tm_shape shape;      /* a checksum of 0 terminates a list of rules */
+    int64_t values_max;  /* limit on an account's distinct dimension values in a window */
+    int64_t value_bytes; /* a long value counts as one more value for each `value_bytes` bytes; 0: off */
+    int64_t alerts_max;  /* limit on the alerts of all of an account's rules that have one; 0: no limit */
     int64_t window;
-    tm_interval plan_month; /* the running one, for WINDOW_PLAN_MONTH */
+    tm_interval plan_month; /* the plan's running month, for WINDOW_PLAN_MONTH */
     int64_t amount;
     int64_t length_ns;
-    int64_t zone; /* where the feature's zone lies in `zones` */
+    int64_t zone; /* position of the feature's time zone in `zones` */
     int64_t is_of_overage;
     int64_t shares_missing;
-    tm_interval per; /* in `rule_texts`, as the next two fields; an end of 0: there is none */
+    tm_interval per; /* this and the next two fields are ranges in `rule_texts`; an end of 0: not set */
     tm_interval where_key;
     tm_interval where_value;
-    tm_interval amounts;                      /* of named values, ordered as prices are */
-    int64_t percents[FEATURE_THRESHOLDS_MAX]; /* rising, and 0 behind the last one */
+    /* Range in `tm_caps.amounts`: amounts for specific values, sorted by length and bytes. */
+    tm_interval amounts;
+    int64_t percents[FEATURE_THRESHOLDS_MAX]; /* alert thresholds, ascending, padded with zeros */
 } tm_cap;
 
 typedef struct {
-    int64_t since_ns; /* events that were stored earlier aren't in it */
+    int64_t since_ns; /* the count excludes events that were stored earlier */
     int64_t end_ns;
     int64_t used;
 } tm_tally;
 
-/* What is used in the running window. */
+/* A count: the usage of one account, shape and dimension value in the running window. */
 typedef struct {
     uint64_t account;
     tm_tally tally;
-    uint32_t checksum; /* of the shape, as `lo` and `hi` */
-    uint32_t text; /* where the dimension's value lies in `texts`, after two bytes with its length; or from
-                      TEXT_SHARED on */
+    uint32_t checksum; /* with `lo` and `hi`, the shape */
+    /* Position in `texts` of the dimension value, which has a two-byte length prefix; or a TEXT_ constant. */
+    uint32_t text;
     uint64_t lo;
     uint64_t hi;
 } tm_count;
 
 typedef struct {
-    int64_t offset; /* of the record */
+    int64_t offset; /* offset of the record that made the change */
     int64_t row;
     tm_tally before;
 } tm_count_change;
 
-/* A count has reached an alert threshold. */
+/* Reports that a count has reached an alert threshold. */
 typedef struct {
     int64_t rule;
     int64_t row;
@@ -81,18 +79,18 @@ typedef struct {
 } tm_crossing;
 
 typedef struct {
-    int64_t counts; /* in use, as in the next three fields */
+    int64_t counts; /* this and the next three fields are the used lengths of the arrays in `tm_caps` */
     int64_t text_bytes;
     int64_t changes;
     int64_t crossings;
-    int64_t generation; /* of the rules; assignments of another generation are out of date */
-    int64_t need;       /* why `tm_count_events` has stopped */
-    uint64_t account;   /* that needs its rules */
+    int64_t generation; /* version of the rules; assignments from another generation are stale */
+    int64_t need;       /* why `tm_count_events` returned early: a CAPS_NEED_ value */
+    uint64_t account;   /* with `feature`: whose rules Python has to assign */
     int64_t feature;
-    int64_t rule; /* that has refused */
+    int64_t rule; /* this and the next fields describe a refusal: the rule that refused */
     int64_t reason;
     int64_t retry_ns;
-    int64_t left; /* of the cap that has refused; -1 if the refusal isn't about amounts */
+    int64_t left; /* what is left of the cap; -1 if the refusal isn't about the amount */
 } tm_cap_state;
 
 typedef struct {
@@ -106,8 +104,9 @@ typedef struct {
     tm_crossing *crossings;
     int64_t crossings_capacity;
     tm_cap_state *state;
-    const int64_t *common; /* by feature, the first rule of accounts without plans and caps of their own; -1:
-                              nobody has a cap */
+    /* By feature: the first rule for accounts without plans or caps of their own; -1: the feature has no
+     * caps. */
+    const int64_t *common;
     const tm_cap *rules;
     const tm_value_rate *amounts;
     const uint8_t *rule_texts;
@@ -115,46 +114,48 @@ typedef struct {
     uint64_t seed;
 } tm_caps;
 
-/* An event that Python asks about. */
+/* One event that Python wants checked against the caps (`checks`), counted (`counts`), or both. */
 typedef struct {
     uint64_t account;
     int64_t feature;
     int64_t cost;
-    int64_t over; /* the overage that it adds */
+    int64_t over; /* the overage that the event would add */
     int64_t time;
     int64_t now_ns;
     int64_t checks;
     int64_t counts;
 } tm_cap_request;
 
-/* Check that the caps have room for a `tm_cap_request` with a property set, and count it tentatively, as far
- * as it asks for these. Return 0, CAPS_REFUSED, or what is needed first. */
+/* Check an event against the caps, and count it tentatively, as `asked` specifies. `asked` is a
+ * `tm_cap_request`, and `set` the event's property set. Return 0, CAPS_REFUSED or a CAPS_NEED_ value. */
 TM_DIRECT int64_t tm_judge_caps(
     const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length);
-/* Count the accepted events [first, last) of a payload. The property set `others` stands in for properties
- * that an event lacks. Return the event to go on with, once `state->need` is served. */
+/* Count the accepted events [first, last) of a payload. The property set `others` supplies the properties
+ * that an event lacks. Return the event at which to resume after Python has handled `state->need`. */
 TM_LONG int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
     const uint8_t *others, int64_t length, const tm_ledger *ledger, const tm_caps *caps);
-/* Change what an earlier event adds to the running counts of some rules, by the request's cost. Return false
- * without room. */
+/* Correct an earlier event: add the request's cost, which may be negative, to the running counts that include
+ * the event. Return false if the undo log is full. */
 TM_QUICK bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t first_rule,
     const uint8_t *asked, const uint8_t *set, int64_t length, int64_t stored_ns, int64_t offset);
-/* Write three numbers: an account's count of a rule, when its window ends (0: none is open), and since when
- * counts are running. */
+/* Write three numbers to `found`: an account's usage under a rule, the end of the window (0 if none is open),
+ * and the start of a monthly window (0 for other windows). */
 TM_QUICK void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account,
     int64_t feature, int64_t now, int64_t *found);
-/* Note where an account's rules begin until an instant. Return false if there is no room. */
+/* Record that an account's rules start at the row `rule`, valid until `until_ns`. Return false if the table
+ * is full. */
 TM_QUICK bool tm_assign_caps(
     const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns);
-/* Take back what the records from an offset on have counted. */
+/* Roll back the counts to their state before the record at `offset`. */
 TM_QUICK void tm_roll_back_counts(const tm_caps *caps, int64_t offset);
-/* Copy some counts and their texts. Return the bytes of these texts. */
+/* Copy the counts at `rows`, and their dimension values, to compact arrays. Return the bytes written to
+ * `kept_texts`. */
 TM_LONG int64_t tm_copy_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows,
     int64_t count, tm_count *kept, uint8_t *kept_texts);
-/* Index the counts from a row on. Return the row to go on with once there is room. */
+/* Add the counts from `row` on to the index. Return the row at which to resume after the index has grown. */
 TM_LONG int64_t tm_index_counts(const tm_caps *caps, int64_t row);
-/* Return a digest of counts, whatever their order. */
+/* Return a digest of counts that doesn't depend on their order. */
 TM_LONG uint64_t tm_digest_counts(const tm_count *counts, const uint8_t *texts, int64_t count);
 
 #endif

@@ -1,20 +1,19 @@
-/* Interface: chunks. */
+/* Validates chunks and payloads, and splits chunks by partition. The sources are in `chunks`. */
 #ifndef TM_API_CHUNKS_H
 #define TM_API_CHUNKS_H
 
 #include "api/common.h"
 
-/* ---------------------------------------------------------------- chunks and payloads: columns.h,
- * validation.c */
+/* ---------------------------------------------------------------- validation: validation.c */
 
-/* Where each part of a chunk or payload lies, as positions in its buffer. `tallymark_protocol.chunks.layout`
- * has the formats. */
+/* The position of each table and column of a chunk or a payload, in bytes from the start of its buffer.
+ * `tallymark_protocol.chunks.layout` describes the formats. */
 typedef struct {
     int64_t events;
     int64_t chunks; /* 1 for a chunk */
     int64_t metrics;
     int64_t property_sets;
-    int64_t chunk_table; /* of a chunk, its header */
+    int64_t chunk_table; /* for a chunk: the position of its header */
     int64_t metric_ends;
     int64_t metric_bytes;
     int64_t property_ends;
@@ -28,7 +27,8 @@ typedef struct {
     int64_t encoding[COLUMNS];
 } tm_columns;
 
-extern const int64_t COLUMN_WIDTH[COLUMNS]; /* bytes of an entry; of ids and texts, of their ends */
+/* Bytes for each event; for ids and texts, the size of an end offset. */
+extern const int64_t COLUMN_WIDTH[COLUMNS];
 
 enum {
     OK = 0,
@@ -45,14 +45,15 @@ enum {
     BAD_CHUNK_TABLE = 11,
 };
 
-/* Check the chunk at `data[base:base + length]`, a buffer of `size` bytes, and place its columns. Return OK
+/* Validate the chunk `data[base:base + length]`, where `data` has `size` bytes, and fill `columns`. Return OK
  * or a BAD_ status. The caller has verified the checksum. */
 TM_LONG int64_t tm_validate_chunk(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns);
-/* Check a payload in the same way. */
+/* Validate a payload, with the arguments and the result of `tm_validate_chunk`. */
 TM_LONG int64_t tm_validate_payload(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns);
-/* Place the columns of a payload that was validated before it was written, and whose checksum holds. */
+/* Fill `columns` for a trusted payload, which was validated before it was stored and has passed its checksum.
+ * Only the header is checked. */
 TM_QUICK int64_t tm_locate_columns(
     const uint8_t *data, int64_t size, int64_t base, int64_t length, tm_columns *columns);
 
@@ -60,32 +61,36 @@ TM_QUICK int64_t tm_locate_columns(
  */
 
 TM_QUICK int64_t tm_partition_of(uint64_t account, int64_t partition_count);
-/* Split the chunks `data[bounds[c]:bounds[c + 1]]` into a payload for each partition, side by side in `out`.
+/* Split the chunks `data[bounds[c]:bounds[c + 1]]` into one payload for each partition, concatenated in
+ * `out`.
  *
- * `facts` gets, one after another:
- * - the status of each chunk; no payload has a chunk whose status isn't OK
- * - where each chunk's events begin in `part`, and their number
+ * `summary` gets these numbers, in order:
+ *
+ * - the status of each chunk; a chunk whose status isn't OK is in no payload
+ * - the index in `event_partitions` of each chunk's first event, and then the total number of events
  * - the number of payloads
- * - of each payload its partition, events, chunks, and [start, end) in `out`
- * - payload after payload, the number of each chunk in it
- * - payload after payload, how many events of each chunk are in it
+ * - for each payload: its partition, its numbers of events and of chunks, and its [start, end) in `out`
+ * - for each payload: the number of each chunk in it
+ * - for each payload: how many events of each of these chunks it contains
  *
- * `part` gets the partition of each event. The seed keeps callers from choosing tables that collide.
+ * `event_partitions` gets the partition of each event. `seed` prevents hash flooding.
  *
- * Return the number of facts, minus the length of all payloads if `out` has less room, or NO_MEMORY. */
+ * Return the length of `summary`, or minus the required size if `out` is too small, or NO_MEMORY. */
 TM_LONG int64_t tm_split_chunks(const uint8_t *data, int64_t size, const int64_t *bounds, int64_t chunk_count,
-    int64_t partition_count, uint64_t seed, int64_t *facts, uint16_t *part, uint8_t *out, int64_t out_size);
-/* What a gateway keeps for splitting a few chunks at once. */
+    int64_t partition_count, uint64_t seed, int64_t *summary, uint16_t *event_partitions, uint8_t *out,
+    int64_t out_size);
+/* The arguments of `tm_split_chunks` that a gateway reuses from call to call. */
 typedef struct {
     int64_t partition_count;
     uint64_t seed;
-    int64_t *facts;
-    uint16_t *part;
+    int64_t *summary;
+    uint16_t *event_partitions;
     uint8_t *out;
     int64_t out_size;
 } tm_splitter;
 
-/* Do the same with a few small chunks. NULL for `bounds`: there is one chunk. */
+/* Call `tm_split_chunks` for a few small chunks, with less overhead. If `bounds` is NULL, `data` is one
+ * chunk. */
 TM_DIRECT int64_t tm_split_few(const tm_splitter *splitter, const uint8_t *data, int64_t size,
     const int64_t *bounds, int64_t chunk_count);
 

@@ -1,4 +1,4 @@
-/* Interface: common. */
+/* Limits, format constants and basic types of the whole core, and the functions of the folder `common`. */
 #ifndef TM_API_COMMON_H
 #define TM_API_COMMON_H
 
@@ -12,8 +12,8 @@
 
 /* ---------------------------------------------------------------- limits and constants of the formats
  *
- * They equal those of `tallymark_protocol.limits`, `layout`, `errors.Reason` and `model`; a test compares
- * them. */
+ * A test checks that they equal those of `tallymark_protocol.limits`, `layout`, `errors.Reason` and
+ * `model`. */
 
 #define REQUEST_EVENTS_MAX 100000
 #define REQUEST_BYTES_MAX (16ll * 1024 * 1024)
@@ -29,7 +29,7 @@
 #define VALUE_TEXT_BYTES_MAX 1024
 #define DIMENSIONS_MAX 8
 #define DIMENSION_COMBINATIONS_MAX 10000
-#define THRESHOLD_POSITIONS_MAX 24 /* of a metric, with the retired ones */
+#define THRESHOLD_POSITIONS_MAX 24 /* thresholds of one metric, including retired ones */
 #define TIME_FUTURE_NS_MAX (3600ll * 1000000000)
 #define CHUNK_RETRY_NS_MAX (15ll * 60 * 1000000000)
 #define PRODUCER_RETENTION_NS (20ll * 60 * 1000000000)
@@ -44,9 +44,10 @@
 #define TIME_ABSENT INT64_MIN
 #define TIME_END INT64_MAX
 
-#define NO_MEMORY INT64_MIN /* the status of a function that needed memory and got none */
+#define NO_MEMORY INT64_MIN /* returned by a function whose allocation failed */
 
-enum { ABSENT = 0, CONSTANT = 1, PLAIN = 2 }; /* encodings of a column */
+/* Column encodings: the default for all events, one value for all, or one value each. */
+enum { ABSENT = 0, CONSTANT = 1, PLAIN = 2 };
 enum {
     COLUMN_ACCOUNT = 0,
     COLUMN_METRIC = 1,
@@ -58,8 +59,8 @@ enum {
     COLUMN_TEXT = 7,
     COLUMNS = 8,
 };
-enum { TAG_TEXT = 1, TAG_BYTES = 2, TAG_UUID = 3, TAG_INTEGER = 4 }; /* of event ids */
-enum { TAG_U64 = 2 };                                                /* of texts, beside TAG_TEXT */
+enum { TAG_TEXT = 1, TAG_BYTES = 2, TAG_UUID = 3, TAG_INTEGER = 4 }; /* type tags of event ids */
+enum { TAG_U64 = 2 }; /* type tag of a text value that is an integer of at least 2^63 */
 enum {
     ACCEPTED = 0,
     DUPLICATE = 1,
@@ -104,8 +105,8 @@ typedef struct {
     int64_t hi;
 } tm_total;
 
-/* The sum of value times event time of some changes: 192 bits, two's complement, so that no number of events
- * overflows it. */
+/* The sum of value times event time over the events of a time-weighted metric. It has 192 bits, in two's
+ * complement, so that no number of events overflows it. */
 typedef struct {
     uint64_t lo;
     uint64_t mid;
@@ -114,28 +115,28 @@ typedef struct {
 
 /* ---------------------------------------------------------------- hashes: bytes.h, blake2b.c */
 
-/* Write BLAKE2b-128 of two words and a text to `key`, its low half first. */
+/* Write the BLAKE2b-128 digest of two words and a text to `key`, low half first. */
 TM_QUICK void tm_blake2b_128(
     uint64_t first, uint64_t second, const uint8_t *text, int64_t length, uint64_t *key);
 TM_QUICK uint64_t tm_hash_bytes(const uint8_t *bytes, int64_t length, uint64_t seed);
-/* Write the hash of each text n, which lies in `pool` between the ends n and n + 1. */
+/* Hash `count` strings. String n is `pool[ends[n]:ends[n + 1]]`. */
 TM_LONG void tm_hash_texts(
     const uint8_t *pool, const int32_t *ends, int64_t count, uint64_t seed, uint64_t *hashes);
 
-/* ---------------------------------------------------------------- the hash index */
+/* ---------------------------------------------------------------- the hash index: hash_index.h */
 
 #define INDEX_SHARD_BITS 6
 #define INDEX_SHARDS (1 << INDEX_SHARD_BITS)
 
-enum { INDEX_FULL = 1, INDEX_BROKEN = 2 /* an entry that must be there wasn't: a defect */ };
+enum { INDEX_FULL = 1, INDEX_BROKEN = 2 /* an invariant is violated: a bug */ };
 
 typedef struct {
     struct {
         int64_t capacity;
         int64_t count;
     } shards[INDEX_SHARDS];
-    int64_t stride; /* entries from one shard to the next */
-    int64_t full;   /* 0, INDEX_FULL when a shard is due to grow, or INDEX_BROKEN */
+    int64_t stride; /* distance between the starts of two shards, in entries */
+    int64_t full;   /* 0, INDEX_FULL if a shard has to grow, or INDEX_BROKEN */
 } tm_index_stats;
 
 typedef struct {
@@ -143,18 +144,19 @@ typedef struct {
     tm_index_stats *stats;
 } tm_index;
 
-/* Write a shard anew from its old entries. */
+/* Rehash the entries of a shard into a new array. */
 TM_LONG void tm_fill_index_shard(
     uint64_t *entries, int64_t capacity, const uint64_t *old, int64_t old_capacity);
 
 /* ---------------------------------------------------------------- mapped files: pages.c */
 
-/* Return when the pages at some addresses are in memory. */
+/* Load the memory-mapped pages at some addresses, and return when all are resident. */
 TM_LONG void tm_load_pages(const uint8_t *const *pages, int64_t count, int64_t page_bytes);
 
 /* ---------------------------------------------------------------- the library itself: library.c */
 
-/* A digest of this header, which Python compares before it calls anything. */
+/* Return the digest of the headers from which the library was built. Python checks it before any other
+ * call. */
 TM_QUICK uint64_t tm_header_digest(void);
 
 #endif

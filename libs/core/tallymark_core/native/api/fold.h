@@ -1,49 +1,48 @@
-/* Interface: fold. */
+/* Folds events into cells, sets and threshold alerts. The sources are in `fold`. */
 #ifndef TM_API_FOLD_H
 #define TM_API_FOLD_H
 
 #include "api/judge.h"
 
-/* ---------------------------------------------------------------- the fold's state: hash_index.h, cells.h,
- * sets.h */
+/* ---------------------------------------------------------------- the fold's state: cells.h, sets.h */
 
-#define NO_COMBINATION 0u          /* of a metric without dimensions */
-#define MEMBERS_RECORD 0xFFFFFFFCu /* in files only, see cell_groups.h */
+#define NO_COMBINATION 0u          /* the combination of a day cell whose metric has no dimensions */
+#define MEMBERS_RECORD 0xFFFFFFFCu /* this and the next value occur only in files (cell_groups.h) */
 #define THRESHOLDS_RECORD 0xFFFFFFFDu
-#define HEAD_KEY 0xFFFFFFFEu /* in hashes only */
+#define HEAD_KEY 0xFFFFFFFEu /* used only to hash the second index entry of a chain's head */
 #define PERIOD 0xFFFFFFFFu
 #define FREE_CELL (-1ll)
 
-#define CELL_HEAD (1u << 30) /* in `aux` */
+#define CELL_HEAD (1u << 30) /* flags and mask of `tm_cell.aux` */
 #define CELL_OVERFLOW (1u << 31)
 #define CELL_LENGTH (CELL_HEAD - 1)
 
-/* The statistics of an account's metric in a billing period, or in a day for one combination of dimension
- * values.
+/* A cell: the statistics of one account and metric, for a billing period or for one combination of dimension
+ * values on one day.
  *
- * The cells of one account, metric and day form a chain. Its first cell is the head, whose `aux` has the flag
- * CELL_HEAD, the chain's length, and CELL_OVERFLOW if a combination was refused because the chain was full.
- * If the metric has dimensions, the head has a second index entry, under the combination HEAD_KEY.
+ * The cells of one account, metric and day form a linked list, the day's chain. The first cell is the head.
+ * Its `aux` holds the flag CELL_HEAD, the chain's length, and CELL_OVERFLOW if a combination was dropped
+ * because the chain was full. If the metric has dimensions, the head has a second index entry, under the
+ * combination HEAD_KEY.
  *
- * Of a COUNT_UNIQUE metric, `count` is the number of operations, `lo` the number of members, and
- * `last_offset` that of the last recount. COUNT ignores values. A cell whose events were all taken out by
- * corrections has the count 0. A freed row has the key FREE_CELL, and in `account` one plus the next freed
- * row.
+ * For COUNT_UNIQUE, `count` is the number of operations, `lo` the number of members, and `last_offset` the
+ * offset of the last recount. COUNT ignores values. If corrections have removed all events of a cell, its
+ * `count` is 0. A free row has the key FREE_CELL, and `account` holds the next free row plus one.
  *
- * A metric over time has a moment in place of three statistics, and `last_time` is an event time. Its period
- * cell may have no event, and only the state of thresholds. */
+ * For a time-weighted metric, `moment` replaces three statistics, and `last_time` is an event time. Its
+ * period cell may exist without events, only to hold the state of thresholds. */
 typedef struct {
     uint64_t account;
-    int64_t start; /* of the period or the day */
+    int64_t start; /* start of the period or the day */
     union {
         int64_t key;
         struct {
-            uint32_t metric; /* its slot */
+            uint32_t metric; /* the metric's slot */
             uint32_t combination;
         };
     };
     int64_t count;
-    uint64_t lo; /* of the sum */
+    uint64_t lo; /* with `hi`, the 128-bit sum */
     int64_t hi;
     union {
         struct {
@@ -51,33 +50,33 @@ typedef struct {
             int64_t max;
             int64_t last_value;
         };
-        tm_moment_sum moment; /* of a metric over time */
+        tm_moment_sum moment; /* for a time-weighted metric */
     };
-    int64_t last_time; /* order time, see event_order.h */
+    int64_t last_time; /* order time of the latest event (event_order.h) */
     int64_t last_offset;
     union {
         int64_t links;
-        struct {           /* of a day */
-            uint32_t next; /* one plus the next row of the chain, 0 at its end */
+        struct {           /* in a day cell */
+            uint32_t next; /* the next row of the chain, plus one; 0 at its end */
             uint32_t aux;
         };
-        struct {                    /* of a period */
-            uint8_t fired;          /* a bit for each of the first eight thresholds that has fired */
-            uint8_t thresholds;     /* how many its rows know */
-            uint16_t fired_later;   /* the same for the other thresholds */
-            uint32_t threshold_row; /* one plus the first one, 0 if there is none */
+        struct {                    /* in a period cell */
+            uint8_t fired;          /* bit mask: which of the first eight thresholds have fired */
+            uint8_t thresholds;     /* number of the cell's threshold rows */
+            uint16_t fired_later;   /* bit mask for the remaining thresholds */
+            uint32_t threshold_row; /* the first threshold row, plus one; 0: none */
         };
     };
 } tm_cell;
 
-/* An entry of a set: a value in a period, and the operation that counts. A freed one has all bits of its
- * first word set, and in `lo` one plus the next freed row. */
+/* An entry of a COUNT_UNIQUE set: a value in a period, and the latest operation on it. In a free row, `owner`
+ * and `operation` have all bits set, and `lo` holds the next free row plus one. */
 typedef struct {
     uint32_t owner; /* row of the period's cell */
     uint32_t operation;
-    uint64_t lo; /* of the value: see `unique_value` */
+    uint64_t lo; /* with `hi`, the value (see `unique_value`) */
     uint64_t hi;
-    int64_t time; /* order time */
+    int64_t time; /* order time of the operation */
     int64_t offset;
 } tm_member;
 
@@ -94,36 +93,37 @@ typedef struct {
 } tm_alert;
 
 typedef struct {
-    int64_t cells; /* rows in use or freed, as in the next three fields */
+    int64_t cells; /* this and the next three fields are array lengths, including free rows */
     int64_t members;
     int64_t rows;
     int64_t alerts;
-    int64_t free_cells; /* how many cells are freed */
-    int64_t free_cell;  /* one plus the first freed row, 0 if there is none, as in the next fields */
-    int64_t free_rows[THRESHOLD_POSITIONS_MAX]; /* runs of one threshold row, of two, ... */
-    int64_t spilled;                            /* cells that only files have */
+    int64_t free_cells; /* number of free cell rows */
+    /* Head of the free list: a row plus one, or 0; likewise `free_rows` and `free_member`. */
+    int64_t free_cell;
+    int64_t free_rows[THRESHOLD_POSITIONS_MAX]; /* free lists of threshold rows, by run length minus one */
+    int64_t spilled;                            /* number of cells that are only in files */
     int64_t free_members;
     int64_t free_member;
     int64_t spilled_members;
-    int64_t need; /* why a pass has stopped: the length of the group to bring back; 0: not for a group; -1: it
-                     is damaged */
+    /* Why a pass returned early: the length of a cell group to reload; -1: the group is damaged; 0: another
+     * reason. */
+    int64_t need;
     int64_t need_file;
     int64_t need_record;
-    int64_t loaded;        /* row of a group's first cell while it is being brought back */
-    int64_t alert_base;    /* the position of the first alert record in memory */
-    int64_t ordered_from;  /* see event_order.h */
-    int64_t ordered_since; /* see event_order.h */
-    int64_t changes_from;  /* no change of a metric over time is timed earlier; TIME_END: there is none */
-    int64_t changes;       /* grows whenever cells of such a metric change; of this process only */
-    int64_t keeps_levels;  /* whether the log's rules have level cells */
-    int64_t levels_until;  /* all changes in level cells are timed earlier; 0: there is no such cell */
-    int64_t earliest;      /* no event was timed earlier since Python has set this; of this process only */
-    /* From this offset on, the audit log's events with the value 0 are in no cell. */
+    int64_t loaded;        /* row of the first cell of the group that is being reloaded */
+    int64_t alert_base;    /* position in the alert sequence of the first record in memory */
+    int64_t ordered_from;  /* `from` in event_order.h */
+    int64_t ordered_since; /* `since` in event_order.h */
+    int64_t changes_from;  /* earliest event time of any time-weighted metric; TIME_END: no such event */
+    int64_t changes;       /* incremented when a time-weighted cell changes; local to the process */
+    int64_t keeps_levels;  /* whether the log's rules version has level cells */
+    int64_t levels_until;  /* all changes in level cells have earlier event times; 0: no level cells */
+    int64_t earliest;      /* earliest event time folded since Python reset this; local to the process */
+    /* From this offset on, audit log events with the value 0 aren't added to cells. */
     int64_t uncounted_from;
 } tm_counters;
 
-/* ---------------------------------------------------------------- files of cells: cell_groups.h, groups.c,
- * cell_files.c */
+/* ---------------------------------------------------------------- cell files: cell_groups.h */
 
 #define CELL_BLOCK_RECORDS 42
 #define THRESHOLDS_PER_RECORD 4
@@ -149,56 +149,56 @@ typedef struct {
     int64_t offset;
 } tm_stored_member;
 
-/* A mapped file. In pairs the first number is of days, the second of periods. */
+/* A memory-mapped cell file. In the two-element arrays, index 0 is for days and index 1 for periods. */
 typedef struct {
     const tm_cell_block *blocks;
     int64_t records;
     int64_t block_count;
-    const tm_group_name *index; /* the first group of each block; only a hint, which the blocks confirm */
-    const uint64_t
-        *filter; /* lines of eight words, verified; NULL: the file is cold, and every group passes */
+    const tm_group_name *index; /* the first group of each block; a hint that the blocks confirm */
+    /* Verified Bloom filter, in lines of eight words; NULL: not loaded, so every group passes. */
+    const uint64_t *filter;
     int64_t filter_lines;
     int64_t first_start[2];
     int64_t last_start[2];
-    int64_t month_kind;  /* 1: it has days of one month, 2: periods of one month; 0: it is unsorted */
-    int64_t month_start; /* the starts of that month's groups, half-open */
+    int64_t month_kind;  /* 1: days of one month; 2: periods of one month; 0: groups of any month */
+    int64_t month_start; /* the month's groups start in [month_start, month_end) */
     int64_t month_end;
 } tm_cell_file_view;
 
-/* The lowest starts of a metric's groups that retention has kept; 0: it has kept all. */
+/* A metric's retention floors: cell groups that start earlier are deleted. 0 means that none are. */
 typedef struct {
     int64_t days;
     int64_t periods;
-    int64_t own_months; /* without the bit OWN_MONTH */
+    int64_t own_months; /* for billing months of accounts, without the OWN_MONTH bit */
 } tm_floors;
 
-/* The state of one partition that events change, except for the dimensions. */
+/* The state of one partition that the fold updates, except for the dimensions. */
 typedef struct {
     tm_cell *cells;
     int64_t cell_capacity;
     tm_index cell_index;
     tm_member *members;
     tm_index member_index;
-    tm_total *rows; /* the totals at which thresholds fire next */
+    tm_total *rows; /* threshold rows: the totals at which thresholds fire next */
     tm_alert *alerts;
     tm_counters *counters;
-    const tm_cell_file_view
-        *files; /* by kind and month, then the unsorted ones; of those with a group the newest is first */
+    /* Sorted by kind and month, then the files with mixed months; newer copies of a group come first. */
+    const tm_cell_file_view *files;
     int64_t file_count;
-    const tm_floors *floors; /* by slot; groups below them count as missing in files */
+    const tm_floors *floors; /* by metric slot; lookups in files ignore groups below them */
     int64_t floor_count;
-    uint64_t seed; /* of the hashes of cells and members */
+    uint64_t seed; /* seeds the hashes of cells and set entries */
 } tm_fold;
 
 /* ---------------------------------------------------------------- dimensions: dimensions.h, dimensions.c */
 
 enum { CODE_MISSING = 0, CODE_OTHER = 1, CODE_VALUES = 2 };
 
-/* A dimension of a metric; DIMENSIONS_MAX for each slot. */
+/* One dimension of a metric. The array has DIMENSIONS_MAX entries for each metric slot. */
 typedef struct {
-    int64_t key_start; /* in the pool */
+    int64_t key_start; /* the dimension's name is `pool[key_start:key_end]` */
     int64_t key_end;
-    int64_t any; /* every value counts as declared */
+    int64_t any; /* whether the dimension accepts any value, not only declared ones */
 } tm_dimension;
 
 typedef struct {
@@ -207,8 +207,8 @@ typedef struct {
 } tm_combination;
 
 typedef struct {
-    int64_t owner; /* the number of its dimension */
-    int64_t start; /* in the pool */
+    int64_t owner; /* index of the value's dimension in `dimensions` */
+    int64_t start; /* the value is `pool[start:end]` */
     int64_t end;
     int64_t since; /* the value counts as declared from this offset on */
 } tm_dimension_value;
@@ -230,79 +230,82 @@ typedef struct {
     uint64_t seed;
 } tm_dimensions;
 
-/* A code that a filter passes. */
+/* One value that a filter allows: a dimension, and the code of the value. */
 typedef struct {
     int64_t dimension;
     int64_t code;
 } tm_filter_code;
 
-/* Return the number of a value of a dimension, -1 if it has none. */
+/* Return the number of an interned value of the dimension `owner`, or -1. */
 TM_QUICK int64_t tm_find_value(
     const tm_dimensions *dimensions, const uint8_t *text, int64_t length, int64_t owner);
-/* Return the combination of the property set of an event at an offset, -1 if it has no number. */
+/* Return the number of the combination that a property set has at an offset, or -1 if it isn't interned. */
 TM_QUICK int64_t tm_find_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width,
     const uint8_t *set, int64_t length, int64_t offset);
-/* Return the number of a value, which gets one if it has none. */
+/* Intern a value of the dimension `owner`, and return its number. */
 TM_QUICK int64_t tm_intern_value(
     const tm_dimensions *dimensions, const uint8_t *text, int64_t length, int64_t owner, int64_t since);
-/* Add the rows from `row` on to their index. Return the row to go on with: the index is due to grow, or it
- * has them all. */
+/* Add the combinations (or, with `tm_reindex_values`, the values) from `row` on to their index. Return the
+ * row at which to resume after the index has grown, or the number of rows when done. */
 TM_LONG int64_t tm_reindex_combinations(const tm_dimensions *dimensions, int64_t row);
 TM_LONG int64_t tm_reindex_values(const tm_dimensions *dimensions, int64_t row);
-/* Write for each combination whether it passes every filter. */
+/* For each combination, write to `mask` whether it passes all filters. */
 TM_LONG void tm_mask_combinations(const tm_combination *combinations, const tm_filter_code *choices,
     int64_t choice_count, bool *mask, int64_t count);
 
 /* ---------------------------------------------------------------- folding events: folding.c, thresholds.c */
 
-/* The combination of a payload's metric and property set; -1 everywhere at the start of a payload. */
+/* A cache entry that maps a payload's (metric, property set) pair to a combination. All entries are set to -1
+ * before each payload. */
 typedef struct {
     int64_t asked;
     int64_t combination;
 } tm_memo;
 
-/* Fold a payload's accepted events from event `first` on. `verdicts` may be NULL: all are accepted.
+/* Fold a payload's accepted events, starting at event `first`. If `verdicts` is NULL, all events are
+ * accepted. The caller has reserved array space for everything that the payload can add.
  *
- * Return the event to go on with; at the end, their number. It is less if an index is due to grow, or if
- * `counters->need` says that a group has to be brought back first. Dense arrays have room for everything that
- * the payload can add. */
+ * Return the event at which to resume, which is the number of events when done. The function returns early if
+ * an index has to grow, or if `counters->need` asks for a cell group to be reloaded. */
 TM_LONG int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
     int64_t memo_length);
 
-/* An entry of a set as a recount has found it. */
+/* A set entry as computed by a recount. */
 typedef struct {
     uint64_t account;
-    int64_t start; /* of the period */
+    int64_t start; /* start of the period */
     int64_t metric;
-    uint64_t lo; /* of the value */
+    uint64_t lo; /* with `hi`, the value (see `unique_value`) */
     uint64_t hi;
-    int64_t time; /* order time of the operation that counts; -1 if no operation is left */
+    int64_t time; /* order time of the latest operation; -1 if no operation remains */
     int64_t offset;
     int64_t is_member;
 } tm_counted_member;
 
-/* Give the fold's cells the statistics of the recounted cells [first, count); in recounts.c. Return as
- * `tm_fold_events` does. */
+/* Overwrite the statistics of the fold's cells with those of the recounted cells [first, count). Return the
+ * index at which to resume, as `tm_fold_events` does. The source is recounts.c. */
 TM_LONG int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count,
     const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold);
-/* Do the same for entries of sets, whose cells were just replaced. */
+/* Overwrite set entries with recounted ones, after `tm_replace_cells` has replaced their cells. */
 TM_LONG void tm_replace_members(const tm_counted_member *members, int64_t count, const tm_fold *fold);
 
-/* The total of a metric over time that a leader has found for an account. */
+/* An account's total of a time-weighted metric, as computed by the leader. */
 typedef struct {
     uint64_t account;
     tm_total total;
 } tm_reached;
 
-/* Compare the totals [first, count) of the billing period that contains `time` with the metric's thresholds,
- * and write alert records; in reached_totals.c. Return as `tm_fold_events` does. */
+/* Check the totals [first, count) against the metric's thresholds, in the billing period that contains
+ * `time`, and write alert records. Return the index at which to resume, as `tm_fold_events` does. The source
+ * is reached_totals.c. */
 TM_LONG int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t count,
     int64_t metric, int64_t time, int64_t offset, int64_t append_ns, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings);
 
-/* A small event batch among others in one buffer; all positions are in the buffer. */
+/* One of several small log records that share a buffer and are folded together as a **run**. Positions count
+ * from the start of the buffer. */
 typedef struct {
     int64_t payload;
     int64_t payload_bytes;
@@ -310,59 +313,63 @@ typedef struct {
     int64_t verdicts_end; /* equal to `verdicts` if all events are accepted */
     int64_t base_offset;
     int64_t append_ns;
-    int64_t slots; /* where the batch's slots begin among those of the run */
+    int64_t slots; /* [slots, slots_end) is the record's range in the run's array of metric slots */
     int64_t slots_end;
 } tm_batch;
 
-/* Place the columns of each batch. Return OK, or the first status that isn't. */
+/* Fill `columns` for each record of a run. Return OK, or the first error status. */
 TM_LONG int64_t tm_locate_run_columns(
     const uint8_t *data, int64_t size, const tm_batch *batches, int64_t count, tm_columns *columns);
-/* Write each chunk of the batches that is no repeat. Return their number, -1 if counts don't add up. */
+/* Write the chunks of a run's records to `chunks`, except for repeats. Return their number, or -1 if their
+ * event counts are inconsistent. */
 TM_LONG int64_t tm_chunks_of_run(
     const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns, tm_chunk *chunks);
-/* Fold batches as `tm_fold_events` does. `position` has the batch, and the event in it, to go on with. */
+/* Fold a run of records, as `tm_fold_events` folds one. `position` holds the record and the event at which to
+ * resume, and is updated. */
 TM_LONG void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, int64_t *position, const int64_t *slots, bool has_dimensions,
     const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold,
     const tm_billings *billings, tm_memo *memo, int64_t memo_length);
 
-/* Whether an accepted event names a metric that has no slot. */
+/* Whether any accepted event has a metric code without a slot. */
 TM_LONG bool tm_names_unknown_metric(
     const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, const int64_t *slots);
-/* Add the rows from `row` on to their index, as `tm_reindex_values` does. */
+/* Add the cells (or, with `tm_reindex_members`, the set entries) from `row` on to their index. Return the row
+ * at which to resume. */
 TM_LONG int64_t tm_reindex_cells(const tm_fold *fold, int64_t row);
 TM_LONG int64_t tm_reindex_members(const tm_fold *fold, int64_t row);
-/* Check all references in a restored state, which other functions follow without checks. `metrics` and
- * `combinations` are their numbers. Return how many entries the index of the cells will have; -1 if a
- * reference leads to no row. */
+/* Validate all row references in a restored state; other functions follow them without checks. `metrics` and
+ * `combinations` are the sizes of those tables. Return the number of entries that the cell index needs, or -1
+ * if a reference is invalid. */
 TM_LONG int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_t combinations);
-/* ---------------------------------------------------------------- the sums of all changes of an amount:
- * levels.c */
+/* ---------------------------------------------------------------- level cells: levels.c */
 
-/* The start of a **level cell**, which has all changes of an account's amount that carries over. It is laid
- * out as a period cell. A metric with dimensions also has a chain of such cells, as a day has; its flag
- * OVERFLOW means that some day has overflowed. No change was ever timed after `last_time`, and `last_offset`
- * is 0. Level cells never leave memory. */
+/* The `start` of a **level cell**, which sums all changes of an account's level, for a metric whose level
+ * carries over between periods. It is laid out like a period cell. A metric with dimensions also has a chain
+ * of level cells, like a day's chain; there CELL_OVERFLOW means that some day had too many combinations.
+ * `last_time` is an upper bound of the changes' event times, and `last_offset` is 0. Level cells are never
+ * spilled. */
 #define LEVEL_START INT64_MAX
 
-/* Add the cells [first, end) to their level cells. Return the row to go on with, once the index has grown. */
+/* Add the cells [first, end) to their level cells. Return the index at which to resume after the hash index
+ * has grown. */
 TM_LONG int64_t tm_add_to_levels(
     const tm_fold *fold, const tm_schemas *schemas, const tm_cell *cells, int64_t first, int64_t end);
-/* Find all accounts' level cells of a metric. Return their number, even if there is no room for all; -1: a
- * chain has overflowed. */
-TM_LONG int64_t tm_scan_levels(
-    const tm_fold *fold, int64_t metric, bool by_combination, bool keeps_zero, int64_t *found, int64_t room);
+/* Write the rows of all accounts' level cells of a metric to `found`. Return their total number, even if it
+ * exceeds `capacity`, or -1 if a chain has overflowed. */
+TM_LONG int64_t tm_scan_levels(const tm_fold *fold, int64_t metric, bool by_combination, bool keeps_zero,
+    int64_t *found, int64_t capacity);
 
-/* ---------------------------------------------------------------- near the limit of memory: restrictions.c
- */
+/* ---------------------------------------------------------------- near the memory limit: restrictions.c */
 
-/* Mark the events that would give a dimension a new value; if asked also those with a new combination of
- * undeclared values, or a new value of a set. Events whose slot is below 0, or unknown to the fold, stay
- * unmarked. */
+/* Set `is_new` for the events that would add a dimension value; optionally also for those that would add a
+ * combination of undeclared values, or a value to a set. Events whose slot is negative or unknown to the fold
+ * are skipped. */
 TM_LONG void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     int64_t append_ns, const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold,
     bool with_combinations, bool with_sets, bool *is_new);
-/* Write the accounts of a file's records [first, end), once for each run of equal ones. Return how many. */
+/* Write the accounts of a file's records [first, end), collapsing consecutive duplicates. Return how many
+ * were written. */
 TM_LONG int64_t tm_accounts_of_records(
     const tm_cell_file_view *file, int64_t first, int64_t end, uint64_t *accounts);
 

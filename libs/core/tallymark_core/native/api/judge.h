@@ -1,4 +1,4 @@
-/* Interface: judge. */
+/* Decides the verdicts of events, and deduplicates event ids and chunks. The sources are in `judge`. */
 #ifndef TM_API_JUDGE_H
 #define TM_API_JUDGE_H
 
@@ -7,131 +7,141 @@
 
 /* ---------------------------------------------------------------- judging events: judging.c
  *
- * `slots` has for each code of the payload's metric table the metric's slot, -1 for an unknown one. */
+ * `slots` maps each entry of the payload's metric table to the metric's slot, or to -1 if the code is
+ * unknown. */
 
-/* Judge by its own fields every event whose verdict is ACCEPTED so far. Return how many remain accepted. */
+/* Validate the fields of each event whose verdict is still ACCEPTED, and update `verdicts`. Return how many
+ * events remain accepted. */
 TM_LONG int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const tm_schemas *schemas, int64_t append_ns, uint8_t *verdicts);
-/* Write the keys and fingerprints of the accepted events that have an id, and set `wants` for each event.
- * Return how many.
+/* For each accepted event with an id, write the id's key and the event's fingerprint, and set `wants` to 1;
+ * clear `wants` for all other events. Return the number of keys.
  *
- * The key is BLAKE2b-128 of account, metric uid and id. The fingerprint covers the event as it was sent. */
+ * The key is BLAKE2b-128 of account, metric uid and id. The fingerprint is a hash of the event's content as
+ * it was sent. */
 TM_LONG int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const tm_schemas *schemas, const uint8_t *verdicts, uint8_t *wants, uint64_t *keys_lo, uint64_t *keys_hi,
     uint64_t *fingerprints);
-/* Write the keys of the copies that void events: `uids` has for each event the uid of its metric's voided
- * events, and `offsets` the event's place. */
+/* Write the keys of the ids that the voids of some events would have. For each event, `uids` has the uid of
+ * the internal metric that holds its metric's voided events, and `offsets` has its offset. */
 TM_LONG void tm_copy_keys(int64_t partition, const uint64_t *accounts, const uint64_t *uids,
     const int64_t *offsets, int64_t count, uint64_t *keys_lo, uint64_t *keys_hi);
-/* Write the least and the greatest time of the accepted events; twice the append time if there are none. */
+/* Write the minimum and the maximum event time of the accepted events to `range`. Both are the append time if
+ * no event is accepted. */
 TM_LONG void tm_time_range(const uint8_t *data, const tm_columns *columns, int64_t append_ns,
     const uint8_t *verdicts, int64_t *range);
 
-/* Mark the accepted events whose period's grace had run out at `sealing_ns`. Return how many. */
+/* Set `sealed` for the accepted events whose billing period was sealed at `sealing_ns`. Return how many there
+ * are. */
 TM_LONG int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
     const tm_schemas *schemas, const tm_billings *billings, int64_t sealing_ns, const uint8_t *verdicts,
     uint8_t *sealed);
-/* ---------------------------------------------------------------- remembered event ids: event_ids.c,
+/* ---------------------------------------------------------------- deduplicating event ids: event_ids.c,
  * id_files.c */
 
-/* A hash table in shards, each growing in place in one range of addresses. */
+/* A sharded hash table. Each shard has a reserved range of addresses, in which it grows in place. */
 typedef struct {
     uint64_t *words;
-    int64_t stride;    /* words from one shard to the next */
-    int64_t *capacity; /* slots of each shard; the next arrays have an entry for each shard, too */
+    int64_t stride;    /* distance between the starts of two shards, in words */
+    int64_t *capacity; /* slots in each shard; `limit` and `used` are by shard too */
     const int64_t *limit;
     int64_t *used;
-    uint64_t salt; /* decides where keys lie, so that nobody can choose keys that collide */
+    uint64_t salt; /* seeds the slot hash, to prevent hash flooding */
 } tm_shards;
 
-/* A remembered id. A file holds the same with the offset itself in place of the mark. */
+/* An entry of the deduplication table of event ids (judge/event_ids.c). In a file, `stamp` is the plain
+ * offset. */
 typedef struct {
-    uint64_t lo; /* of the key */
+    uint64_t lo; /* with `hi`, the key of the id */
     uint64_t hi;
     uint64_t fingerprint;
-    uint64_t mark;
+    uint64_t stamp;
 } tm_id;
 
-#define ID_ORIGIN \
-    (1ull << 63) /* the bit in which the high half of an origin's key differs from that of its entry */
+#define ID_ORIGIN (1ull << 63) /* flipped in the `hi` half of the key of a renewal's origin slot */
 #define ID_BLOCK_ENTRIES 128
 
-enum { LOOK_UP_AND_REMEMBER = 1, LOOK_UP_ONLY = 2 }; /* what an event wants */
+enum { LOOK_UP_AND_REMEMBER = 1, LOOK_UP_ONLY = 2 }; /* values of `wants`; 0: skip the event */
 
-/* Judge events from `begin` on. Return the first one that wasn't judged because its shard is full, or
- * `count`.
+/* Deduplicate the events from `begin` on by their ids. Return `count`, or the first event that wasn't judged
+ * because its shard is full.
  *
- * A repeat's verdict becomes DUPLICATE or CONFLICT, its original the stored event's offset, and its
- * fingerprint the stored event's. Ids at or above `floor_offset` count; slots below `keep_offset` may be
- * overwritten. */
+ * For a known id, the verdict becomes DUPLICATE or CONFLICT, and `originals` and `fingerprints` get the
+ * offset and the fingerprint of the stored event. Ids below `floor_offset` have expired. Entries below
+ * `keep_offset` may be overwritten. */
 TM_LONG int64_t tm_judge_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
     uint64_t *fingerprints, const uint8_t *wants, int64_t begin, int64_t count, int64_t base_offset,
     int64_t floor_offset, int64_t keep_offset, uint8_t *verdicts, int64_t *originals);
-/* Forget the ids of the accepted events among the first `count` that `tm_judge_ids` has just remembered. */
+/* Undo `tm_judge_ids`: remove the ids that it has just inserted for the first `count` events. */
 TM_QUICK void tm_forget_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
     const uint8_t *wants, const uint8_t *verdicts, int64_t count, int64_t base_offset);
-/* Remember entries from `begin` on. Return the first one whose shard is full, or `count`. */
+/* Insert ids from index `begin` on, without judging them. Return `count`, or the first index whose shard is
+ * full. */
 TM_LONG int64_t tm_apply_ids(const tm_shards *table, const uint64_t *keys_lo, const uint64_t *keys_hi,
     const uint64_t *fingerprints, const int64_t *offsets, int64_t begin, int64_t count, int64_t keep_offset);
 TM_QUICK int64_t tm_id_shard(const tm_shards *table, uint64_t lo);
-/* Count, or copy, a shard's slots with `lowest <= mark < past`. */
+/* Count (or, with `tm_collect_ids`, copy) the entries of the shard `number` with `lowest <= stamp < past`. */
 TM_LONG int64_t tm_count_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past);
 TM_LONG int64_t tm_collect_ids(
     const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past, tm_id *out);
-/* Write a whole shard anew from entries. */
+/* Clear a shard, and insert the given entries. */
 TM_LONG void tm_refill_ids(const tm_shards *table, int64_t number, const tm_id *entries, int64_t count);
-/* Forget a shard's entries with marks from `lowest` on. Return how many. */
+/* Delete a shard's entries whose stamp is at least `lowest`. Return how many were deleted. */
 TM_LONG int64_t tm_truncate_ids(const tm_shards *table, int64_t number, uint64_t lowest);
-/* Forget entries that one of the same key with `lowest <= mark < past` has renewed. Return how many. */
+/* Delete a shard's entries that are superseded by a newer entry of the same key with `lowest <= stamp <
+ * past`. Return how many were deleted. */
 TM_LONG int64_t tm_drop_renewed_ids(const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past);
-/* Clear `wants` of the entries of a file whose keys the table has with `lowest <= mark < past`. */
+/* Clear `wants` for the entries of a file whose keys are also in the table with `lowest <= stamp < past`. */
 TM_LONG void tm_skip_renewed_ids(const tm_shards *table, const tm_id *entries, uint8_t *wants, int64_t count,
     uint64_t lowest, uint64_t past);
-/* Add a shard's entries to two sums of hashes, which don't depend on order; with `has_renewed` only the
- * newest of a key. */
+/* Add a shard's entries to an order-independent digest of two words. With `has_renewed`, add only the newest
+ * entry of each key. */
 TM_LONG void tm_digest_ids(
     const tm_shards *table, int64_t number, uint64_t lowest, uint64_t past, bool has_renewed, uint64_t *sums);
-/* Add a file's entries with offsets of [low, past) to the same sums; `wants` may be NULL: all. */
+/* Add a file's entries with offsets in [low, past) to the digest of `tm_digest_ids`. `wants` selects entries;
+ * NULL selects all. */
 TM_LONG void tm_digest_id_entries(
     const tm_id *entries, const uint8_t *wants, int64_t count, int64_t low, int64_t past, uint64_t *sums);
 
-/* A file of ids, sorted by key, in blocks. */
+/* A file of spilled event ids, sorted by key and divided into blocks. */
 typedef struct {
     const tm_id *entries;
     int64_t count;
     const uint64_t *fences; /* the low half of each block's first key */
     int64_t blocks;
-    const uint8_t *verified; /* whether a block's checksum was checked */
+    const uint8_t *verified; /* by block: whether its checksum is verified */
 } tm_id_file;
 
 TM_LONG void tm_fill_id_filter(uint64_t *filter, int64_t words, const tm_id *entries, int64_t count);
-/* Write which of the wanted events may be in the file to `chosen`. Return how many. */
+/* Write to `chosen` the indexes of the wanted events whose keys pass a file's Bloom filter. Return how many
+ * there are. */
 TM_LONG int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t *keys_lo,
     const uint64_t *keys_hi, const uint8_t *wants, int64_t count, int64_t *chosen);
-/* Write for each chosen event the first block in which its key can be. */
+/* For each chosen event, write the first block that can contain its key. */
 TM_LONG void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *keys_lo,
-    const int64_t *chosen, int64_t many, int64_t *blocks);
-/* Judge the chosen events from `begin` on as `tm_judge_ids` does, and clear `wants` of those that the file
- * has.
+    const int64_t *chosen, int64_t chosen_count, int64_t *blocks);
+/* Look up the chosen events from `begin` on in a file, with the effects of `tm_judge_ids`. Clear `wants` for
+ * the events that are found.
  *
- * Return where to go on: `many`, or the event for which the block `unverified` has to be verified first. */
+ * Return `chosen_count` when done. Otherwise return the index at which to resume after the caller has
+ * verified the block `*unverified`. */
 TM_LONG int64_t tm_judge_ids_in_file(const tm_id_file *file, const int64_t *blocks, const uint64_t *keys_lo,
     const uint64_t *keys_hi, uint64_t *fingerprints, uint8_t *wants, const int64_t *chosen, int64_t begin,
-    int64_t many, int64_t floor_offset, uint8_t *verdicts, int64_t *originals, int64_t *unverified);
-/* Merge the sorted runs `source[heads[r]:ends[r]]`, and move `heads`. Return how many entries `out` got: none
- * below the floor, and of each key the newest. */
+    int64_t chosen_count, int64_t floor_offset, uint8_t *verdicts, int64_t *originals, int64_t *unverified);
+/* Merge the sorted runs `source[heads[r]:ends[r]]` into `out`, and advance `heads`. Only the newest entry of
+ * each key is kept, and no entry below `floor_offset`. Return the number of entries written. */
 TM_LONG int64_t tm_merge_ids(
     const tm_id *source, int64_t *heads, const int64_t *ends, int64_t runs, int64_t floor_offset, tm_id *out);
-/* Whether there may be renewals among sorted entries. */
+/* Whether sorted entries may include a renewal: two adjacent keys have the same low half. */
 TM_LONG bool tm_has_renewed_ids(const tm_id *entries, int64_t count);
 
-/* ---------------------------------------------------------------- remembered chunks: producers.c */
+/* ---------------------------------------------------------------- deduplicating chunks: producers.c */
 
 typedef struct {
     uint64_t producer;
     uint64_t sequence;
-    uint64_t packed; /* the chunk's checksum, and its number of events in the high half */
-    uint64_t mark;   /* outside of the table the first event's offset */
+    uint64_t packed; /* low half: the chunk's checksum; high half: its number of events */
+    uint64_t stamp;  /* the offset of its first event; inside the table, plus STAMP_BIAS */
     int64_t record_base;
     int64_t append_ns;
 } tm_chunk;
@@ -145,65 +155,69 @@ typedef struct {
 
 enum { CHUNK_NEW = 0, CHUNK_REPEAT = 1, CHUNK_REUSED = 2, CHUNK_UNKNOWN = 3 };
 
-/* Judge the chunks of one append in order, each after the new ones before it; the table stays as it is.
+/* Judge the chunks of one append, in order. Each chunk sees the new chunks before it, but the table is left
+ * unchanged.
  *
- * Return how many are new, -1 - the number of a shard that is full, or NO_MEMORY. */
+ * Return the number of new chunks, or -1 minus the number of a shard that is full, or NO_MEMORY. */
 TM_LONG int64_t tm_judge_chunks(const tm_shards *table, const tm_sent_chunk *chunks, int64_t count,
     int64_t now_ns, int64_t record_base, uint8_t *verdicts, int64_t *first_offsets, int64_t *record_bases);
-/* Remember chunks from `begin` on, in log order. Return the first one whose shard is full, or `count`. */
+/* Insert the chunks from `begin` on, which are in log order. Return `count`, or the first chunk whose shard
+ * is full. */
 TM_LONG int64_t tm_insert_chunks(
     const tm_shards *table, const tm_chunk *entries, int64_t begin, int64_t count);
 TM_QUICK int64_t tm_chunk_shard(const tm_shards *table, uint64_t producer);
-/* Copy a shard's entries that may matter yet. Return how many; `heads` gets the number of its producers.
+/* Copy the entries of a shard that are still needed, and return their number. `heads` gets the number of
+ * producers.
  *
- * Left out are: entries expired at `committed_ns` and appended before `kept_ns`, those below `committed_end`
- * and below the window of a highest there, and those of records at or above `log_end`. */
+ * These entries are dropped:
+ *
+ * - entries that had expired at `committed_ns` and were appended before `kept_ns`
+ * - entries below `committed_end` that fell out of their producer's window by that offset
+ * - entries of records at or above `log_end` */
 TM_LONG int64_t tm_collect_chunks(const tm_shards *table, int64_t number, int64_t committed_end,
     int64_t committed_ns, int64_t kept_ns, int64_t log_end, tm_chunk *out, int64_t *heads);
-/* Write a whole shard anew from entries of the table. Return how many slots are used. */
+/* Clear a shard, and insert entries from `tm_collect_chunks`. Return the number of slots used. */
 TM_LONG int64_t tm_refill_chunks(
     const tm_shards *table, int64_t number, const tm_chunk *entries, int64_t count);
 TM_LONG void tm_digest_chunks(const tm_chunk *entries, int64_t count, uint64_t *sums);
 
-/* ---------------------------------------------------------------- small payloads that are simply stored:
- * fresh_events.c */
+/* ---------------------------------------------------------------- the fast path: fast_path.c */
 
-/* The judge's tables of a payload lie on the stack. */
+/* The fast path keeps its arrays on the stack, which limits the size of a payload. */
 #define FRESH_EVENTS_MAX 2048
 #define FRESH_CHUNKS_MAX 256
 
-/* The log's end, and what follows from it for the judge. */
+/* The position and the time of an append, and the bounds that the judge derives from them. */
 typedef struct {
     int64_t base_offset;
     int64_t append_ns;
-    int64_t sealing_ns;   /* the time by which periods are sealed */
-    int64_t earliest_ns;  /* retention refuses events that are timed before */
-    int64_t floor_offset; /* of the ids that count */
-    int64_t keep_offset;  /* of the ids that may not be overwritten */
+    int64_t sealing_ns;   /* the time that decides which periods are sealed */
+    int64_t earliest_ns;  /* retention refuses events with earlier event times */
+    int64_t floor_offset; /* event ids below this offset have expired */
+    int64_t keep_offset;  /* event ids from this offset on must not be overwritten */
 } tm_append_context;
 
-/* What the judge keeps of a partition. */
+/* The judge's tables of one partition, and its outputs. */
 typedef struct {
     const tm_shards *chunks;
     const tm_shards *ids;
-    tm_columns *columns; /* of the payload that was judged last */
-    int64_t *times;      /* its events' least and greatest time */
+    tm_columns *columns; /* output: the columns of the last payload */
+    int64_t *times;      /* output: the minimum and the maximum event time of that payload */
 } tm_judge;
 
 typedef struct {
-    const int64_t *slots; /* of each entry of the payload's metric table */
+    const int64_t *slots; /* the slot of each entry of the payload's metric table */
     const tm_schemas *schemas;
-    const tm_schemas *calendar; /* the schemas with the periods that are sealed */
+    const tm_schemas *calendar; /* the schemas whose billing periods decide what is sealed */
 } tm_payload_metrics;
 
-/* Check and judge a payload, and remember its chunks and ids: most payloads take this one call. Return the
- * number of events.
+/* Validate and judge a payload, and insert its chunks and ids into the deduplication tables. Most payloads
+ * need only this call. `metrics` must come from a payload with the same metric table. Return the number of
+ * events.
  *
- * Return 0 where the payload has too many events or chunks, or a chunk or an event isn't simply new and
- * accepted, or a table is full: then nothing has changed, and the functions above have to judge the payload.
- *
- * `metrics` are those of a payload with the same metric table. */
+ * Return 0, with nothing changed, if the payload is too large, a chunk or an event isn't both new and
+ * accepted, or a table is full. The caller then judges the payload with the functions above. */
 TM_DIRECT int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
-    const tm_append_context *moment, const tm_billings *billings, const uint8_t *payload, int64_t length);
+    const tm_append_context *context, const tm_billings *billings, const uint8_t *payload, int64_t length);
 
 #endif

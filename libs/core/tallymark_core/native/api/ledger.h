@@ -1,75 +1,82 @@
-/* Interface: ledger. */
+/* The ledger's tables of grants, months and usage rows, and the functions that draw on grants. The sources
+ * are in `ledger`.
+ *
+ * The grants of one account and feature form a linked list, the **chain**; an argument named `first` is the
+ * row of a chain's first grant, unless it comes with `last`. A `feature` is an index into the partition's
+ * features. Each table has an **undo log** (`changes`) with the previous state of the rows that uncommitted
+ * records have changed; an `offset` argument names the record that makes a change. */
 #ifndef TM_API_LEDGER_H
 #define TM_API_LEDGER_H
 
 #include "api/chunks.h"
 #include "api/metrics.h"
 
-/* ---------------------------------------------------------------- the ledger: ledger.c, drawing.c, books.c,
- * usage.c, intervals.c */
+/* ---------------------------------------------------------------- tables */
 
-#define UNLIMITED (-1ll) /* an amount */
+#define UNLIMITED (-1ll) /* special amounts: no limit, and no allowance at all */
 #define NOTHING (-2ll)
 
-#define FEATURE_THRESHOLDS_MAX 8 /* of each kind, of a feature */
+#define FEATURE_THRESHOLDS_MAX 8 /* alert thresholds of each kind that a feature may have */
 
-/* What was used of a grant in one of its windows. */
+/* The usage of a grant in one window. */
 typedef struct {
     tm_total used;
-    tm_total beyond; /* usage for which no grant had anything left */
+    tm_total beyond; /* overage: usage that no grant covered */
 } tm_window_usage;
 
-/* What the ledger knows of an account and a feature as a whole. The first grant of their chain has it. */
+/* The alert state of one account and feature, and the head of its list of months. It is in the side row of
+ * the chain's first grant. */
 typedef struct {
-    int64_t left;             /* at the last review, as in the next field */
-    int64_t period_start;     /* of the recurring grant whose window began last */
-    int64_t left_low;         /* marks of what is left are armed up to this amount */
-    int64_t due_ns;           /* when time alone may reach a mark; 0: never */
-    uint32_t percent;         /* of the recurring grants that was used at the last review */
-    uint32_t percent_high;    /* marks in percent are armed above this */
-    uint32_t thresholds_hash; /* as the feature had them at the last review; 0: there was no review */
-    uint32_t month;           /* the row of the newest month, plus one */
+    int64_t left;             /* amount left at the last alert check */
+    int64_t period_start;     /* start of the newest recurring window at the last alert check */
+    int64_t left_low;         /* thresholds on the amount left are armed if they are at most this */
+    int64_t due_ns;           /* when a threshold may be crossed without any event; 0: never */
+    uint32_t percent;         /* percentage of the recurring grants used at the last alert check */
+    uint32_t percent_high;    /* percentage thresholds are armed if they are above this */
+    uint32_t thresholds_hash; /* the feature's `thresholds_hash` at the last alert check; 0: never checked */
+    uint32_t month;           /* row of the newest month, plus one */
 } tm_alert_state;
 
-/* What a recount needs of an account and a feature as a whole. The first grant of their chain has it. */
+/* The recount state of one account and feature. It is in the side row of the chain's first grant. */
 typedef struct {
-    int64_t changed_ns;  /* when a grant was changed last */
-    int64_t measured_ns; /* events from before the feature are in the usage rows from this event time on; 0:
-                            none are */
-    uint32_t usage;      /* the first usage row, plus one */
-    uint32_t
-        is_stale; /* whether a recount is due: until then balances are provisional, and months lack usage */
+    int64_t changed_ns; /* when one of the chain's grants last changed */
+    /* The usage rows include events from before the feature existed, back to this event time; 0: no such
+     * events. */
+    int64_t measured_ns;
+    uint32_t usage; /* the first usage row, plus one */
+    /* Whether a recount is due; until it runs, balances are provisional and months lack some usage. */
+    uint32_t is_stale;
 } tm_recount_state;
 
-/* A grant. */
+/* A grant, or an account's instance of a default allowance. */
 typedef struct {
     uint64_t account;
-    uint64_t id_lo; /* the key of its id; 0 of a default allowance */
+    uint64_t id_lo; /* with `id_hi`, the key of the grant's id; 0 for a default allowance */
     uint64_t id_hi;
-    tm_window_usage present; /* in the window */
-    int64_t amount;          /* for each window */
+    tm_window_usage present; /* usage in the current window */
+    int64_t amount;          /* amount for each window */
     int64_t starts_ns;
     int64_t expires_ns;
     int64_t window_start;
     int64_t window_end;
-    int64_t offset;   /* of the event that made it */
-    uint32_t feature; /* its place among the partition's features */
-    uint32_t next;    /* the row of the account's next grant of the feature, plus one */
+    int64_t offset;   /* offset of the event that created the grant */
+    uint32_t feature; /* index among the partition's features */
+    uint32_t next;    /* row of the next grant in the chain, plus one */
     uint32_t every;
-    uint32_t terms; /* a hash of the first terms; of a default allowance the feature's `rule`; of a trial 1 */
+    /* Hash of the original terms; for a default allowance, the feature's `rule`; for a plan's trial, 1. */
+    uint32_t terms;
 } tm_grant;
 
-/* What a grant has besides if its feature has books. These rows lie apart, and most one-time grants have
- * none. */
+/* A **side row**: the additional fields of a grant whose feature tracks usage. They are in a separate table,
+ * because most one-time grants don't need them. */
 typedef struct {
-    int64_t overage_max; /* up to which events are taken beyond the amount; 0: the limit is hard */
-    int64_t past_ns;     /* the length of the window before, as far as it is remembered */
+    int64_t overage_max; /* overage that takes may add; 0: a hard limit */
+    int64_t past_ns;     /* length of the previous window, to which the next two fields refer; 0: unknown */
     int64_t past_amount;
     tm_window_usage past;
     tm_alert_state alerts;
-    tm_recount_state history;
-    int64_t
-        turns_ns; /* when the terms of a plan's grant change, so that its row has to be renewed; 0: never */
+    tm_recount_state recount;
+    int64_t turns_ns; /* when a plan grant's terms change next, which requires renewing its row; 0: never */
 } tm_side_row;
 
 typedef struct {
@@ -77,52 +84,51 @@ typedef struct {
     tm_side_row side_row;
 } tm_whole_grant;
 
-/* A grant before a record changed it. */
+/* An undo log entry: a grant as it was before a record changed it. */
 typedef struct {
-    int64_t offset; /* of the record */
-    int64_t row;    /* ~row: the record added this row, and the rows up to the next change */
+    int64_t offset; /* offset of the record that made the change */
+    int64_t row; /* negative: the record added the row `~row`, and the rows after it up to the next entry */
     tm_whole_grant before;
 } tm_grant_change;
 
-/* What an account has used of a feature in one of its billing months. */
+/* An account's usage of a feature in one billing month. */
 typedef struct {
     uint64_t account;
     tm_interval period;
-    tm_total included; /* usage that grants have covered */
-    tm_total over;     /* all other usage */
+    tm_total included; /* usage that grants covered */
+    tm_total over;     /* overage: all other usage */
     union {
-        int64_t hard; /* the part of `over` that came under a hard limit */
-        int64_t
-            prepaid; /* before rules 12: the part of `included` that grants have covered which come once */
+        int64_t hard;    /* the part of `over` that isn't payable: under a hard limit or in a trial */
+        int64_t prepaid; /* before rules version 12: the part of `included` that one-time grants covered */
     };
-    tm_interval bare; /* before rules 12: the offsets between which events lie that came while no grant was in
-                         force */
+    /* Before rules version 12: the range of offsets of events for which no grant was in force. */
+    tm_interval bare;
     uint32_t feature;
-    uint32_t next; /* the row of another month of the account and the feature, plus one */
+    uint32_t next; /* row of the next month of the same account and feature, plus one */
 } tm_month;
 
-/* A month before a record changed it, as in `tm_grant_change`. */
+/* An undo log entry for a month. See `tm_grant_change`. */
 typedef struct {
     int64_t offset;
     int64_t row;
     tm_month before;
 } tm_month_change;
 
-/* The cost of an account's events within an interval in which no grant, window or month changes. A recount
- * replays these rows. */
+/* A **usage row**: the total cost of an account's events in an interval during which no grant, window or
+ * month changes. A recount replays these rows instead of the events. */
 typedef struct {
     uint64_t account;
-    tm_interval period; /* of event times that the row accepts; empty: none */
-    int64_t last_ns;    /* no event of the row is timed later; below `period.start`: the row is free */
+    tm_interval period; /* the event times that belong to the row; may be empty */
+    int64_t last_ns;    /* upper bound of the row's event times; below `period.start` in a free row */
     tm_total cost;
-    tm_total over; /* as posted */
+    tm_total over; /* the overage that was queued for these events */
     uint32_t feature;
-    uint32_t source;      /* 0: the metrics' own events; else the slot of a load, plus one */
-    uint32_t next;        /* the row of further usage of the account and the feature, plus one */
-    uint32_t is_withheld; /* whether `over` was posted as withheld */
+    uint32_t source;      /* 0: ordinary events; otherwise the slot of a load's metric, plus one */
+    uint32_t next;        /* row of the next usage row of the same account and feature, plus one */
+    uint32_t is_withheld; /* whether `over` was queued as withheld */
 } tm_usage;
 
-/* A usage row before a record changed it, as in `tm_grant_change`. */
+/* An undo log entry for a usage row. See `tm_grant_change`. */
 typedef struct {
     int64_t offset;
     int64_t row;
@@ -131,122 +137,127 @@ typedef struct {
 
 enum { PENDING_OVERAGE, PENDING_PERCENT, PENDING_BELOW, PENDING_CAP, PENDING_PACE };
 
-/* An event that the leader has to store: overage, or an alert. */
+/* A **pending event**: overage or an alert that the leader has yet to write to the log. */
 typedef struct {
-    int64_t offset; /* of the record that has caused it */
+    int64_t offset; /* offset of the record that caused it */
     uint64_t account;
     int64_t time;
-    int64_t value; /* the overage, the mark, or when the grants run out */
+    int64_t value; /* by kind: the overage, the alert threshold, or the time at which the grants run out */
     uint32_t feature;
     uint32_t kind;
-    int64_t used; /* of overage, the withheld part; the next fields are those of an alert */
+    int64_t used; /* for overage: the withheld part; for an alert, this and the next fields are the balance */
     int64_t included;
     int64_t left;
-    tm_interval period; /* empty: no grant in force recurs */
+    tm_interval period; /* the window that ends first; empty if no recurring grant is in force */
 } tm_pending_event;
 
-/* What an event of a metric uses; by the metric's slot. Earlier rates follow the rows of all slots. */
+/* How the events of a metric draw on a feature. The array is indexed by metric slot; rows for earlier rates
+ * follow after all slots. */
 typedef struct {
-    int64_t feature;   /* -1: nothing */
-    int64_t rate;      /* of an event that no price is for */
-    int64_t counts;    /* whether each event uses the rate itself, whatever its value */
-    int64_t key_start; /* of the dimension on which the rate depends, in the ledger's texts */
+    int64_t feature;   /* -1: the metric draws on no feature */
+    int64_t rate;      /* the default rate, for events that match no entry of `value_rates` */
+    int64_t counts;    /* whether each event costs the rate once, regardless of its value */
+    int64_t key_start; /* range in `texts`: the name of the dimension on which the rate depends */
     int64_t key_end;
-    int64_t first_value_rate; /* [first_price, end_price): by the length of their values, then by the bytes */
+    /* Range in `value_rates`, sorted by the length of the value, then by its bytes. */
+    int64_t first_value_rate;
     int64_t end_value_rate;
-    int64_t since_ns; /* events of an earlier time go by the row `earlier` */
+    int64_t since_ns; /* events with earlier event times use the row `earlier` instead */
     int64_t earlier;
     int64_t source;    /* as in `tm_usage` */
-    int64_t is_staged; /* whether the events are those of a load that doesn't count */
+    int64_t is_staged; /* whether the events belong to a load that isn't applied */
 } tm_draw;
 
-/* The rate of events that have a value of a dimension. */
+/* The rate for one value of a dimension. */
 typedef struct {
-    int64_t start; /* of the value, in the ledger's texts */
+    int64_t start; /* the value is `texts[start:end]` */
     int64_t end;
     int64_t rate;
 } tm_value_rate;
 
 /* A feature, with its default allowance. */
 typedef struct {
-    int64_t amount;     /* NOTHING: there is none */
-    tm_interval window; /* that has the append time */
+    int64_t amount;     /* amount of the default allowance; NOTHING: there is none */
+    tm_interval window; /* its window that contains the append time */
     uint64_t uid;
-    int64_t tracks_usage; /* if not, the other fields are 0 */
-    int64_t rule;         /* stands for the way in which the allowance's windows follow each other; above 0 */
-    int64_t past_ns;      /* the length of the window before */
+    int64_t tracks_usage; /* if 0, the following fields are 0 too */
+    int64_t rule;         /* positive code of the reset schedule of the default allowance */
+    int64_t past_ns;      /* length of the previous window */
     int64_t overage_max;
-    tm_interval month;       /* of accounts without a billing day, that has the append time */
-    int64_t thresholds_hash; /* stands for the marks and the allowance; 0: there is no mark */
-    int64_t percents[FEATURE_THRESHOLDS_MAX]; /* rising, and 0 behind the last one */
-    int64_t belows[FEATURE_THRESHOLDS_MAX];   /* falling */
-    int64_t is_recounted;                     /* whether the ledger keeps usage rows of the feature */
-    int64_t changed_ns;                       /* when the feature began, or its default allowance changed */
+    tm_interval month;       /* the current month of accounts without a billing day */
+    int64_t thresholds_hash; /* hash of the alert thresholds and the allowance; 0: no thresholds */
+    /* Alert thresholds in percent used, ascending, padded with zeros. */
+    int64_t percents[FEATURE_THRESHOLDS_MAX];
+    int64_t belows[FEATURE_THRESHOLDS_MAX]; /* alert thresholds on the amount left, descending */
+    int64_t is_recounted;                   /* whether the ledger keeps usage rows for the feature */
+    int64_t changed_ns;    /* when the feature was created, or its default allowance last changed */
     int64_t unmeasured_ns; /* usage rows may lack events that were stored before this instant */
     int64_t withholds_ns;  /* overage that isn't payable is withheld from this event time on */
 } tm_feature;
 
 enum {
-    BOUNDARY_INSTANT, /* intervals end at `period.start` */
-    BOUNDARY_WINDOW,  /* a window that doesn't follow the calendar, of the next term of a later kind */
-    BOUNDARY_GRANT,   /* a grant is in force during `period` */
-    BOUNDARY_DEFAULT /* so is the default allowance, unless a grant among the earlier terms takes its place */
+    BOUNDARY_INSTANT, /* a single boundary, at `period.start` */
+    BOUNDARY_WINDOW,  /* an irregular window, of the next GRANT or DEFAULT rule */
+    BOUNDARY_GRANT,   /* a grant that is in force during `period` */
+    BOUNDARY_DEFAULT  /* a default allowance during `period`, unless an earlier rule's grant replaces it */
 };
 
-/* Something that divides event time into intervals. */
+/* A **boundary rule**: one source of the boundaries that divide event time into the intervals of usage
+ * rows. */
 typedef struct {
     int64_t kind;
     tm_interval period;
-    int64_t every;     /* as in `tm_grant`; of a default allowance 0 to 3 */
-    int64_t anchor_ns; /* from which a grant's windows follow each other */
-    int64_t zone;      /* where the feature's zone lies in `zones` */
+    int64_t every;     /* as in `tm_grant`; 0 to 3 for a default allowance */
+    int64_t anchor_ns; /* the start of the grant's first window */
+    int64_t zone;      /* position of the feature's time zone in `zones` */
 } tm_boundary_rule;
 
-/* The terms that all accounts have of a feature. */
+/* The boundary rules of a feature that apply to all accounts. */
 typedef struct {
-    tm_interval terms; /* a range of the ledger's */
+    tm_interval rules; /* range in `boundary_rules` */
     int64_t zone;      /* as in `tm_boundary_rule` */
-    int64_t begins_ns; /* from when on the feature applies to an account without an earlier grant */
+    int64_t begins_ns; /* when the feature starts to apply to an account that has no earlier grant */
 } tm_feature_boundaries;
 
-/* The terms of an account and a feature that the rows of their grants lack. */
+/* The boundary rules of one account and feature that can't be derived from its grant rows. */
 typedef struct {
-    tm_interval terms; /* a range of the ledger's; an end of 0: there is no outline */
-    int64_t is_whole;  /* whether these are all terms, also those of the rows and the feature */
+    tm_interval rules; /* range in `boundary_rules`; an end of 0: Python hasn't supplied them */
+    int64_t is_whole;  /* whether they also include the rules of the grant rows and the feature */
 } tm_chain_boundaries;
 
-/* Units of a plan grant's window that expire together (`rules/draw_order.py`). */
+/* A tranche: the units of a plan grant's window that expire together (`rules/draw_order.py`). */
 typedef struct {
-    int64_t until; /* the window's usage at which they are used up */
+    int64_t until; /* the tranche is exhausted when the window's usage reaches this */
     int64_t expires_ns;
-    int64_t seniority; /* of the grant */
-    int64_t is_last;   /* of the grant's tranches, which follow each other by their expiry */
+    int64_t seniority; /* the grant's seniority, which breaks ties in the draw order */
+    int64_t is_last;   /* whether it is the grant's last tranche; tranches are sorted by expiry */
 } tm_tranche;
 
 typedef struct {
-    int64_t grants;  /* rows in use, as in the next fields */
-    int64_t changes; /* by records that aren't committed */
+    int64_t grants; /* this and the next four fields are the used lengths of the arrays in `tm_ledger` */
+    int64_t changes;
     int64_t months;
     int64_t month_changes;
     int64_t pending_events;
-    int64_t need; /* the grant that needs its next window, or the first grant of a chain that needs a month;
-                     -1: none */
-    int64_t need_ns; /* an instant of that month; -1: a window is needed */
-    int64_t due_ns;  /* no book is due earlier */
-    int64_t usages;  /* rows in use, as in the next field */
+    /* Why a function returned early: the grant whose window Python has to renew, or the first grant of a
+     * chain that lacks a month; -1: neither. */
+    int64_t need;
+    int64_t need_ns; /* an instant in the missing month; -1: a window is needed */
+    int64_t due_ns;  /* lower bound of `due_ns` in all alert states */
+    int64_t usages;  /* this and the next field are used lengths too */
     int64_t usage_changes;
-    int64_t need_source; /* terms are needed for a usage row of this source, in place of a month; -1: none */
-    int64_t has_stale;   /* whether some account may be due for a recount; the leader clears it */
-    int64_t has_boundary_rules; /* whether the ledger's fields from `terms` on are up to date */
-    int64_t
-        needs_tranches; /* whether the chain `need` lacks the tranches of its grants in force at `need_ns` */
-    int64_t side_rows;  /* the last one in use */
+    int64_t need_source; /* if not -1, the chain lacks boundary rules for this source, not a month */
+    int64_t has_stale;   /* whether any account may need a recount; the leader clears it */
+    /* Whether the fields of `tm_ledger` from `boundary_rules` on are up to date. */
+    int64_t has_boundary_rules;
+    int64_t needs_tranches; /* whether the chain `need` lacks the tranches for the time `need_ns` */
+    int64_t side_rows;      /* the highest side row in use */
 } tm_ledger_counters;
 
 #define CHANGE_HINTS 4096
 
-/* Where in its list the latest change of a row may be, by the row's number modulo CHANGE_HINTS. A wrong hint
- * costs one entry. */
+/* The probable index of a row's latest entry in its undo log, by row number modulo CHANGE_HINTS. This avoids
+ * saving a row twice for one record. A wrong hint only costs a redundant entry. */
 typedef struct {
     uint32_t grants[CHANGE_HINTS];
     uint32_t months[CHANGE_HINTS];
@@ -256,9 +267,9 @@ typedef struct {
 typedef struct {
     tm_grant *grants;
     int64_t grants_capacity;
-    tm_side_row *side_rows;   /* one more than `grants_capacity`; the first one stays empty */
-    uint32_t *side_row_index; /* by the row of a grant; a row that is taken back keeps its annex for the next
-                                 grant */
+    tm_side_row *side_rows; /* `grants_capacity` + 1 entries; entry 0 is the shared empty side row */
+    /* By grant row; after a rollback, the next grant in the row reuses its side row. */
+    uint32_t *side_row_index;
     tm_index index;
     tm_grant_change *changes;
     int64_t changes_capacity;
@@ -283,124 +294,132 @@ typedef struct {
     const tm_boundary_rule *boundary_rules;
     const int64_t *zones;
     const tm_feature_boundaries *feature_boundaries;
-    tm_chain_boundaries *chain_boundaries; /* by the first grant of a chain */
+    tm_chain_boundaries *chain_boundaries; /* indexed by the row of a chain's first grant */
     int64_t chain_boundary_count;
-    const uint64_t *irregular_accounts; /* rising; those with windows that don't follow the calendar */
+    const uint64_t *irregular_accounts; /* sorted; accounts with windows that don't follow the calendar */
     int64_t irregular_account_count;
-    const uint64_t *partial_loads; /* rising; the sources that count only for some periods */
+    const uint64_t *partial_loads; /* sorted; the sources of loads that count only in some periods */
     int64_t partial_load_count;
     const tm_tranche *tranches;
-    const int64_t
-        *tranche_starts; /* by a grant's row: its first tranche, plus one; 0: Python has yet to give them */
+    /* By grant row: its first tranche, plus one; 0: Python hasn't supplied them. */
+    const int64_t *tranche_starts;
     int64_t tranche_start_count;
-    int64_t tranches_ns; /* the windows of plan grants have tranches if they start at this instant or later */
+    int64_t tranches_ns; /* plan grants have tranches in windows that start at or after this instant */
 } tm_ledger;
 
-/* ---------------------------------------------------------------- the ledger's functions */
+/* ---------------------------------------------------------------- functions */
 
-/* Let the accepted events [first, last) of a payload use grants up. Return the event to go on with: less than
- * `last` if a window or a month has to be made first (`counters->need`), or if there may be no room. `kept`
- * has by event the part of its cost that the event has used already which it amends; NULL: no event has. */
+/* Draw the cost of a payload's accepted events [first, last) from grants. For an amendment, `kept` has the
+ * part of each event's cost that the amended event has already drawn; it may be NULL.
+ *
+ * Return the event at which to resume. It is below `last` if Python has to act on `counters->need`, or to
+ * grow a table. */
 TM_LONG int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
     const int64_t *kept, const tm_ledger *ledger);
-/* Use up a cost as an event of some time does that is stored in a record. Return false where `tm_draw_events`
- * would stop. */
+/* Draw a cost as an event with the event time `time` and the offset `event_offset` would. Return false where
+ * `tm_draw_events` would return early. */
 TM_QUICK bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost,
-    int64_t time, int64_t place, int64_t offset, int64_t append_ns);
-/* Add a cost, which may be below 0, to an account's usage rows, and make its recount due. Return as
- * `tm_draw_cost` does. */
+    int64_t time, int64_t event_offset, int64_t offset, int64_t append_ns);
+/* Add a cost, which may be negative, to an account's usage rows, and flag the account for a recount. The
+ * result is that of `tm_draw_cost`. */
 TM_QUICK bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source,
     int64_t cost, int64_t time, int64_t offset, int64_t append_ns);
-/* Renew an account's windows. Write when one of its grants or windows has changed last, and when the next one
- * will. Return as `tm_draw_cost` does. */
+/* Renew an account's windows. Write two times to `instants`: the last and the next change of one of its
+ * grants or windows. The result is that of `tm_draw_cost`. */
 TM_QUICK bool tm_find_changes(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset,
     int64_t append_ns, int64_t *instants);
-/* Return the last instant up to `now` at which an account's rows show a change of a grant or a window. No
- * window is renewed. */
+/* Return the last time, up to `now`, at which an account's grant rows show a change of a grant or a window.
+ * No window is renewed. */
 TM_QUICK int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now);
-/* Return what an account's accepted events [first, last) of a payload use of a feature, up to INT64_MAX. */
+/* Return the cost for one account and feature of a payload's accepted events [first, last), saturating at
+ * INT64_MAX. */
 TM_LONG int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t first, int64_t last, int64_t append_ns, const int64_t *slots, uint64_t account, int64_t feature,
     const tm_ledger *ledger);
-/* Return whether an event of a payload is of a chain whose recount is due. `features` go by the payload's
- * metrics; -1: none. */
+/* Whether any event of a payload belongs to an account and feature that await a recount. `features` maps the
+ * payload's metrics to features, or to -1. */
 TM_QUICK bool tm_touches_stale_chain(
     const uint8_t *data, const tm_columns *columns, const int64_t *features, const tm_ledger *ledger);
-/* Make the recounts of the chains due that the grants `firsts[done:count]` begin. Return the place to go on
- * with once there is room. */
+/* Flag the chains with the first grants `firsts[done:count]` for a recount. Return the index at which to
+ * resume after the undo log has grown. */
 TM_LONG int64_t tm_make_stale(
     const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset);
-/* Add the row of an account's default allowance, and return it. There is room for a grant, and for two
- * changes. */
+/* Add an account's default allowance row, and return it. The caller has reserved space for one grant and two
+ * undo entries. */
 TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
-/* Add a free usage row to the chain that a grant begins, and return the row. There is room for it, and for
- * two changes of each kind. */
+/* Add a free usage row to a chain, and return it. The caller has reserved space for the row, and for two
+ * entries in each undo log. */
 TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
-/* Give a grant an annex of its own, unless it has one. */
+/* Allocate a side row for a grant, unless it already has its own. */
 TM_QUICK void tm_allocate_side_row(const tm_ledger *ledger, int64_t row);
-/* Remove a usage row from its chain. The table's last row takes its place. There is room for four changes of
- * each kind. */
+/* Delete a usage row; the table's last row moves into the gap. The caller has reserved four entries in each
+ * undo log. */
 TM_QUICK void tm_drop_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
-/* Do the same for a month. */
+/* Delete a month, in the same way as `tm_drop_usage`. */
 TM_QUICK void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row);
-/* Return how many usage rows the chain has that a grant begins. */
+/* Return the number of a chain's usage rows. */
 TM_QUICK int64_t tm_count_usages(const tm_ledger *ledger, int64_t first);
-/* Return whether a usage row of the chain that a grant begins has, or accepts, events of an instant or later.
- */
+/* Whether any usage row of a chain contains, or has an interval for, events at or after `time`. */
 TM_QUICK bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time);
-/* Remember a usage row as `tm_save_grant` does a grant. */
+/* Save a usage row in its undo log, as `tm_save_grant` does for a grant. */
 TM_QUICK void tm_save_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
-/* Compare what the accounts [first, last) have of a feature with its marks, and post an alert for each mark
- * that is reached. Without `arms`, no mark is armed again. Return the account to go on with, as
- * `tm_draw_events` does. */
+/* Check the balances of `accounts[first:last]` against the feature's alert thresholds, and queue an alert for
+ * each threshold crossed. Thresholds are re-armed only if `arms` is set. Return the index at which to resume,
+ * as `tm_draw_events` does. */
 TM_LONG int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64_t first,
     int64_t last, int64_t feature, int64_t offset, int64_t append_ns, bool arms);
-/* Write four numbers: what an account has left of a feature (UNLIMITED; NOTHING without a grant or a default
- * allowance in force), when some amount is there anew, the overage, and the highest overage (UNLIMITED).
- * Where the second number is `now`, a window is over and the other numbers say nothing. */
+/* Write an account's balance of a feature as four numbers:
+ *
+ * - the amount left; may be UNLIMITED, or NOTHING if no grant or default allowance is in force
+ * - the time of the next reset; if it equals `now`, a window has ended and the other numbers are invalid
+ * - the overage
+ * - the maximum overage; may be UNLIMITED */
 TM_QUICK void tm_read_balance(
-    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room);
-/* Do the same for each of some accounts with its feature; for a feature below 0 nothing is written. */
+    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *balance);
+/* Call `tm_read_balance` for each pair of account and feature. Pairs with a negative feature are skipped. */
 TM_LONG void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features,
-    int64_t count, int64_t now, int64_t *rooms);
-/* Return the row of an account's first grant of a feature, -1 if it has none. */
+    int64_t count, int64_t now, int64_t *balances);
+/* Return the row of the first grant of an account's chain for a feature, or -1. */
 TM_QUICK int64_t tm_first_grant(const tm_ledger *ledger, uint64_t account, int64_t feature);
-/* Judge `count` accepted events that make grants. The grant of the event at `events[i]` is
- * `patterns[pattern_of[i]]`, with the event's account, id and value. */
+/* Judge `count` accepted events that create grants. The grant of the event `events[i]` is the template
+ * `patterns[pattern_of[i]]`, with the event's account, id and value filled in. */
 TM_LONG void tm_judge_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events,
     const int64_t *pattern_of, int64_t count, const tm_whole_grant *patterns, const tm_ledger *ledger,
     uint8_t *verdicts);
-/* Make the grants of such events of a record, from the event `done` on. Return the event to go on with once
- * there is room. */
+/* Create the grants of the events `events[done:count]`, which are described as for `tm_judge_grants`. Return
+ * the index at which to resume after the tables have grown. */
 TM_LONG int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events,
     const int64_t *pattern_of, int64_t done, int64_t count, const tm_whole_grant *patterns,
     int64_t base_offset, const tm_ledger *ledger);
-/* Remember a grant as it is before the record at an offset changes it, unless it is remembered. There is room
- * for a change. */
+/* Save a grant in the undo log before the record at `offset` changes it, unless it is already saved for that
+ * record. The caller has reserved one entry. */
 TM_QUICK void tm_save_grant(const tm_ledger *ledger, int64_t offset, int64_t row);
-/* Remember a month as `tm_save_grant` does a grant. */
+/* Save a month in its undo log, as `tm_save_grant` does for a grant. */
 TM_QUICK void tm_save_month(const tm_ledger *ledger, int64_t offset, int64_t row);
-/* Return the row of the month that has an instant, of the chain that a grant begins; -1 if there is none. */
+/* Return the row of a chain's month that contains `time`, or -1. */
 TM_QUICK int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time);
-/* Add a month to the chain that a grant begins, and return its row. There is room for it, and for two changes
- * of each kind. */
+/* Add a month to a chain, and return its row. The caller has reserved space for the row, and for two entries
+ * in each undo log. */
 TM_QUICK int64_t tm_add_month(
     const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end);
-/* Post overage, which may be below 0. There is room for a posting. */
+/* Queue overage, which may be negative, as a pending event. The caller has reserved space for one. */
 TM_QUICK void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature,
     int64_t time, int64_t value, int64_t withheld);
-/* Chain and index the grants from `row` on, as `tm_reindex_values` does. */
+/* Link the grants from `row` on into their chains, and index them. Return the row at which to resume after
+ * the index has grown. */
 TM_LONG int64_t tm_index_grants(const tm_ledger *ledger, int64_t row);
-/* Take back what records from an offset on have changed. */
+/* Roll back the grants to their state before the record at `offset`. */
 TM_LONG void tm_roll_back_grants(const tm_ledger *ledger, int64_t offset);
-/* Do the same in a copy of all grants only. Return how many of them there were. */
+/* Roll back `copy`, a copy of all grants, to its state before the record at `offset`. Return the number of
+ * grants then. */
 TM_LONG int64_t tm_earlier_grants(const tm_ledger *ledger, int64_t offset, tm_grant *copy);
-/* Do the same in the months, or in a copy of them that has room for the dropped rows. */
+/* Roll back the months, or a copy with space for deleted rows, to their state before the record at `offset`.
+ * Return the number of months then. */
 TM_LONG int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months);
-/* Do the same in the usage rows, or in a copy of them. */
+/* Roll back the usage rows, or a copy of them, as `tm_earlier_months` does the months. */
 TM_LONG int64_t tm_earlier_usages(const tm_ledger *ledger, int64_t offset, tm_usage *usages);
-/* Return a digest that depends on no order. */
+/* Return a digest of grants that doesn't depend on their order. */
 TM_LONG uint64_t tm_digest_grants(const tm_grant *grants, int64_t count);
 
 #endif

@@ -1,4 +1,7 @@
-/* Interface: metrics. */
+/* Metric definitions, their billing periods, and the billing days of accounts. The sources are in `metrics`.
+ *
+ * A metric's **slot** is its index in a partition's arrays of metrics. A **time-weighted** metric has the
+ * aggregation TIME_SUM or TIME_AVERAGE: its events are changes of a level. */
 #ifndef TM_API_METRICS_H
 #define TM_API_METRICS_H
 
@@ -8,34 +11,35 @@
 
 enum { CALENDAR_FIXED = 0, CALENDAR_LIFETIME = 1, CALENDAR_TABLE = 2 };
 
-/* How the billing periods or the days of a metric follow each other. */
+/* Defines the boundaries of a metric's billing periods, or of its days. */
 typedef struct {
-    int64_t kind;  /* a CALENDAR_ value */
-    int64_t first; /* FIXED: the length in ns, counted from 1970. TABLE: the place of the first boundary in
-                      `bounds` */
-    int64_t count; /* TABLE: the number of starts; behind the last one is its end */
-    int64_t step;  /* TABLE: the average length, to guess by */
+    int64_t kind; /* a CALENDAR_ value */
+    /* FIXED: the length in ns, with intervals counted from 1970. TABLE: the index of the first boundary in
+     * `bounds`. */
+    int64_t first;
+    int64_t count; /* TABLE: the number of intervals; the table has one more boundary */
+    int64_t step;  /* TABLE: the average length, which gives the search its starting point */
 } tm_calendar;
 
-/* Whose events a metric has. Only the leader of a partition stores those of a feature's overage and alerts.
- */
+/* What a metric's events are. Only a partition's leader writes events to a feature's overage and alerts
+ * metrics. */
 enum { ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS };
 
 enum {
     MONTHS_IGNORED,
-    MONTHS_COUNTED, /* they have cells */
-    MONTHS_BILLED   /* they are the billing periods, too: thresholds and seals go by them */
+    MONTHS_COUNTED, /* billing months of accounts have cells */
+    MONTHS_BILLED   /* they are also the billing periods, for thresholds and sealing */
 };
 
 typedef struct {
     int64_t aggregation;
     int64_t unique_type;
-    int64_t dimensions; /* how many */
+    int64_t dimensions; /* this and the next field are counts */
     int64_t thresholds;
-    int64_t grace_ns; /* -1: a period is never sealed */
+    int64_t grace_ns; /* -1: periods are never sealed */
     int64_t role;
-    int64_t months;       /* what the own months of accounts mean for the metric: a MONTHS_ value */
-    int64_t carries_over; /* whether it is an amount over time that doesn't end with each period */
+    int64_t months;       /* how the metric treats the billing months of accounts: a MONTHS_ value */
+    int64_t carries_over; /* whether it is time-weighted, with a level that doesn't reset with each period */
     int64_t is_audit_log; /* see `tm_counters.uncounted_from` */
     tm_calendar period;
     tm_calendar day;
@@ -47,7 +51,7 @@ typedef struct {
     int64_t retired;
 } tm_threshold;
 
-/* The intervals that a metric was asked for last. */
+/* Caches the period and the day that were last looked up for a metric. */
 typedef struct {
     tm_interval period;
     tm_interval day;
@@ -56,62 +60,67 @@ typedef struct {
 /* The metrics of one partition, by slot. */
 typedef struct {
     const tm_metric *metrics;
-    const int64_t *bounds; /* tables of boundaries */
+    const int64_t *bounds; /* the boundaries of all CALENDAR_TABLE calendars */
     tm_last_intervals *cache;
     const uint64_t *uids;
     const tm_threshold *thresholds; /* THRESHOLD_POSITIONS_MAX for each metric */
     int64_t count;
 } tm_schemas;
 
-/* Write the [start, end) of a metric's day or billing period that contains a time of 0 or more. */
+/* Write the [start, end) of a metric's day or billing period that contains `time`, which isn't negative. */
 TM_QUICK void tm_bounds(
     const tm_schemas *schemas, int64_t metric, int64_t time, bool is_day, int64_t *bounds);
 
-/* ---------------------------------------------------------------- the months of accounts: billings.c */
+/* ---------------------------------------------------------------- billing days: billings.c */
 
-/* How often a grant resets. */
+/* How often a grant resets, and what kind of grant it is. */
 enum {
     EVERY_DAY = 1, /* 0: the grant doesn't recur */
     EVERY_MONTH = 2,
     EVERY_YEAR = 3,
-    EVERY_DEFAULT = 4, /* of a feature's default allowance */
-    EVERY_ADDED = 5,   /* not recurring, and beside the default allowance; any other grant takes its place */
-    EVERY_PLAN = 8,    /* added to 0 to 3: the grant follows from a subscription */
-    EVERY_ADD_ON = 16  /* added to that: the grant is beside the default allowance */
+    EVERY_DEFAULT = 4, /* an account's instance of the default allowance */
+    EVERY_ADDED = 5,   /* one-time, in addition to the default allowance; other grants replace that */
+    EVERY_PLAN = 8,    /* flag on the values 0 to 3: the grant comes from a subscription */
+    EVERY_ADD_ON = 16  /* flag on top of EVERY_PLAN: the grant adds to the default allowance */
 };
 
-/* A billing day, a time of day and a time zone of an account, from an instant on. */
+/* An account's billing day, time of day and time zone, valid from `from_ns` on. */
 typedef struct {
     uint64_t account;
-    int64_t offset; /* of the record that has set them */
+    int64_t offset; /* offset of the record that set them */
     int64_t from_ns;
-    uint32_t zone; /* its place among the partition's zones */
+    uint32_t zone; /* index among the partition's time zones */
     uint32_t day;
-    int64_t set_ns;   /* as in Python's `Billing`; -1: the record is from before rules 12 */
-    int64_t clock_ns; /* the time of day at which its months begin */
+    /* When it was set, if the account had usage by then, else 0; -1 before rules version 12. */
+    int64_t set_ns;
+    int64_t clock_ns; /* the local time of day at which months start */
 } tm_billing;
 
 typedef struct {
     const tm_billing *rows;
     tm_index index;
     uint64_t seed;
-    tm_interval *cache;         /* by row, the month that was asked for last */
-    const int64_t *zone_starts; /* by zone, where `zones` has it */
-    const int64_t *zones; /* of each zone: the number of its clock changes, their instants, and the offsets */
-    int64_t upgraded_ns;  /* stands for the `set_ns` of records from before rules 12 */
+    tm_interval *cache;         /* by row: the month that was last looked up */
+    const int64_t *zone_starts; /* by time zone: its position in `zones` */
+    /* For each time zone: the number of transitions, their Unix times, and the UTC offsets. */
+    const int64_t *zones;
+    int64_t upgraded_ns; /* replaces a `set_ns` of -1 */
 } tm_billings;
 
-/* The cell of an account's own month has the month's start with this bit. */
+/* An account's **own month** is a billing month that follows the account's billing day. This bit is set in
+ * the `start` of its cell, to keep it apart from the metric's periods. */
 #define OWN_MONTH INT64_MIN
 
-/* Write the rows of an account's billing days, in no order, as far as there is room. Return how many the
+/* Write up to `capacity` rows of an account's billing days, in any order. Return the total number that the
  * account has. */
-TM_QUICK int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room);
-/* Index the billing days [row, end), as `tm_reindex_values` does. */
+TM_QUICK int64_t tm_find_billings(
+    const tm_billings *billings, uint64_t account, int64_t *rows, int64_t capacity);
+/* Add the billing days [row, end) to the index. Return the row at which to resume after the index has
+ * grown. */
 TM_LONG int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end);
 TM_LONG void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end);
-/* Write the bounds of an account's own month that has an instant. Return false if the account has no billing
- * day then. */
+/* Write the bounds of an account's billing month that contains `time`. Return false if the account has no
+ * billing day then. */
 TM_QUICK bool tm_own_month(const tm_billings *billings, uint64_t account, int64_t time, int64_t *bounds);
 
 #endif

@@ -1,4 +1,5 @@
-/* Interface: queries. */
+/* Answers queries from cells and the ledger: totals, rankings, balances and estimates. The sources are in
+ * `queries`. */
 #ifndef TM_API_QUERIES_H
 #define TM_API_QUERIES_H
 
@@ -6,12 +7,12 @@
 #include "api/ledger.h"
 
 /* ---------------------------------------------------------------- queries over cells: cell_queries.c,
- * state_digest.c */
+ * fold/state_digest.c */
 
-/* Statistics merged from the cells of a group. */
+/* The merged statistics of the cells of one group-by group. */
 typedef struct {
-    int64_t combination; /* of one of these cells; -1: the day has overflowed, and there are no statistics */
-    int64_t day;         /* if days are kept apart, or the day has overflowed */
+    int64_t combination; /* that of any merged cell; -1: the row only reports that a day has overflowed */
+    int64_t day;         /* start of the day, if the query is by day or the day has overflowed */
     int64_t count;
     uint64_t lo;
     int64_t hi;
@@ -21,52 +22,58 @@ typedef struct {
             int64_t max;
             int64_t last_value;
         };
-        tm_moment_sum moment; /* of a metric over time */
+        tm_moment_sum moment; /* for a time-weighted metric */
     };
     int64_t last_time;
     int64_t last_offset;
 } tm_merged;
 
-/* Write the [start, end) of the billing period that contains a time, and the words of the account's cell
- * there from `count` on. Return false if no cell is in memory; then only the period is written. */
+/* Write the [start, end) of the billing period that contains `time`, followed by the words of the account's
+ * period cell from `count` on. If the cell isn't in memory, write only the period and return false. */
 TM_DIRECT bool tm_running_total(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
     uint64_t account, int64_t time, int64_t *found);
-/* Write the words of a period's cell without its name, from memory or a file. Return 1, 0 if there is no
- * cell, -1 for damage. */
+/* Write the words of a period cell from `count` on, reading memory or a file. Return 1, or 0 if there is no
+ * such cell, or -1 if a file is damaged. */
 TM_DIRECT int64_t tm_period_cell(
     const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, int64_t *found);
-/* Write the billing period as `tm_running_total` does, then two words with the account's amount at its start,
- * the number of the changes in that amount, and then the words of the cell, or zeros. Amount and number are 0
- * unless the amount `carries_over`. Cells may lie in files; return false if one of these is damaged. */
+/* Read a time-weighted metric's running period, from memory or files. Return false if a file is damaged.
+ * `found` gets:
+ *
+ * - the [start, end) of the billing period that contains `time`
+ * - the account's level at the period's start, in two words; 0 unless `carries_over`
+ * - the number of changes that are summed in that level
+ * - the words of the period's cell from `count` on, or zeros */
 TM_DIRECT bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric,
     uint64_t account, int64_t time, bool carries_over, int64_t *found);
-/* Merge an account's day cells of the days that begin in [first, end), from memory and files, by the
- * dimensions `by` and, if asked to, by day. With `first` LEVEL_START, merge its chain of level cells. `room`
- * is a power of two, and `groups` is scratch for twice as many numbers. Return the number of rows; more than
- * `room` if there is no room for all, -1 for damage. */
+/* Merge an account's day cells for the days that start in [first, end), from memory and files. Group them by
+ * the dimensions `by`, and by day if `per_day` is set. If `first` is LEVEL_START, merge the account's chain
+ * of level cells instead.
+ *
+ * `capacity` is a power of two, and `groups` is scratch with twice that many entries. Return the number of
+ * rows, or more than `capacity` if they don't fit, or -1 if a file is damaged. */
 TM_LONG int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions,
     uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_filter_code *choices,
     int64_t choice_count, const int64_t *by, int64_t by_count, bool per_day, int64_t *groups,
-    tm_merged *merged, int64_t room);
-/* Find the cells of one period with the largest numbers, as many as `heap` has room for. Return how many. */
+    tm_merged *merged, int64_t capacity);
+/* Write to `heap` the rows of the `capacity` cells of one period that have the largest totals. Return how
+ * many were written. */
 TM_LONG int64_t tm_rank_period(
-    const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t room);
-/* Find all accounts' matching day cells of the days in [first, end). Return their number, even if there is no
- * room for all. The head of an overflowed day is also listed as -1 - row. */
+    const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t capacity);
+/* Write the rows of all accounts' day cells in [first, end) that pass the filters. The head of an overflowed
+ * day is also listed, as -1 - row. Return the total number, even if it exceeds `capacity`. */
 TM_LONG int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, int64_t metric,
     int64_t first, int64_t end, const tm_filter_code *choices, int64_t choice_count, int64_t *found,
-    int64_t room);
-/* Find the accounts whose cells may have an event or an amount other than 0 in [start, end). `firsts` has by
- * metric the start of the period that has `start`, or TIME_END to leave the metric out. Only accounts from
- * `lowest` on are found, and an account may be found several times. Return the number, even if there is no
- * room for all. */
+    int64_t capacity);
+/* List the accounts from `lowest` on that may have an event or a non-zero level in [start, end). An account
+ * may be listed several times. `firsts` has, by metric slot, the start of the period that contains `start`,
+ * or TIME_END to skip the metric. Return the total number, even if it exceeds `capacity`. */
 TM_LONG int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const int64_t *firsts,
-    int64_t start, int64_t end, uint64_t lowest, uint64_t *found, int64_t room);
-/* Find all accounts' period cells of the billing periods that begin in [first, end). Return their number, as
- * above. */
+    int64_t start, int64_t end, uint64_t lowest, uint64_t *found, int64_t capacity);
+/* Write the rows of all accounts' cells for the billing periods that start in [first, end). Return the total
+ * number, even if it exceeds `capacity`. */
 TM_LONG int64_t tm_scan_periods(
-    const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t room);
-/* Add up the digests of all cells, set entries, thresholds and alert records. */
+    const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t capacity);
+/* Return the sum of the digests of all cells, set entries, thresholds and alert records. */
 TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimensions, const uint64_t *uids);
 
 /* ---------------------------------------------------------------- estimates: estimates.c, run_out.c,
@@ -74,95 +81,98 @@ TM_LONG uint64_t tm_digest_state(const tm_fold *fold, const tm_dimensions *dimen
 
 #define RECENT_DAYS 14
 
-/* A metric, a load or the voided events whose day cells count for a feature's pace. */
+/* A metric whose day cells count towards a feature's pace. It may be the internal metric of a load or of
+ * voided events. */
 typedef struct {
     int64_t slot;
-    int64_t draw; /* the slot of the metric, whose rates apply */
-    int64_t sign; /* -1 for voided events */
+    int64_t draw; /* slot of the metric whose rates apply */
+    int64_t sign; /* -1 for voided events, else 1 */
 } tm_cost_source;
 
-/* What an account's events of the last complete days would cost of a feature at its present rates. */
+/* The daily cost of an account's events on the last complete days, at the feature's current rates. */
 typedef struct {
-    int64_t today_ns;           /* the start of the running day */
-    int64_t costs[RECENT_DAYS]; /* yesterday's comes first */
+    int64_t today_ns;           /* start of the current day */
+    int64_t costs[RECENT_DAYS]; /* newest first, starting with yesterday */
 } tm_recent_costs;
 
-/* A grant or a default allowance in its running window; a grant that will start, in its first window. */
+/* The balance of one grant or default allowance in its running window. For a future grant, that is its first
+ * window. */
 typedef struct {
-    int64_t amount; /* of the window; UNLIMITED, as the next three fields */
+    int64_t amount; /* the window's amount; this and the next three fields may be UNLIMITED */
     int64_t left;
-    int64_t next_amount;  /* of each later window */
-    int64_t rollover_max; /* how much a window may leave to the next one */
+    int64_t next_amount;  /* the amount of each later window */
+    int64_t rollover_max; /* the most that a window can carry into the next */
     int64_t overage;
     int64_t overage_max;
-    int64_t starts_ns;   /* the later of the starts of the grant and the window */
-    int64_t ends_ns;     /* the earlier of their ends */
-    int64_t expires_ns;  /* of the grant */
+    int64_t starts_ns;   /* the later of the grant's start and the window's start */
+    int64_t ends_ns;     /* the earlier of the grant's expiry and the window's end */
+    int64_t expires_ns;  /* the grant's expiry */
     int64_t every;       /* 0, EVERY_DAY, EVERY_MONTH or EVERY_YEAR */
-    int64_t kind;        /* `every` of the grant's row */
-    int64_t was_used_up; /* in the window before */
+    int64_t kind;        /* the `every` field of the grant's row, with its flags */
+    int64_t was_used_up; /* whether the previous window was exhausted */
 } tm_balance;
 
 typedef struct {
-    int64_t cost;        /* of the days on which the pace rests */
-    int64_t days;        /* 0: there is too little to go by */
-    int64_t runs_out_ns; /* 0: there is no date, or the grants have run out already */
+    int64_t cost;        /* the pace is `cost` / `days` */
+    int64_t days;        /* 0: too little usage to compute a pace */
+    int64_t runs_out_ns; /* 0: no run-out date is found, or the grants have already run out */
     int64_t has_run_out; /* nothing is left, or too little for the account's takes */
-    int64_t wanted;      /* at the pace, until the month's end */
-    int64_t allowed;     /* of that, by the limits */
-    int64_t searched_ns; /* no grant or window that begins at this instant or later changes the date */
-    int64_t steps;       /* a measure of the work */
+    int64_t wanted;      /* usage at the pace until the end of the month */
+    int64_t allowed;     /* the part of `wanted` that the limits allow */
+    int64_t searched_ns; /* grants and windows that start at or after this instant don't affect the date */
+    int64_t steps;       /* simulation steps, as a measure of the work done */
 } tm_forecast;
 
-/* What a row's run-out date rests on. Rows know neither a plan's later amounts nor grants that aren't in
- * force. */
+/* How reliable an account row's run-out date is: exact, exact only if the plans' later amounts don't change,
+ * or unknown. Grant rows show neither a plan's later amounts nor grants that aren't in force yet. */
 enum { DATE_OF_ROWS, DATE_OF_STEADY_PLANS, DATE_UNKNOWN };
 
-/* Which stats of an account its rows tell. With KNOWN_USAGE a window is over, and only `used` and `overage`
- * hold. */
+/* Which fields of an account row are valid. KNOWN_USAGE means that a window has ended, and only `used` and
+ * `overage` are valid. */
 enum { KNOWN_NOTHING, KNOWN_USAGE, KNOWN_ALL };
 
-/* What an account has of a feature by its grants in force, without reservations and caps. */
+/* An account's balance of a feature, from its grants in force. Reservations and caps aren't considered. */
 typedef struct {
     uint64_t account;
     int64_t known;
-    int64_t amount; /* UNLIMITED, as the next field */
+    int64_t amount; /* this and the next field may be UNLIMITED */
     int64_t left;
-    int64_t used; /* with the overage */
+    int64_t used; /* including overage */
     int64_t overage;
-    int64_t has_room;         /* whether a take may be allowed */
-    int64_t recurring_amount; /* of the recurring grants, as the next two fields */
+    int64_t allows_take;      /* whether the grants and soft limits may allow a take */
+    int64_t recurring_amount; /* this and the next two fields cover only recurring grants */
     int64_t recurring_used;
-    tm_interval window;     /* that ends first, but a day only if all are days; empty: no grant recurs */
-    int64_t granted;        /* by all one-time grants that have started; a top-up raises it */
-    int64_t has_own_grants; /* whether a grant in force follows from no plan */
-    int64_t used_until_ns;  /* the end of the last month with usage; holds whatever `known` is, as the next
-                               field */
+    /* The window that ends first, ignoring daily ones if there are others; empty: no grant recurs. */
+    tm_interval window;
+    int64_t granted;        /* sum of all one-time grants that have started; a top-up raises it */
+    int64_t has_own_grants; /* whether a grant in force doesn't come from a plan */
+    /* End of the last month with usage; this and the next field are valid whatever `known` is. */
+    int64_t used_until_ns;
     int64_t has_pace;
     int64_t runs_out_ns; /* as in `tm_forecast` */
     int64_t date_basis;
     int64_t has_run_out;
-    int64_t over_until_ns; /* as `used_until_ns`, of overage */
-    int64_t refused_ns;    /* the caller gives it, as for `tm_estimate` */
+    int64_t over_until_ns; /* end of the last month with overage; always valid */
+    int64_t refused_ns;    /* input: as for `tm_estimate` */
 } tm_account_row;
 
-/* Write the accounts whose chains of a feature begin in the grants from `*row` up to `end`, and return their
- * number.
- * `*row` becomes the row to go on with. */
-TM_QUICK int64_t tm_list_accounts(
-    const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end, uint64_t *accounts, int64_t room);
-/* Fill rows that have their accounts; without sources, leave out the pace. Return how many rows are filled,
- * which is fewer than `count` once `cells_max` cells were read; -1 for damage. */
+/* List the accounts whose chain for a feature starts in the grant rows [*row, end), and return their number.
+ * `*row` is advanced to the row at which to resume. */
+TM_QUICK int64_t tm_list_accounts(const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end,
+    uint64_t *accounts, int64_t capacity);
+/* Fill account rows, in which the caller has set `account` and `refused_ns`. Without `sources`, the pace is
+ * skipped. Return the number of rows filled, which is below `count` if `cells_max` cells were read; or -1 if
+ * a file is damaged. */
 TM_LONG int64_t tm_read_accounts(const tm_ledger *ledger, const tm_fold *fold, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_cost_source *sources, int64_t source_count, int64_t feature,
     int64_t now, tm_account_row *rows, int64_t count, int64_t cells_max);
-/* Find an account's pace, and when its balances run out at that pace. `refused_ns` is the time of its last
- * take that was refused because too little was left; 0: none. `month_end_ns` may be 0. The balances are
- * changed. */
+/* Compute an account's pace, and when its balances will run out at that pace. `refused_ns` is the time of the
+ * account's last take that was refused because too little was left, or 0. `month_end_ns` may be 0. This
+ * modifies the balances. */
 TM_DIRECT void tm_estimate(const tm_recent_costs *recent, tm_balance *balances, int64_t count,
     int64_t refused_ns, int64_t now, int64_t month_end_ns, tm_forecast *found);
-/* Write an account's recent costs, from memory and files. Return the number of cells that were read, -1 for
- * damage. */
+/* Compute an account's recent daily costs from cells in memory and in files. Return the number of cells read,
+ * or -1 if a file is damaged. */
 TM_DIRECT int64_t tm_read_recent_costs(const tm_ledger *ledger, const tm_fold *fold,
     const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_cost_source *sources,
     int64_t source_count, uint64_t account, int64_t now, tm_recent_costs *found);

@@ -1,22 +1,22 @@
-/* Interface: uploads. */
+/* Helpers for uploaded usage files and for the bodies of HTTP requests. The sources are in `uploads`. */
 #ifndef TM_API_UPLOADS_H
 #define TM_API_UPLOADS_H
 
 #include "api/common.h"
 
-/* ---------------------------------------------------------------- events of usage files: file_rows.c */
+/* ---------------------------------------------------------------- rows of usage files: file_rows.c */
 
-/* Write BLAKE2b-128 of each text n, which lies in `pool` between the ends n and n + 1, as two words. */
+/* Write the BLAKE2b-128 digest of each string as two words. String n is `pool[ends[n]:ends[n + 1]]`. */
 TM_LONG void tm_text_keys(const uint8_t *pool, const int32_t *ends, int64_t count, uint64_t *keys);
-/* Write BLAKE2b-128 of each row of `width` words, at least two, as two words. */
+/* Write the BLAKE2b-128 digest of each row as two words. A row has `width` words, at least two. */
 TM_LONG void tm_row_keys(const uint64_t *words, int64_t count, int64_t width, uint64_t *keys);
-/* Write the number of each key among its equals so far, from 1 on, and count it in `table`, two words an
- * entry, zeros at first.
+/* For each key, write to `numbers` how often it has occurred so far, including this time. `table` keeps the
+ * counts between calls; it has two words for each entry, and is initially zero.
  *
- * The table has room for so many new keys. Return the number of keys taken. */
-TM_LONG int64_t tm_number_keys(
-    const uint64_t *keys, int64_t count, uint64_t *table, int64_t capacity, int64_t room, uint32_t *numbers);
-/* Copy the entries of a table to a larger, empty one. */
+ * At most `free_entries` new keys are added. Return the number of keys processed. */
+TM_LONG int64_t tm_number_keys(const uint64_t *keys, int64_t count, uint64_t *table, int64_t capacity,
+    int64_t free_entries, uint32_t *numbers);
+/* Rehash a table of `tm_number_keys` into a larger, empty table. */
 TM_LONG void tm_move_numbers(
     const uint64_t *table, int64_t capacity, uint64_t *larger, int64_t larger_capacity);
 
@@ -24,13 +24,14 @@ TM_LONG void tm_move_numbers(
 
 #define PROTOBUF_FIELDS 32
 
-/* Return one more than the number of commas and opening brackets outside the strings of JSON. */
+/* Estimate the number of values in JSON: one plus the number of commas and opening brackets outside
+ * strings. */
 TM_LONG int64_t tm_json_values(const uint8_t *text, int64_t length);
-/* Return the number of messages in a protobuf message of type 0, itself included; -1 if it is malformed or
- * 100 levels deep.
+/* Count the messages in a protobuf message of type 0, including the message itself. Return -1 if it is
+ * malformed or nested 100 levels deep.
  *
- * `field_types` has PROTOBUF_FIELDS bytes for each type: by field number the type of the field's message, or
- * 0 for other fields. */
+ * `field_types` has PROTOBUF_FIELDS bytes for each message type. Indexed by field number, they give the type
+ * of a nested message, or 0 for any other field. */
 TM_LONG int64_t tm_protobuf_messages(const uint8_t *data, int64_t length, const uint8_t *field_types);
 
 #endif

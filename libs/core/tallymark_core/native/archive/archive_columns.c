@@ -1,17 +1,16 @@
-/* The archive's columns from records of the log: values of fixed width, and ids, texts and property sets as
- * text.
+/* Converts log records to the archive's columns: fixed-width values, and ids, text values and property sets
+ * as strings.
  *
- * `tm_decode_records` writes values of fixed width straight to their columns, and notes only positions for
- * ids, texts and property sets. The other functions write those to a pool with room for the longest result.
- * The text of a property set depends on the metric, so one set may become as many texts as there are events;
- * therefore sets are numbered and written on sorted rows, for as many rows at a time as there is memory for.
- * Every byte that is read here has passed a checksum, and was validated before it was logged.
- */
+ * `tm_decode_records` writes fixed-width values directly to their columns, and records only the positions of
+ * ids, text values and property sets. The other functions write those to a buffer that is sized for the worst
+ * case. The JSON of a property set depends on the metric, so one set may yield as many strings as there are
+ * events. Sets are therefore converted after the rows are sorted, for as many rows at a time as fit in
+ * memory. All input has passed a checksum, and was validated before it was logged. */
 #include "api/archive.h"
 #include "chunks/record_batches.h"
 #include "common/defects.h"
 
-enum { UUID_CHARACTERS = 36, LIMBS = 72 /* 32 bits each: an id's number has at most 255 bytes */ };
+enum { UUID_CHARACTERS = 36, LIMBS = 72 /* of 32 bits: an integer id has at most 255 bytes */ };
 
 /* ---------------------------------------------------------------- metric codes */
 
@@ -26,7 +25,7 @@ static int64_t find_code(const tm_code_table *table, const uint8_t *code, int64_
     return table->index[*slot];
 }
 
-/* Return the metric that a code means at an offset; -1 if none. */
+/* Return the metric that had a code at an offset, or -1. */
 static int64_t metric_at(const tm_code_table *table, const uint8_t *code, int64_t length, int64_t offset) {
     int64_t slot, number = find_code(table, code, length, &slot), metric = -1;
     if (number < 0) return -1;
@@ -49,11 +48,11 @@ void tm_index_codes(const tm_code_table *table, int64_t count) {
 
 /* ---------------------------------------------------------------- columns of fixed width */
 
-/* Return the number in the run of a record's property set, which gets one if it is new. */
+/* Return the number of a record's property set within the run, assigning the next number on first use. */
 static int64_t number_of_set(const tm_decoding *to, const uint8_t *data, const tm_columns *columns,
     int64_t properties, int64_t first) {
     int64_t *number = &to->memo[properties - 1];
-    /* What an earlier record left in the memo is below the record's first set. */
+    /* Memo entries left by earlier records are below `first`, the number of this record's first set. */
     if (*number >= first) return *number;
     *number = to->state->sets++;
     span set = property_set_of(data, columns, properties);
@@ -67,21 +66,21 @@ static void decode_event(const tm_decoding *to, const uint8_t *data, const tm_co
     int64_t row = state->rows++, sent = sent_time_of(data, columns, i),
             properties = properties_of(data, columns, i);
     span id = id_of(data, columns, i), text = text_of(data, columns, i);
-    to->wide[WIDE_METRIC * to->room + row] = metric;
-    to->wide[WIDE_ACCOUNT * to->room + row] = (int64_t)account_of(data, columns, i);
-    to->wide[WIDE_TIME * to->room + row] = sent == TIME_ABSENT ? record->append_ns : sent;
-    to->wide[WIDE_APPEND * to->room + row] = record->append_ns;
-    to->wide[WIDE_VALUE * to->room + row] = value_of(data, columns, i);
-    to->wide[WIDE_OFFSET * to->room + row] = record->base_offset + i;
-    to->wide[WIDE_SET * to->room + row] =
+    to->wide[WIDE_METRIC * to->capacity + row] = metric;
+    to->wide[WIDE_ACCOUNT * to->capacity + row] = (int64_t)account_of(data, columns, i);
+    to->wide[WIDE_TIME * to->capacity + row] = sent == TIME_ABSENT ? record->append_ns : sent;
+    to->wide[WIDE_APPEND * to->capacity + row] = record->append_ns;
+    to->wide[WIDE_VALUE * to->capacity + row] = value_of(data, columns, i);
+    to->wide[WIDE_OFFSET * to->capacity + row] = record->base_offset + i;
+    to->wide[WIDE_SET * to->capacity + row] =
         properties == 0 ? 0
                         : 1 + state->sets_before + number_of_set(to, data, columns, properties, first_set);
-    to->narrow[NARROW_OPERATION * to->room + row] = (uint8_t)operation_of(data, columns, i);
-    to->narrow[NARROW_TIME_GIVEN * to->room + row] = sent != TIME_ABSENT;
-    to->narrow[NARROW_ID_KIND * to->room + row] = id.end > id.start ? data[id.start] : 0;
-    to->narrow[NARROW_TEXT_KIND * to->room + row] = text.end > text.start ? data[text.start] : 0;
+    to->narrow[NARROW_OPERATION * to->capacity + row] = (uint8_t)operation_of(data, columns, i);
+    to->narrow[NARROW_TIME_GIVEN * to->capacity + row] = sent != TIME_ABSENT;
+    to->narrow[NARROW_ID_KIND * to->capacity + row] = id.end > id.start ? data[id.start] : 0;
+    to->narrow[NARROW_TEXT_KIND * to->capacity + row] = text.end > text.start ? data[text.start] : 0;
     to->spans[state->run_rows++] = (tm_text_spans){{id.start, id.end}, {text.start, text.end}};
-    /* A byte of a number is 2.41 digits, and there is the sign. */
+    /* Upper bounds: a byte of an integer needs 2.41 decimal digits, and there may be a sign. */
     if (id.end > id.start)
         state->id_bytes += data[id.start] == TAG_UUID ? UUID_CHARACTERS : 3 * (id.end - id.start) + 1;
     state->text_bytes += 3 * (text.end - text.start);
@@ -116,14 +115,14 @@ int64_t tm_decode_records(const uint8_t *data, int64_t size, const tm_record *re
 
 /* ---------------------------------------------------------------- ids and texts */
 
-/* Write a little-endian number in decimal. Return the position behind it. */
+/* Write a little-endian integer of any length in decimal. Return the end of the output. */
 static uint8_t *write_number(uint8_t *to, const uint8_t *number, int64_t length, bool is_signed) {
     uint32_t limbs[LIMBS] = {0};
     bool is_negative = is_signed && number[length - 1] >= 0x80;
     uint32_t carry = 1;
     for (int64_t b = 0; b < length; b++) {
         uint32_t byte = number[b];
-        if (is_negative) { /* its magnitude: the complement, plus one, which never needs another byte */
+        if (is_negative) { /* negate: complement and add one, which never needs another byte */
             byte = (byte ^ 0xFF) + carry;
             carry = byte >> 8;
             byte &= 0xFF;
@@ -141,7 +140,7 @@ static uint8_t *write_number(uint8_t *to, const uint8_t *number, int64_t length,
             remainder = whole % 1000000000u;
         }
         while (used > 0 && limbs[used - 1] == 0) used--;
-        /* Nine digits from the last on; all of them unless they lead. */
+        /* Write nine digits in reverse order, but no leading zeros. */
         for (int digit = 0; digit < 9; digit++) {
             *to++ = (uint8_t)('0' + remainder % 10);
             remainder /= 10;
@@ -240,7 +239,7 @@ int64_t tm_number_sets(const int64_t *numbers, const int64_t *metrics, int64_t r
     return row;
 }
 
-/* Write a JSON string; UTF-8 stays as it is. */
+/* Write a JSON string. Non-ASCII characters aren't escaped. */
 static uint8_t *write_quoted(uint8_t *to, const uint8_t *text, int64_t length) {
     static const uint8_t escape[] = {'\\', 'u', '0', '0'};
     *to++ = '"';

@@ -1,7 +1,7 @@
-/* Reading one event's fields from the columns of a placed chunk or payload.
+/* Reads the fields of one event from the columns of a chunk or a payload.
  *
- * `tm_columns` (in tallymark_core.h) says where each part lies. Its positions are absolute in the buffer.
- */
+ * `tm_columns` (api/chunks.h) has the position of each column and table, counted from the start of the
+ * buffer. */
 #ifndef TM_COLUMNS_H
 #define TM_COLUMNS_H
 
@@ -12,13 +12,14 @@ static inline uint64_t account_of(const uint8_t *data, const tm_columns *columns
     return get_u64(columns->encoding[COLUMN_ACCOUNT] == PLAIN ? column + 8 * event : column);
 }
 
-/* The event's place in the metric table. */
+/* Return the index of the event's metric code in the payload's metric table. */
 static inline int64_t metric_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
     if (columns->encoding[COLUMN_METRIC] != PLAIN) return 0;
     return get_u16(data + columns->at[COLUMN_METRIC] + 2 * event);
 }
 
-/* For a UINT64 member of a set the same bits. */
+/* Return the event's value, which is 1 by default. A UINT64 value of a COUNT_UNIQUE metric has the same
+ * bits. */
 static inline int64_t value_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_VALUE];
     switch (columns->encoding[COLUMN_VALUE]) {
@@ -28,7 +29,7 @@ static inline int64_t value_of(const uint8_t *data, const tm_columns *columns, i
     }
 }
 
-/* The event's time as it was sent: TIME_ABSENT if it has none. */
+/* Return the event time as the client sent it, or TIME_ABSENT if it sent none. */
 static inline int64_t sent_time_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_TIME];
     switch (columns->encoding[COLUMN_TIME]) {
@@ -38,14 +39,14 @@ static inline int64_t sent_time_of(const uint8_t *data, const tm_columns *column
     }
 }
 
-/* The event's time; the append time if it was sent without one. */
+/* Return the event time, which defaults to the append time. */
 static inline int64_t time_of(
     const uint8_t *data, const tm_columns *columns, int64_t event, int64_t append_ns) {
     int64_t time = sent_time_of(data, columns, event);
     return time == TIME_ABSENT ? append_ns : time;
 }
 
-/* The operation's byte, which may be no valid operation. */
+/* Return the event's operation byte. It isn't validated yet, and may be out of range. */
 static inline int64_t operation_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_OPERATION];
     switch (columns->encoding[COLUMN_OPERATION]) {
@@ -55,7 +56,7 @@ static inline int64_t operation_of(const uint8_t *data, const tm_columns *column
     }
 }
 
-/* 0 if the event has no properties, else one plus the place of its set in the property table. */
+/* Return the index of the event's property set in the property table, plus one; 0 if it has no properties. */
 static inline int64_t properties_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
     const uint8_t *column = data + columns->at[COLUMN_PROPERTIES];
     switch (columns->encoding[COLUMN_PROPERTIES]) {
@@ -65,13 +66,14 @@ static inline int64_t properties_of(const uint8_t *data, const tm_columns *colum
     }
 }
 
-/* Where an entry of a table lies in the buffer: [start, end). */
+/* A byte range [start, end) in the buffer. */
 typedef struct {
     int64_t start;
     int64_t end;
 } span;
 
-/* `ends` and `content` are the positions of the table's two parts. */
+/* Return the bytes of one entry of a table. `ends` is the position of the table's array of end offsets, and
+ * `content` the position of its concatenated entries. */
 static inline span entry_of(const uint8_t *data, int64_t ends, int64_t content, int64_t number) {
     int64_t start = number == 0 ? 0 : get_u32(data + ends + 4 * (number - 1));
     return (span){content + start, content + get_u32(data + ends + 4 * number)};
@@ -81,25 +83,27 @@ static inline span metric_code_of(const uint8_t *data, const tm_columns *columns
     return entry_of(data, columns->metric_ends, columns->metric_bytes, metric);
 }
 
-/* The set that `properties_of` has named; empty for 0. */
+/* Return the bytes of the property set for a result of `properties_of`; an empty range for 0. */
 static inline span property_set_of(const uint8_t *data, const tm_columns *columns, int64_t properties) {
     if (properties == 0) return (span){0, 0};
     return entry_of(data, columns->property_ends, columns->property_bytes, properties - 1);
 }
 
-/* The event's id in its typed form; empty if it has none. */
+/* Return the event id, including its leading type tag; an empty range if the event has no id. */
 static inline span id_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
     if (columns->encoding[COLUMN_ID] != PLAIN) return (span){0, 0};
     return entry_of(data, columns->id_ends, columns->id_bytes, event);
 }
 
-/* The value that the value column can't hold, behind its tag; empty if there is none. */
+/* Return the event's value, with its leading type tag, if that is a string or too large for the value column.
+ * Otherwise return an empty range. */
 static inline span text_of(const uint8_t *data, const tm_columns *columns, int64_t event) {
     if (columns->encoding[COLUMN_TEXT] != PLAIN) return (span){0, 0};
     return entry_of(data, columns->text_ends, columns->text_bytes, event);
 }
 
-/* An event's value in a set, as 128 bits: its number, or for a text its key. */
+/* Return an event's value as the 128-bit key of a COUNT_UNIQUE set: the number itself, or the hash of a
+ * string. */
 static inline tm_key unique_value(
     const uint8_t *data, const tm_columns *columns, int64_t event, uint64_t uid) {
     span text = text_of(data, columns, event);
@@ -108,7 +112,7 @@ static inline tm_key unique_value(
     return blake2b_128(0, uid, data + text.start, text.end - text.start);
 }
 
-/* A property of a set: its key and its value, and where the next one begins. */
+/* One property of a property set. The next property starts at `value.end`. */
 typedef struct {
     span key;
     span value;

@@ -1,13 +1,15 @@
-/* Event batches as the log holds them: a prefix, verdicts, the originals of repeats, and the payload. */
+/* Parses a log record with events. Its body is a prefix, the verdicts, the offsets of the originals of
+ * repeated events, and the payload. */
 #ifndef TM_RECORD_BATCHES_H
 #define TM_RECORD_BATCHES_H
 
 #include "api/scans.h"
 #include "chunks/columns.h"
 
-enum { ALL_ACCEPTED = -1, RECORD_MALFORMED = -2 }; /* stand in place of the position of verdicts */
+enum { ALL_ACCEPTED = -1, RECORD_MALFORMED = -2 }; /* results of `open_record` that aren't positions */
 
-/* Place an event batch's columns. Return the position of its verdicts, ALL_ACCEPTED or RECORD_MALFORMED. */
+/* Locate the columns of a record's payload. Return the position of the record's verdicts, ALL_ACCEPTED if it
+ * stores none, or RECORD_MALFORMED. */
 static inline int64_t open_record(
     const uint8_t *data, int64_t size, const tm_record *record, tm_columns *columns) {
     if (record->length < BATCH_PREFIX_BYTES || record->body < 0 || record->body > size - record->length)

@@ -1,71 +1,71 @@
-/* Splits chunks by partition and joins the parts into one payload for each partition.
+/* Splits chunks by partition, and builds one payload for each partition.
  *
- * Three passes: the first finds each event's partition, the second counts what each payload needs, the third
- * writes all payloads side by side. A malformed chunk is left out whole. Payloads depend on nothing but the
- * chunks and the number of partitions.
- */
+ * There are three passes. The first finds each event's partition, the second computes the size of each
+ * payload, and the third writes all payloads into one buffer. A malformed chunk is skipped entirely. The
+ * output is deterministic: it depends only on the chunks and the number of partitions. */
 #include <stdlib.h>
 
 #include "chunks/columns.h"
 
-/* What one partition's payload holds, and how far it is written. */
+/* The sizes and the layout of one partition's payload, and the progress of writing it. */
 typedef struct {
     int64_t events;
     int64_t chunks;
-    int64_t metrics; /* codes that its events use */
+    int64_t metrics; /* number of distinct metric codes */
     int64_t metric_bytes;
-    int64_t sets; /* of properties that its events use */
+    int64_t sets; /* number of distinct property sets */
     int64_t set_bytes;
     int64_t id_bytes;
     int64_t text_bytes;
-    int64_t start; /* in the output, as all positions below */
+    int64_t start; /* this and the following positions count from the start of the output buffer */
     int64_t end;
-    int64_t encoding[COLUMNS]; /* while counting: ABSENT has no value yet, CONSTANT one, PLAIN several */
+    /* During the second pass, ABSENT: no value seen yet; CONSTANT: one distinct value; PLAIN: several. */
+    int64_t encoding[COLUMNS];
     int64_t constant[COLUMNS];
-    int64_t at[COLUMNS]; /* of ids and texts, their ends */
+    int64_t at[COLUMNS]; /* position of each column; for ids and texts, of their end offsets */
     int64_t ids_at;
     int64_t texts_at;
     int64_t metric_ends;
     int64_t set_ends;
-    int64_t written; /* events so far */
+    int64_t written; /* events written so far */
     int64_t written_chunks;
-    int64_t written_ids; /* bytes */
+    int64_t written_ids; /* bytes written so far, as in the next field */
     int64_t written_texts;
-    int64_t next; /* where the next entry of the present column goes, -1 if the payload hasn't that column */
-    int64_t first_fact;
+    int64_t next; /* write position in the current column; -1 if the payload doesn't have that column */
+    int64_t first_entry;
 } payload_plan;
 
-/* The entries of one kind of table, numbered across all chunks: equal bytes have equal numbers. */
+/* Interns the metric codes, or the property sets, of all chunks: equal byte strings get the same number. */
 typedef struct {
-    int32_t *slots; /* an open-addressing table of numbers, at most half full; -1 is free */
+    int32_t *slots; /* open-addressing hash table of numbers, at most half full; -1: empty */
     int64_t mask;
-    span *spans;      /* of each number */
-    int32_t *numbers; /* of each entry of each chunk, chunk after chunk */
+    span *spans;      /* by number: the bytes of the string */
+    int32_t *numbers; /* the number of each table entry of each chunk, in the order of the chunks */
     int64_t known;
-    int32_t *places; /* [partition][number]: one plus the place in the partition's own table, 0 if it isn't
-                        there */
-    int32_t *order;  /* [partition][place]: the number */
+    /* [partition][number]: the index in the partition's own table, plus one; 0 if it isn't there */
+    int32_t *local_indexes;
+    int32_t *order; /* [partition][index in its table]: the number */
 } numbering;
 
 typedef struct {
     const uint8_t *data;
     int64_t chunks;
     int64_t partitions;
-    tm_columns *columns; /* of each chunk, as all arrays below */
+    tm_columns *columns; /* this and the next six arrays are indexed by chunk */
     int64_t *status;
-    int64_t *firsts;  /* its first event among those of the call */
-    int64_t *counts;  /* [chunk][partition] */
-    int64_t *soles;   /* the partition of all its events, -1 if they have several */
-    int64_t *metrics; /* its first metric in the numbering */
-    int64_t *sets;    /* its first set in the numbering */
-    uint16_t *part;   /* the partition of each event */
+    int64_t *firsts;            /* index of the chunk's first event among the events of all chunks */
+    int64_t *counts;            /* [chunk][partition]: number of events */
+    int64_t *sole_partitions;   /* the partition that gets all of the chunk's events; -1 if several do */
+    int64_t *metrics;           /* index of the chunk's first metric code in `metric_table.numbers` */
+    int64_t *sets;              /* index of the chunk's first property set in `set_table.numbers` */
+    uint16_t *event_partitions; /* the partition of each event */
     payload_plan *plans;
     numbering metric_table;
     numbering set_table;
     bool has_sets;
 } split;
 
-/* ---------------------------------------------------------------- which partition */
+/* ---------------------------------------------------------------- assigning partitions */
 
 int64_t tm_partition_of(uint64_t account, int64_t partition_count) {
     return (int64_t)(mix64(account) % (uint64_t)partition_count);
@@ -73,14 +73,14 @@ int64_t tm_partition_of(uint64_t account, int64_t partition_count) {
 
 static int64_t assign_partitions(const split *s, int64_t c) {
     const tm_columns *columns = &s->columns[c];
-    uint16_t *part = s->part + s->firsts[c];
+    uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     int64_t *counts = s->counts + c * s->partitions;
     int64_t n = columns->events;
     uint64_t partitions = (uint64_t)s->partitions;
     const uint8_t *accounts = s->data + columns->at[COLUMN_ACCOUNT];
     if (columns->encoding[COLUMN_ACCOUNT] == CONSTANT) {
         int64_t p = tm_partition_of(get_u64(accounts), s->partitions);
-        for (int64_t i = 0; i < n; i++) part[i] = (uint16_t)p;
+        for (int64_t i = 0; i < n; i++) event_partitions[i] = (uint16_t)p;
         counts[p] = n;
         return p;
     }
@@ -88,13 +88,13 @@ static int64_t assign_partitions(const split *s, int64_t c) {
     for (int64_t i = 0; i < n; i++) {
         uint64_t hash = mix64(get_u64(accounts + 8 * i));
         uint64_t p = is_power ? hash & (partitions - 1) : hash % partitions;
-        part[i] = (uint16_t)p;
+        event_partitions[i] = (uint16_t)p;
         counts[p]++;
     }
-    return counts[part[n - 1]] == n ? part[n - 1] : -1;
+    return counts[event_partitions[n - 1]] == n ? event_partitions[n - 1] : -1;
 }
 
-/* ---------------------------------------------------------------- numbering tables */
+/* ---------------------------------------------------------------- interning table entries */
 
 static bool begin_numbering(numbering *table, int64_t entries) {
     int64_t size = 2;
@@ -108,18 +108,18 @@ static bool begin_numbering(numbering *table, int64_t entries) {
     return true;
 }
 
-static bool begin_places(numbering *table, int64_t partitions) {
-    size_t places = (size_t)(partitions * table->known + 1);
-    table->places = calloc(places, sizeof *table->places);
-    table->order = malloc(places * sizeof *table->order);
-    return table->places && table->order;
+static bool allocate_local_tables(numbering *table, int64_t partitions) {
+    size_t local_indexes = (size_t)(partitions * table->known + 1);
+    table->local_indexes = calloc(local_indexes, sizeof *table->local_indexes);
+    table->order = malloc(local_indexes * sizeof *table->order);
+    return table->local_indexes && table->order;
 }
 
 static void end_numbering(numbering *table) {
     free(table->slots);
     free(table->spans);
     free(table->numbers);
-    free(table->places);
+    free(table->local_indexes);
     free(table->order);
 }
 
@@ -147,19 +147,20 @@ static void number_entries(numbering *table, const uint8_t *data, int64_t ends, 
     }
 }
 
-/* Return one plus the place of a number in a partition's own table; the first use gives it the next place. */
+/* Return the index, plus one, of an interned string in a partition's own table. The first use appends it to
+ * that table. */
 static inline int64_t use_entry(
     numbering *table, int64_t partition, int64_t number, int64_t *count, int64_t *bytes) {
-    int32_t *place = &table->places[partition * table->known + number];
-    if (*place == 0) {
+    int32_t *local_index = &table->local_indexes[partition * table->known + number];
+    if (*local_index == 0) {
         table->order[partition * table->known + *count] = (int32_t)number;
         *bytes += table->spans[number].end - table->spans[number].start;
-        *place = (int32_t)++*count;
+        *local_index = (int32_t)++*count;
     }
-    return *place;
+    return *local_index;
 }
 
-/* ---------------------------------------------------------------- counting */
+/* ---------------------------------------------------------------- computing sizes */
 
 static inline void note_value(payload_plan *plan, int column, int64_t value) {
     if (plan->encoding[column] == ABSENT) {
@@ -179,7 +180,8 @@ static inline int64_t number_in(const uint8_t *data, const tm_columns *columns, 
     }
 }
 
-/* See whether each partition's values, times or operations are all equal. */
+/* Track for each partition whether its values, times or operations are all equal, so that the column can be
+ * CONSTANT. */
 static void note_column(split *s, int64_t c, int column) {
     const tm_columns *columns = &s->columns[c];
     const int64_t *counts = s->counts + c * s->partitions;
@@ -192,9 +194,9 @@ static void note_column(split *s, int64_t c, int column) {
     int64_t undecided = 0;
     for (int64_t p = 0; p < s->partitions; p++)
         undecided += counts[p] > 0 && s->plans[p].encoding[column] != PLAIN;
-    const uint16_t *part = s->part + s->firsts[c];
+    const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     for (int64_t i = 0; i < columns->events && undecided > 0; i++) {
-        payload_plan *plan = &s->plans[part[i]];
+        payload_plan *plan = &s->plans[event_partitions[i]];
         if (plan->encoding[column] == PLAIN) continue;
         note_value(plan, column, number_in(s->data, columns, column, i));
         undecided -= plan->encoding[column] == PLAIN;
@@ -212,20 +214,21 @@ static void count_metrics(split *s, int64_t c) {
         }
         return;
     }
-    const uint16_t *part = s->part + s->firsts[c];
+    const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     for (int64_t i = 0; i < columns->events; i++) {
-        payload_plan *plan = &s->plans[part[i]];
+        payload_plan *plan = &s->plans[event_partitions[i]];
         int32_t number = numbers[metric_of(s->data, columns, i)];
-        use_entry(&s->metric_table, part[i], number, &plan->metrics, &plan->metric_bytes);
+        use_entry(&s->metric_table, event_partitions[i], number, &plan->metrics, &plan->metric_bytes);
     }
 }
 
 static inline void note_set(split *s, int64_t partition, int64_t properties, const int32_t *numbers) {
     payload_plan *plan = &s->plans[partition];
-    int64_t place = 0;
+    int64_t local_index = 0;
     if (properties > 0)
-        place = use_entry(&s->set_table, partition, numbers[properties - 1], &plan->sets, &plan->set_bytes);
-    note_value(plan, COLUMN_PROPERTIES, place);
+        local_index =
+            use_entry(&s->set_table, partition, numbers[properties - 1], &plan->sets, &plan->set_bytes);
+    note_value(plan, COLUMN_PROPERTIES, local_index);
 }
 
 static void count_sets(split *s, int64_t c) {
@@ -237,25 +240,25 @@ static void count_sets(split *s, int64_t c) {
             if (s->counts[c * s->partitions + p] > 0) note_set(s, p, properties, numbers);
         return;
     }
-    const uint16_t *part = s->part + s->firsts[c];
+    const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     for (int64_t i = 0; i < columns->events; i++)
-        note_set(s, part[i], properties_of(s->data, columns, i), numbers);
+        note_set(s, event_partitions[i], properties_of(s->data, columns, i), numbers);
 }
 
 static void count_texts(split *s, int64_t c) {
     const tm_columns *columns = &s->columns[c];
-    const uint16_t *part = s->part + s->firsts[c];
+    const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     bool has_ids = columns->encoding[COLUMN_ID] == PLAIN, has_texts = columns->encoding[COLUMN_TEXT] == PLAIN;
     for (int64_t i = 0; (has_ids || has_texts) && i < columns->events; i++) {
-        payload_plan *plan = &s->plans[part[i]];
+        payload_plan *plan = &s->plans[event_partitions[i]];
         span id = id_of(s->data, columns, i), text = text_of(s->data, columns, i);
         plan->id_bytes += id.end - id.start;
         plan->text_bytes += text.end - text.start;
     }
 }
 
-/* Decide encodings and positions from the counts. Return where the payload ends. */
-static int64_t place_payload(payload_plan *plan, int64_t position) {
+/* Choose a payload's column encodings and compute its positions. Return the position of its end. */
+static int64_t lay_out_payload(payload_plan *plan, int64_t position) {
     plan->start = plan->end = position;
     if (plan->events == 0) return position;
     plan->encoding[COLUMN_ACCOUNT] = PLAIN;
@@ -298,7 +301,7 @@ static void write_table(const split *s, const numbering *table, int64_t p, int64
     }
 }
 
-/* Write a payload's header, its tables and its constants. */
+/* Write a payload's header, its metric and property tables, and its CONSTANT columns. */
 static void write_head(const split *s, int64_t p, uint8_t *out) {
     const payload_plan *plan = &s->plans[p];
     uint8_t *header = out + plan->start;
@@ -325,28 +328,28 @@ static void write_head(const split *s, int64_t p, uint8_t *out) {
             memcpy(out + plan->at[column], &plan->constant[column], (size_t)COLUMN_WIDTH[column]);
 }
 
-/* Add a chunk to the chunk table of each payload that has events of it. `facts` gets the chunk and its count.
- */
+/* Add a chunk to the chunk table of each payload that contains some of its events. Record the chunk's number
+ * and its event count in `summary`. */
 static void write_entries(
-    split *s, int64_t c, const int64_t *bounds, uint8_t *out, int64_t *facts, int64_t entries) {
+    split *s, int64_t c, const int64_t *bounds, uint8_t *out, int64_t *summary, int64_t entries) {
     const uint8_t *chunk = s->data + bounds[c];
     for (int64_t p = 0; p < s->partitions; p++) {
         int64_t count = s->counts[c * s->partitions + p];
         if (count == 0) continue;
         payload_plan *plan = &s->plans[p];
         uint8_t *entry = out + plan->start + PAYLOAD_HEADER_BYTES + CHUNK_ENTRY_BYTES * plan->written_chunks;
-        memcpy(entry, chunk + 16, 24); /* producer, sequence, first sending */
+        memcpy(entry, chunk + 16, 24); /* producer id, sequence number, time of the first send */
         put_u32(entry + 24, get_u32(chunk + 4));
         put_u32(entry + 28, (uint32_t)count);
         put_u32(entry + 32, get_u16(chunk + 44));
         put_u32(entry + 36, 0);
-        facts[plan->first_fact + plan->written_chunks] = c;
-        facts[entries + plan->first_fact + plan->written_chunks] = count;
+        summary[plan->first_entry + plan->written_chunks] = c;
+        summary[entries + plan->first_entry + plan->written_chunks] = count;
         plan->written_chunks++;
     }
 }
 
-/* Set where each payload's part of a column goes on. Return whether any payload has the column. */
+/* Set each payload's write position for a column. Return whether any payload has the column. */
 static bool begin_column(split *s, int column) {
     bool is_wanted = false;
     for (int64_t p = 0; p < s->partitions; p++) {
@@ -358,7 +361,7 @@ static bool begin_column(split *s, int column) {
     return is_wanted;
 }
 
-/* Write a chunk's accounts, values or times. */
+/* Write one 64-bit column of a chunk to the payloads: accounts, values or times. */
 static void write_words(split *s, int64_t c, int column, uint8_t *out) {
     const tm_columns *columns = &s->columns[c];
     const uint8_t *source = s->data + columns->at[column];
@@ -370,52 +373,53 @@ static void write_words(split *s, int64_t c, int column, uint8_t *out) {
                 put_u64(out + s->plans[p].next + 8 * i, word);
         return;
     }
-    if (s->soles[c] >= 0) {
-        int64_t next = s->plans[s->soles[c]].next;
+    if (s->sole_partitions[c] >= 0) {
+        int64_t next = s->plans[s->sole_partitions[c]].next;
         if (next >= 0) memcpy(out + next, source, (size_t)(8 * columns->events));
         return;
     }
-    const uint16_t *part = s->part + s->firsts[c];
+    const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     for (int64_t i = 0; i < columns->events; i++) {
-        payload_plan *plan = &s->plans[part[i]];
+        payload_plan *plan = &s->plans[event_partitions[i]];
         if (plan->next < 0) continue;
         put_u64(out + plan->next, get_u64(source + 8 * i));
         plan->next += 8;
     }
 }
 
-/* Write a chunk's places in the metric table, operations, or places in the property table. */
+/* Write one narrow column of a chunk to the payloads: metric indexes, operations or property set indexes. */
 static void write_small(split *s, int64_t c, int column, uint8_t *out) {
     const tm_columns *columns = &s->columns[c];
-    const uint16_t *part = s->part + s->firsts[c];
+    const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     const numbering *metrics = &s->metric_table, *sets = &s->set_table;
     if (!begin_column(s, column)) return;
     for (int64_t i = 0; i < columns->events; i++) {
-        int64_t p = part[i];
+        int64_t p = event_partitions[i];
         payload_plan *plan = &s->plans[p];
         if (plan->next < 0) continue;
         uint8_t *to = out + plan->next;
         plan->next += COLUMN_WIDTH[column];
         if (column == COLUMN_METRIC) {
             int32_t number = metrics->numbers[s->metrics[c] + metric_of(s->data, columns, i)];
-            put_u16(to, (uint16_t)(metrics->places[p * metrics->known + number] - 1));
+            put_u16(to, (uint16_t)(metrics->local_indexes[p * metrics->known + number] - 1));
         } else if (column == COLUMN_OPERATION) {
             *to = (uint8_t)operation_of(s->data, columns, i);
         } else {
             int64_t k = properties_of(s->data, columns, i);
-            int32_t place = k == 0 ? 0 : sets->places[p * sets->known + sets->numbers[s->sets[c] + k - 1]];
-            put_u32(to, (uint32_t)place);
+            int32_t local_index =
+                k == 0 ? 0 : sets->local_indexes[p * sets->known + sets->numbers[s->sets[c] + k - 1]];
+            put_u32(to, (uint32_t)local_index);
         }
     }
 }
 
-/* Write a chunk's ids or texts. */
+/* Write one variable-length column of a chunk to the payloads: ids or text values. */
 static void write_texts(split *s, int64_t c, int column, uint8_t *out) {
     const tm_columns *columns = &s->columns[c];
-    const uint16_t *part = s->part + s->firsts[c];
+    const uint16_t *event_partitions = s->event_partitions + s->firsts[c];
     if (!begin_column(s, column)) return;
     for (int64_t i = 0; i < columns->events; i++) {
-        payload_plan *plan = &s->plans[part[i]];
+        payload_plan *plan = &s->plans[event_partitions[i]];
         if (plan->next < 0) continue;
         span text = column == COLUMN_ID ? id_of(s->data, columns, i) : text_of(s->data, columns, i);
         int64_t *written = column == COLUMN_ID ? &plan->written_ids : &plan->written_texts;
@@ -427,25 +431,26 @@ static void write_texts(split *s, int64_t c, int column, uint8_t *out) {
     }
 }
 
-/* ---------------------------------------------------------------- the calls */
+/* ---------------------------------------------------------------- entry points */
 
 static void *zeros(int64_t count, size_t size) {
     return calloc((size_t)count + 1, size);
 }
 
-/* Check the chunks, and find each event's partition. Return the number of entries in all chunk tables, -1 for
- * lack of memory. */
-static int64_t begin_split(split *s, int64_t size, const int64_t *bounds, uint16_t *part, uint64_t seed) {
+/* Validate the chunks, and find each event's partition. Return the total number of entries in the payloads'
+ * chunk tables, or -1 if memory runs out. */
+static int64_t begin_split(
+    split *s, int64_t size, const int64_t *bounds, uint16_t *event_partitions, uint64_t seed) {
     s->columns = zeros(s->chunks, sizeof *s->columns);
     s->status = zeros(6 * s->chunks + 1, sizeof *s->status);
     s->counts = zeros(s->chunks * s->partitions, sizeof *s->counts);
     s->plans = zeros(s->partitions, sizeof *s->plans);
     if (!s->columns || !s->status || !s->counts || !s->plans) return -1;
-    s->soles = s->status + s->chunks;
-    s->metrics = s->soles + s->chunks;
+    s->sole_partitions = s->status + s->chunks;
+    s->metrics = s->sole_partitions + s->chunks;
     s->sets = s->metrics + s->chunks;
-    s->firsts = s->sets + s->chunks; /* one more than there are chunks */
-    s->part = part;
+    s->firsts = s->sets + s->chunks; /* has one extra entry, for the end of the last chunk */
+    s->event_partitions = event_partitions;
     int64_t events = 0, metrics = 0, sets = 0;
     for (int64_t c = 0; c < s->chunks; c++) {
         tm_columns *columns = &s->columns[c];
@@ -467,7 +472,7 @@ static int64_t begin_split(split *s, int64_t size, const int64_t *bounds, uint16
     for (int64_t c = 0; c < s->chunks; c++) {
         if (s->status[c] != OK) continue;
         const tm_columns *columns = &s->columns[c];
-        s->soles[c] = assign_partitions(s, c);
+        s->sole_partitions[c] = assign_partitions(s, c);
         for (int64_t p = 0; p < s->partitions; p++) {
             s->plans[p].events += s->counts[c * s->partitions + p];
             s->plans[p].chunks += s->counts[c * s->partitions + p] > 0;
@@ -479,12 +484,12 @@ static int64_t begin_split(split *s, int64_t size, const int64_t *bounds, uint16
             number_entries(&s->set_table, s->data, columns->property_ends, columns->property_bytes,
                 columns->property_sets, s->sets[c], seed);
     }
-    bool has_places =
-        begin_places(&s->metric_table, s->partitions) && begin_places(&s->set_table, s->partitions);
-    return has_places ? entries : -1;
+    bool has_local_tables = allocate_local_tables(&s->metric_table, s->partitions) &&
+                            allocate_local_tables(&s->set_table, s->partitions);
+    return has_local_tables ? entries : -1;
 }
 
-/* Decide what each payload is made of. Return the length of all payloads. */
+/* Compute the layout of each payload. Return the total length of all payloads. */
 static int64_t plan_payloads(split *s) {
     for (int64_t c = 0; c < s->chunks; c++) {
         if (s->status[c] != OK) continue;
@@ -493,21 +498,21 @@ static int64_t plan_payloads(split *s) {
         for (int column = COLUMN_VALUE; column <= COLUMN_OPERATION; column++) note_column(s, c, column);
         count_texts(s, c);
     }
-    int64_t end = 0, first_fact = 0;
+    int64_t end = 0, first_entry = 0;
     for (int64_t p = 0; p < s->partitions; p++) {
-        end = place_payload(&s->plans[p], end);
-        s->plans[p].first_fact = first_fact;
-        first_fact += s->plans[p].chunks;
+        end = lay_out_payload(&s->plans[p], end);
+        s->plans[p].first_entry = first_entry;
+        first_entry += s->plans[p].chunks;
     }
     return end;
 }
 
-static void write_payloads(split *s, const int64_t *bounds, uint8_t *out, int64_t *facts, int64_t entries) {
+static void write_payloads(split *s, const int64_t *bounds, uint8_t *out, int64_t *summary, int64_t entries) {
     for (int64_t p = 0; p < s->partitions; p++)
         if (s->plans[p].events > 0) write_head(s, p, out);
     for (int64_t c = 0; c < s->chunks; c++) {
         if (s->status[c] != OK) continue;
-        write_entries(s, c, bounds, out, facts, entries);
+        write_entries(s, c, bounds, out, summary, entries);
         write_words(s, c, COLUMN_ACCOUNT, out);
         write_small(s, c, COLUMN_METRIC, out);
         write_words(s, c, COLUMN_VALUE, out);
@@ -521,28 +526,29 @@ static void write_payloads(split *s, const int64_t *bounds, uint8_t *out, int64_
 }
 
 int64_t tm_split_chunks(const uint8_t *data, int64_t size, const int64_t *bounds, int64_t chunk_count,
-    int64_t partition_count, uint64_t seed, int64_t *facts, uint16_t *part, uint8_t *out, int64_t out_size) {
+    int64_t partition_count, uint64_t seed, int64_t *summary, uint16_t *event_partitions, uint8_t *out,
+    int64_t out_size) {
     split s = {.data = data, .chunks = chunk_count, .partitions = partition_count};
-    int64_t entries = begin_split(&s, size, bounds, part, seed);
+    int64_t entries = begin_split(&s, size, bounds, event_partitions, seed);
     int64_t result = NO_MEMORY;
     if (entries >= 0) {
         int64_t length = plan_payloads(&s);
         result = -length;
         if (length <= out_size) {
-            for (int64_t c = 0; c < chunk_count; c++) *facts++ = s.status[c];
-            for (int64_t c = 0; c <= chunk_count; c++) *facts++ = s.firsts[c];
-            int64_t *payloads = facts++;
+            for (int64_t c = 0; c < chunk_count; c++) *summary++ = s.status[c];
+            for (int64_t c = 0; c <= chunk_count; c++) *summary++ = s.firsts[c];
+            int64_t *payloads = summary++;
             *payloads = 0;
             for (int64_t p = 0; p < partition_count; p++) {
                 if (s.plans[p].events == 0) continue;
                 ++*payloads;
-                *facts++ = p;
-                *facts++ = s.plans[p].events;
-                *facts++ = s.plans[p].chunks;
-                *facts++ = s.plans[p].start;
-                *facts++ = s.plans[p].end;
+                *summary++ = p;
+                *summary++ = s.plans[p].events;
+                *summary++ = s.plans[p].chunks;
+                *summary++ = s.plans[p].start;
+                *summary++ = s.plans[p].end;
             }
-            write_payloads(&s, bounds, out, facts, entries);
+            write_payloads(&s, bounds, out, summary, entries);
             result = 2 * chunk_count + 2 + 5 * *payloads + 2 * entries;
         }
     }
@@ -560,5 +566,5 @@ int64_t tm_split_few(const tm_splitter *splitter, const uint8_t *data, int64_t s
     const int64_t whole[] = {0, size};
     if (!bounds) chunk_count = 1;
     return tm_split_chunks(data, size, bounds ? bounds : whole, chunk_count, splitter->partition_count,
-        splitter->seed, splitter->facts, splitter->part, splitter->out, splitter->out_size);
+        splitter->seed, splitter->summary, splitter->event_partitions, splitter->out, splitter->out_size);
 }

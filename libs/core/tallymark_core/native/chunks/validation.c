@@ -1,14 +1,14 @@
-/* Chunks and payloads from a peer are checked here once; all other code reads them without checks.
+/* Validates chunks and payloads that come from a peer. All other code then reads them without checks.
  *
- * Arithmetic on the header refuses a hostile count or length before anything behind the header is read.
- */
+ * The counts and lengths in a header are checked against the total length before any byte after the header is
+ * read. */
 #include "chunks/columns.h"
 
-/* For each column a bit for every encoding that it can have. */
+/* For each column, a bit mask of the encodings that it may have. */
 static const uint8_t ALLOWED[COLUMNS] = {6, 5, 7, 7, 7, 7, 5, 5};
 const int64_t COLUMN_WIDTH[COLUMNS] = {8, 2, 8, 8, 1, 4, 4, 4};
 
-/* The bytes of the four tables, as a header announces them. */
+/* The sizes in bytes of the four variable-length tables, as the header states them. */
 typedef struct {
     int64_t metrics;
     int64_t properties;
@@ -30,14 +30,14 @@ static bool are_ends(const uint8_t *ends, int64_t count, int64_t total, int64_t 
 static bool are_codes(const uint8_t *text, int64_t length) {
     for (int64_t i = 0; i < length; i++) {
         uint8_t c = text[i];
-        bool is_digit = c >= '0' && c <= ':'; /* the colon follows the nine */
+        bool is_digit = c >= '0' && c <= ':'; /* includes the colon, which follows '9' in ASCII */
         bool is_letter = (c >= 'A' && c <= 'Z') || (c >= 'a' && c <= 'z');
         if (!is_digit && !is_letter && c != '_' && c != '.' && c != '-') return false;
     }
     return true;
 }
 
-/* UTF-8 as in RFC 3629: no overlong forms, no surrogates, up to U+10FFFF. */
+/* Whether the bytes are valid UTF-8 (RFC 3629): no overlong forms, no surrogates, nothing above U+10FFFF. */
 static bool is_utf8(const uint8_t *text, int64_t length) {
     int64_t i = 0;
     while (i < length) {
@@ -84,7 +84,7 @@ static bool is_property_set(const uint8_t *data, span set) {
     return true;
 }
 
-/* Whether the bytes are what `identifiers.encode_event_id` writes for some id. */
+/* Whether the bytes are an event id in the encoding of Python's `identifiers.encode_event_id`. */
 static bool is_event_id(const uint8_t *id, int64_t length) {
     int64_t content = length - 1;
     if (content < 1) return false;
@@ -96,20 +96,21 @@ static bool is_event_id(const uint8_t *id, int64_t length) {
         default: return false;
     }
     if (content == 1) return true;
-    /* Two's complement is in its shortest form if the last byte holds more than the sign. */
+    /* An integer id must be in its shortest two's complement form: the last byte can't be just a sign
+     * extension. */
     uint8_t last = id[length - 1];
     bool is_negative = (id[length - 2] & 0x80) != 0;
     return !(last == 0 && !is_negative) && !(last == 0xFF && is_negative);
 }
 
-/* Whether the bytes are a tag and text, or a tag and a number of 2^63 or more. */
+/* Whether the bytes are a valid text value: TAG_TEXT and UTF-8, or TAG_U64 and a number of at least 2^63. */
 static bool is_text(const uint8_t *text, int64_t length) {
     if (text[0] == TAG_TEXT) return is_utf8(text + 1, length - 1);
     return text[0] == TAG_U64 && length == 9 && text[8] >= 0x80;
 }
 
-/* Fill in where each section lies that begins at `position`. */
-static int64_t place_sections(
+/* Compute the position of each table and column, given that the first table starts at `position`. */
+static int64_t locate_sections(
     int64_t position, uint32_t encodings, const table_sizes *sizes, tm_columns *columns) {
     for (int column = 0; column < COLUMNS; column++) {
         uint32_t encoding = (encodings >> (4 * column)) & 15;
@@ -188,7 +189,7 @@ int64_t tm_validate_chunk(
     if (columns->property_sets > columns->events) return BAD_COUNT;
     table_sizes sizes = {
         get_u32(header + 48), get_u32(header + 56), get_u32(header + 60), get_u32(header + 64)};
-    int64_t status = place_sections(base + CHUNK_HEADER_BYTES, get_u32(header + 40), &sizes, columns);
+    int64_t status = locate_sections(base + CHUNK_HEADER_BYTES, get_u32(header + 40), &sizes, columns);
     if (status != OK) return status;
     if (columns->end != base + length) return BAD_LENGTH;
     return check_sections(data, columns, &sizes);
@@ -216,7 +217,7 @@ int64_t tm_locate_columns(
     if (chunks < 1 || chunks > APPEND_CHUNKS_MAX || chunks > n) return BAD_COUNT;
     table_sizes sizes = payload_sizes(header);
     int64_t start = columns->chunk_table + chunks * CHUNK_ENTRY_BYTES;
-    int64_t status = place_sections(start, get_u32(header + 16), &sizes, columns);
+    int64_t status = locate_sections(start, get_u32(header + 16), &sizes, columns);
     if (status != OK) return status;
     return columns->end == base + length ? OK : BAD_LENGTH;
 }

@@ -1,4 +1,4 @@
-/* BLAKE2b as RFC 7693 describes it, for messages of two words and a text. */
+/* BLAKE2b (RFC 7693), specialized for messages that consist of two 64-bit words followed by a byte string. */
 #include "api/common.h"
 
 enum { BLOCK_BYTES = 128, PREFIX_BYTES = 16 };
@@ -16,10 +16,10 @@ static const uint64_t IV[8] = {
 /* The first word of the parameter block: digest length 16, no key, fan-out and depth 1. */
 static const uint64_t PARAMETERS = 0x01010000u ^ 16u;
 
-/* Of a word, or of a vector of words. */
+/* Works on a 64-bit word and on a vector of words. */
 #define ROTATE_RIGHT(word, bits) (((word) >> (bits)) | ((word) << (64 - (bits))))
 
-/* The function G of section 3.1. */
+/* The mixing function G of RFC 7693, section 3.1. */
 #define MIX(a, b, c, d, x, y)              \
     do {                                   \
         (a) = (a) + (b) + (x);             \
@@ -32,8 +32,9 @@ static const uint64_t PARAMETERS = 0x01010000u ^ 16u;
         (b) = ROTATE_RIGHT((b) ^ (c), 63); \
     } while (0)
 
-/* A round of section 3.2 with a row of the message schedule. All indexes are constants, so that the twelve
- * rounds become straight-line code over registers: a third faster than a loop that looks the schedule up. */
+/* One round (RFC 7693, section 3.2), given its row of the message schedule. All indexes are constants, so the
+ * twelve rounds compile to straight-line code on registers. That is a third faster than a loop over a
+ * table. */
 #define ROUND(s0, s1, s2, s3, s4, s5, s6, s7, s8, s9, s10, s11, s12, s13, s14, s15) \
     do {                                                                            \
         MIX(v0, v4, v8, v12, m[s0], m[s1]);                                         \
@@ -46,7 +47,7 @@ static const uint64_t PARAMETERS = 0x01010000u ^ 16u;
         MIX(v3, v4, v9, v14, m[s14], m[s15]);                                       \
     } while (0)
 
-/* Section 2.7; the last two rounds repeat the first two. */
+/* The message schedule of RFC 7693, section 2.7. The last two rounds repeat the first two. */
 #define ROUNDS()                                                     \
     do {                                                             \
         ROUND(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15); \
@@ -63,7 +64,8 @@ static const uint64_t PARAMETERS = 0x01010000u ^ 16u;
         ROUND(14, 10, 4, 8, 9, 15, 13, 6, 1, 12, 0, 2, 11, 7, 5, 3); \
     } while (0)
 
-/* Put the next bytes of the text into the message block from `word` on, and zeros behind them. */
+/* Fill the message block from index `word` on with the next bytes of the text, padded with zeros. Return the
+ * address of the first byte that didn't fit. */
 static const uint8_t *fill_block(uint64_t m[16], int word, const uint8_t *text, const uint8_t *end) {
     for (; word < 16 && end - text >= 8; word++, text += 8) m[word] = get_u64(text);
     if (word < 16) {
@@ -107,7 +109,7 @@ tm_key blake2b_128(uint64_t first, uint64_t second, const uint8_t *text, int64_t
 #ifdef __x86_64__
 typedef uint64_t lanes __attribute__((vector_size(8 * HASH_LANES)));
 
-/* Hash messages of one block each, side by side in the lanes of vectors. */
+/* Hash HASH_LANES messages of one block each in parallel, one message in each SIMD lane. */
 __attribute__((target("avx2"))) static void hash_in_lanes(
     const hashed_message *messages, uint64_t *keys_lo, uint64_t *keys_hi) {
     uint64_t words[16][HASH_LANES], lengths[HASH_LANES];
@@ -127,8 +129,8 @@ __attribute__((target("avx2"))) static void hash_in_lanes(
     ROUNDS();
     lanes lo = v0 ^ v8 ^ (IV[0] ^ PARAMETERS), hi = v1 ^ v9 ^ IV[1];
     for (int lane = 0; lane < HASH_LANES; lane++) {
-        keys_lo[messages[lane].place] = lo[lane];
-        keys_hi[messages[lane].place] = hi[lane];
+        keys_lo[messages[lane].index] = lo[lane];
+        keys_hi[messages[lane].index] = hi[lane];
     }
 }
 #endif
@@ -144,8 +146,8 @@ void blake2b_128_of_several(const hashed_message *messages, int count, uint64_t 
 #endif
     for (const hashed_message *message = messages; message < messages + count; message++) {
         tm_key key = blake2b_128(message->first, message->second, message->text, message->length);
-        keys_lo[message->place] = key.lo;
-        keys_hi[message->place] = key.hi;
+        keys_lo[message->index] = key.lo;
+        keys_hi[message->index] = key.hi;
     }
 }
 

@@ -1,8 +1,6 @@
-/* Unaligned little-endian numbers in byte buffers, and hashes that live in memory and in files.
+/* Reads and writes unaligned little-endian integers in byte buffers, and defines the core's hash functions.
  *
- * Nothing here checks bounds: bytes from a network or a disk are validated before anything is read through
- * them.
- */
+ * No function here checks bounds: bytes from a network or a disk are validated before they are read. */
 #ifndef TM_BYTES_H
 #define TM_BYTES_H
 
@@ -15,8 +13,8 @@
 #endif
 
 #define TM_GOLDEN 0x9E3779B97F4A7C15u
-/* GCC takes a function that only prefetches for one without effect, and drops its calls. The empty assembly
- * is an effect. */
+/* GCC considers a function that only prefetches free of side effects, and removes its calls. The empty
+ * assembly statement prevents that. */
 #define TM_PREFETCH(address)                 \
     do {                                     \
         __builtin_prefetch((address), 1, 3); \
@@ -65,7 +63,8 @@ static inline int64_t max_i64(int64_t a, int64_t b) {
     return a > b ? a : b;
 }
 
-/* Most texts here have a few dozen bytes, for which a loop is faster than the library's functions. */
+/* Most strings here have a few dozen bytes. For those, an inline loop is faster than `memcmp` and
+ * `memcpy`. */
 static inline bool equal_bytes(const uint8_t *a, const uint8_t *b, int64_t length) {
     int64_t i = 0;
     for (; i + 8 <= length; i += 8)
@@ -93,51 +92,50 @@ static inline uint64_t mix64(uint64_t z) {
     return z ^ (z >> 31);
 }
 
-/* The xor of both halves of a 128-bit product: a quick mixer for hash tables in memory. */
+/* Return the xor of both halves of a 128-bit product: a fast mixing step for hashes. */
 static inline uint64_t fold_multiply(uint64_t a, uint64_t b) {
     unsigned __int128 product = (unsigned __int128)a * b;
     return (uint64_t)(product >> 64) ^ (uint64_t)product;
 }
 
-/* Up to seven bytes as a number. */
+/* Read up to seven bytes as a little-endian integer. */
 static inline uint64_t get_tail(const uint8_t *at, int64_t length) {
     uint64_t tail = 0;
     for (int64_t i = 0; i < length; i++) tail |= (uint64_t)at[i] << (8 * i);
     return tail;
 }
 
-/* A 64-bit hash of bytes. Checkpoints hold it (fingerprints of events): it must not change. */
+/* Return a 64-bit hash of bytes. It must never change: checkpoints store it in the fingerprints of events. */
 static inline uint64_t hash_bytes(const uint8_t *at, int64_t length, uint64_t seed) {
     uint64_t state = seed ^ (uint64_t)length;
     for (; length >= 8; at += 8, length -= 8) state = mix64(state ^ get_u64(at)) + TM_GOLDEN;
     return mix64(state ^ get_tail(at, length));
 }
 
-/* 128 bits: a key of an event id, or a text in a set. */
+/* A 128-bit key: the hash of an event id, or a value in the set of a COUNT_UNIQUE metric. */
 typedef struct {
     uint64_t lo;
     uint64_t hi;
 } tm_key;
 
-/* BLAKE2b with a 16-byte digest (RFC 7693) of two little-endian words and a text behind them.
+/* Return BLAKE2b with a 16-byte digest (RFC 7693) of two little-endian words followed by a text.
  *
- * The keys of event ids have that form (account, metric uid, typed id), and those of texts in sets (0, metric
- * uid, text). Keys are part of the replicated state, so they depend on nothing but their input.
- */
+ * The key of an event id hashes (account, metric uid, tagged id). The key of a text value in a set hashes (0,
+ * metric uid, text). Keys are replicated state, so the hash has no seed. */
 tm_key blake2b_128(uint64_t first, uint64_t second, const uint8_t *text, int64_t length);
 
-/* The arguments of `blake2b_128`, and the place of the key among others. */
+/* The arguments of one `blake2b_128` call, and the index at which its result goes into the output arrays. */
 typedef struct {
     uint64_t first;
     uint64_t second;
     const uint8_t *text;
     int64_t length;
-    int64_t place;
+    int64_t index;
 } hashed_message;
 
 enum { HASH_LANES = 4 };
 
-/* Hash up to HASH_LANES messages. So many short ones take half the time where the processor has AVX2. */
+/* Hash up to HASH_LANES messages. With AVX2, a full group of short messages takes half the time. */
 void blake2b_128_of_several(const hashed_message *messages, int count, uint64_t *keys_lo, uint64_t *keys_hi);
 
 #endif

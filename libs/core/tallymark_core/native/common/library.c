@@ -1,4 +1,4 @@
-/* What the library says of itself. The build defines TM_HEADER_DIGEST. */
+/* Reports from which header the library was built. The build defines TM_HEADER_DIGEST. */
 #include "common/defects.h"
 
 #ifdef TM_HAS_DEFECTS

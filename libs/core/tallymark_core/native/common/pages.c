@@ -1,4 +1,4 @@
-/* Reading pages of mapped files ahead of their use. */
+/* Loads pages of memory-mapped files before they are needed. */
 #define _POSIX_C_SOURCE 200112L /* NOLINT(bugprone-reserved-identifier,cert-dcl37-c,cert-dcl51-cpp) */
 
 #include <sys/mman.h>
@@ -6,7 +6,8 @@
 #include "api/common.h"
 
 void tm_load_pages(const uint8_t *const *pages, int64_t count, int64_t page_bytes) {
-    /* The disk reads all pages concurrently. One page fault after another took three times as long. */
+    /* `posix_madvise` lets the disk read all pages concurrently. Sequential page faults take three times as
+     * long. */
     for (int64_t first = 0, end = 0; first < count; first = end) {
         end++;
         while (end < count && (uintptr_t)pages[end] == (uintptr_t)pages[end - 1] + (uintptr_t)page_bytes)

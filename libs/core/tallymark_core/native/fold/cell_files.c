@@ -1,17 +1,16 @@
-/* Making files of groups: sorted records are packed into blocks, and files are merged.
+/* Writes cell files: packs sorted records into blocks, and merges files.
  *
- * The blocks are followed by an index, the first group of each block, and by a filter in which a group sets
- * six bits of a line.
- */
+ * The blocks are followed by an index with the first cell group of each block, and by a blocked Bloom filter
+ * in which each group sets six bits of one line. */
 #include "common/defects.h"
 #include "fold/cell_groups.h"
 
 int64_t tm_gather_groups(const tm_cell_group *groups, const int64_t *order, int64_t first, int64_t end,
-    const tm_cell *records, tm_cell *out, int64_t room, int64_t *count) {
+    const tm_cell *records, tm_cell *out, int64_t capacity, int64_t *count) {
     *count = 0;
     for (int64_t i = first; i < end; i++) {
         const tm_cell_group *group = &groups[order[i]];
-        if (*count + group->length > room) return i;
+        if (*count + group->length > capacity) return i;
         memcpy(out + *count, records + group->first, (size_t)group->length * sizeof *out);
         *count += group->length;
     }
@@ -27,13 +26,13 @@ void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks
     tm_cell_file_stats *stats, tm_group_name *index, uint64_t *filter, int64_t filter_lines) {
     for (int64_t i = 0; i < count; i++) {
         tm_group_name group = name_of(&records[i]);
-        int64_t number = stats->records / CELL_BLOCK_RECORDS, place = stats->records % CELL_BLOCK_RECORDS;
+        int64_t number = stats->records / CELL_BLOCK_RECORDS, position = stats->records % CELL_BLOCK_RECORDS;
         tm_cell_block *block = &blocks[number - first_block];
-        if (place == 0) {
+        if (position == 0) {
             memset(block, 0, sizeof *block);
             index[number] = group;
         }
-        block->records[place] = records[i];
+        block->records[position] = records[i];
         if (!is_same_group(group, stats->last)) {
             int64_t kind = group.kind & 1;
             stats->last = group;
@@ -43,7 +42,7 @@ void tm_pack_groups(const tm_cell *records, int64_t count, tm_cell_block *blocks
             add_to_group_filter(filter, filter_lines, group_hash(group));
         }
         stats->records++;
-        if (place == CELL_BLOCK_RECORDS - 1) seal_block(block, CELL_BLOCK_RECORDS, number);
+        if (position == CELL_BLOCK_RECORDS - 1) seal_block(block, CELL_BLOCK_RECORDS, number);
     }
 }
 
@@ -52,16 +51,17 @@ void tm_seal_last_block(tm_cell_block *blocks, int64_t first_block, const tm_cel
     seal_block(&blocks[number - first_block], stats->records % CELL_BLOCK_RECORDS, number);
 }
 
-/* Return the length of the group at a file's cursor, DAMAGED if a damaged block hides it. */
+/* Return the number of records of the cell group at a file's cursor, or DAMAGED if one of its blocks is
+ * damaged. */
 static int64_t length_at(const tm_cell_file_view *file, int64_t record, int64_t *checked) {
     int64_t block = record / CELL_BLOCK_RECORDS;
-    if (*checked != block && !is_sound(file, block)) return DAMAGED;
+    if (*checked != block && !is_intact(file, block)) return DAMAGED;
     *checked = block;
     return group_length(file, record);
 }
 
 int64_t tm_merge_groups(const tm_cell_file_view *files, int64_t file_count, int64_t *cursors,
-    int64_t *lengths, int64_t *checked, tm_cell *out, int64_t room) {
+    int64_t *lengths, int64_t *checked, tm_cell *out, int64_t capacity) {
     int64_t count = 0;
     for (;;) {
         int64_t best = -1;
@@ -76,7 +76,7 @@ int64_t tm_merge_groups(const tm_cell_file_view *files, int64_t file_count, int6
             best = f;
             first = group;
         }
-        if (best < 0 || count + lengths[best] > room) return count;
+        if (best < 0 || count + lengths[best] > capacity) return count;
         for (int64_t j = 0; j < lengths[best]; j++)
             out[count++] = *record_of(&files[best], cursors[best] + j);
         for (int64_t f = 0; f < file_count; f++) {

@@ -1,4 +1,4 @@
-/* Finding groups in files, and bringing them back into memory or into copies: see cell_groups.h. */
+/* Finds cell groups in files, and loads them into the fold or into a temporary copy. See cell_groups.h. */
 #include "common/defects.h"
 #include "fold/cell_groups.h"
 
@@ -9,7 +9,7 @@ int64_t block_checksum(const tm_cell_block *block, int64_t number) {
     const uint64_t *words = (const uint64_t *)block;
     uint64_t a = (uint64_t)number ^ TM_GOLDEN, b = (uint64_t)number ^ lane;
     uint64_t c = (uint64_t)number + TM_GOLDEN, d = (uint64_t)number + lane;
-    /* Four lanes, so that the multiplications overlap. */
+    /* Four independent lanes let the processor overlap the multiplications. */
     for (size_t word = 0; word < sizeof block->records / 8; word += 4) {
         a = fold_multiply(a ^ words[word], TM_GOLDEN) + lane;
         b = fold_multiply(b ^ words[word + 1], TM_GOLDEN) + lane;
@@ -19,7 +19,7 @@ int64_t block_checksum(const tm_cell_block *block, int64_t number) {
     return (int64_t)mix64(mix64(mix64(mix64((uint64_t)block->count ^ a) ^ b) ^ c) ^ d);
 }
 
-bool is_sound(const tm_cell_file_view *file, int64_t block) {
+bool is_intact(const tm_cell_file_view *file, int64_t block) {
     const tm_cell_block *found = &file->blocks[block];
     int64_t expected = min_i64(file->records - block * CELL_BLOCK_RECORDS, CELL_BLOCK_RECORDS);
     return found->count == expected && found->checksum == block_checksum(found, block);
@@ -58,15 +58,16 @@ int64_t first_block_from(const tm_cell_file_view *file, tm_group_name group) {
     return low;
 }
 
-/* Return the first record that isn't before a group; DAMAGED if a block on the way, or the index, is damaged.
+/* Return a file's first record that doesn't sort before a cell group, or DAMAGED if the index or a block that
+ * is read is damaged.
  *
- * The index of a cold file was never verified. The answer rests on the checked blocks on both sides of it
- * alone. */
+ * The index of a cold file is never verified, so it is only a hint: the verified blocks on both sides of the
+ * result confirm it. */
 static int64_t first_from(const tm_cell_file_view *file, tm_group_name group) {
     int64_t block = first_block_from(file, group), low = 0;
-    if (block > 0) { /* the group may begin in the block before */
+    if (block > 0) { /* the cell group may start in the previous block */
         low = (block - 1) * CELL_BLOCK_RECORDS;
-        if (!is_sound(file, block - 1) || !is_group_before(name_of(record_of(file, low)), group))
+        if (!is_intact(file, block - 1) || !is_group_before(name_of(record_of(file, low)), group))
             return DAMAGED;
         int64_t end = min_i64(low + CELL_BLOCK_RECORDS, file->records), high = end;
         while (low < high) {
@@ -78,14 +79,14 @@ static int64_t first_from(const tm_cell_file_view *file, tm_group_name group) {
         }
         if (low < end || block == file->block_count) return low;
     }
-    return is_sound(file, block) && !is_group_before(name_of(record_of(file, low)), group) ? low : DAMAGED;
+    return is_intact(file, block) && !is_group_before(name_of(record_of(file, low)), group) ? low : DAMAGED;
 }
 
 int64_t tm_first_of_kind(const tm_cell_file_view *file, int64_t kind) {
     return first_from(file, (tm_group_name){kind, 0, INT64_MIN});
 }
 
-/* Search the files of a range, as `find_filed_group` does. */
+/* Search a range of files. The result is that of `find_group_in_files`. */
 static int64_t search_files(
     const tm_cell_file_view *files, tm_interval range, tm_group_name group, int64_t *record) {
     for (int64_t number = range.start; number < range.end; number++) {
@@ -124,7 +125,7 @@ tm_interval unsorted_files(const tm_cell_file_view *files, int64_t count) {
     return (tm_interval){first, count};
 }
 
-/* Search the first `count` files, as `find_filed_group` does. */
+/* Search the first `count` files. The result is that of `find_group_in_files`. */
 static int64_t find_group(
     const tm_cell_file_view *files, int64_t count, tm_group_name group, int64_t *record) {
     int64_t found = search_files(files, files_of_group(files, count, group), group, record);
@@ -132,7 +133,7 @@ static int64_t find_group(
     return search_files(files, unsorted_files(files, count), group, record);
 }
 
-int64_t find_filed_group(const tm_fold *fold, tm_group_name group, int64_t *record) {
+int64_t find_group_in_files(const tm_fold *fold, tm_group_name group, int64_t *record) {
     return find_group(fold->files, is_dropped(fold, group) ? 0 : fold->file_count, group, record);
 }
 
@@ -140,13 +141,13 @@ int64_t group_length(const tm_cell_file_view *file, int64_t record) {
     tm_group_name group = name_of(record_of(file, record));
     int64_t end = record + 1;
     for (; end < file->records; end++) {
-        if (end % CELL_BLOCK_RECORDS == 0 && !is_sound(file, end / CELL_BLOCK_RECORDS)) return DAMAGED;
+        if (end % CELL_BLOCK_RECORDS == 0 && !is_intact(file, end / CELL_BLOCK_RECORDS)) return DAMAGED;
         if (!is_same_group(name_of(record_of(file, end)), group)) break;
     }
     return end - record;
 }
 
-/* ---------------------------------------------------------------- bringing back */
+/* ---------------------------------------------------------------- reloading from files */
 
 static void load_thresholds(const tm_fold *fold, const tm_cell *record) {
     const tm_cell *cell = &fold->cells[fold->counters->loaded];
@@ -172,7 +173,8 @@ static void load_members(const tm_fold *fold, const tm_cell *record, bool is_ind
     }
 }
 
-/* Return false if the record isn't valid in its place, the `j`-th of its group. */
+/* Load the cell in the `j`-th record of a cell group. Return false if such a record is invalid at that
+ * position. */
 static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, bool is_indexed) {
     bool is_period = record->combination == PERIOD;
     if (is_period && (record->thresholds > THRESHOLD_POSITIONS_MAX || j > 0)) return false;
@@ -211,8 +213,8 @@ int64_t load_group(const tm_fold *fold, const tm_cell_file_view *file, int64_t r
             load_thresholds(fold, found);
             continue;
         }
-        /* At least two records at a time, so that a small group is brought back at once. The index still
-         * stops in time. */
+        /* Load at least two records in a call, so that a small group is reloaded at once. The indexes have
+         * enough spare capacity for that. */
         if (is_indexed && j >= done + 2 && (is_full(&fold->cell_index) || is_full(&fold->member_index)))
             return j;
         if (found->combination == MEMBERS_RECORD) {
@@ -242,7 +244,7 @@ int64_t tm_load_group(const tm_fold *fold, int64_t file, int64_t record, int64_t
     return load_group(fold, &fold->files[file], record, length, done, combination_count, true);
 }
 
-/* ---------------------------------------------------------------- copies for reading */
+/* ---------------------------------------------------------------- copies for queries */
 
 int64_t tm_copy_groups(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record,
     int64_t end, int64_t kind, int64_t first_start, int64_t end_start, int64_t combination_count,
@@ -251,7 +253,7 @@ int64_t tm_copy_groups(const tm_fold *fold, const tm_schemas *schemas, int64_t f
     int64_t checked = -1;
     while (record < end) {
         int64_t block = record / CELL_BLOCK_RECORDS;
-        if (block != checked && !is_sound(source, block)) return -1;
+        if (block != checked && !is_intact(source, block)) return -1;
         checked = block;
         int64_t length = group_length(source, record);
         if (length < 0) return -1;
@@ -275,11 +277,11 @@ int64_t tm_copy_groups(const tm_fold *fold, const tm_schemas *schemas, int64_t f
     return record;
 }
 
-bool count_hidden_group(const tm_fold *fold, int64_t row, int64_t *counts) {
+bool count_shadowed_group(const tm_fold *fold, int64_t row, int64_t *counts) {
     const tm_cell *cell = &fold->cells[row];
     if (cell->key == FREE_CELL || (cell->combination != PERIOD && !(cell->aux & CELL_HEAD))) return true;
     int64_t first;
-    int64_t file = find_filed_group(fold, name_of(cell), &first);
+    int64_t file = find_group_in_files(fold, name_of(cell), &first);
     if (file == -1) return true;
     int64_t length = file == DAMAGED ? DAMAGED : group_length(&fold->files[file], first);
     if (length < 0) return false;
@@ -295,22 +297,22 @@ bool count_hidden_group(const tm_fold *fold, int64_t row, int64_t *counts) {
 
 bool tm_count_hidden_groups(const tm_fold *fold, int64_t rows, int64_t *counts) {
     for (int64_t row = 0; row < rows; row++)
-        if (!count_hidden_group(fold, row, counts + 2 * row)) return false;
+        if (!count_shadowed_group(fold, row, counts + 2 * row)) return false;
     return true;
 }
 
 int64_t tm_find_damaged_block(const tm_cell_file_view *file, int64_t first, int64_t end) {
     for (int64_t block = first; block < min_i64(end, file->block_count); block++) {
-        if (!is_sound(file, block)) return block;
+        if (!is_intact(file, block)) return block;
         for (size_t i = 0; i < sizeof file->blocks->zeros / 8; i++)
             if (file->blocks[block].zeros[i] != 0) return block;
     }
     return -1;
 }
 
-bool bring_group(const tm_fold *fold, const tm_dimensions *dimensions, tm_group_name group, bool is_set) {
+bool reload_group(const tm_fold *fold, const tm_dimensions *dimensions, tm_group_name group, bool is_set) {
     int64_t record;
-    int64_t file = find_filed_group(fold, group, &record);
+    int64_t file = find_group_in_files(fold, group, &record);
     if (file == -1) return true;
     int64_t length = -1;
     if (file == DAMAGED) {

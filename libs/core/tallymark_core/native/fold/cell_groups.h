@@ -1,17 +1,18 @@
-/* Units: all that the fold knows of an account's metric in one billing period or one day, as it lies in
- * files.
+/* Cell groups in files. A **cell group** is the fold's whole state for one account and metric in one billing
+ * period or one day.
  *
- * In a file a group is a run of records in the form of cells. The first three words of each name the group:
+ * In a file, a group is a run of records that are laid out like cells. The first three words of each record
+ * identify the group. A period's records are:
  *
- *     of a period   the cell; of its links only the fired thresholds and the number of thresholds
- *                   a record with the combination THRESHOLDS_RECORD for every four thresholds
- *                   a record with the combination MEMBERS_RECORD for every two entries of its set
- *     of a day      the head's cell, with its flags; then the cells of the other combinations
+ * - the cell, whose `links` keep only the fired thresholds and the number of thresholds
+ * - one record with the combination THRESHOLDS_RECORD for every four thresholds
+ * - one record with the combination MEMBERS_RECORD for every two entries of its set
  *
- * Files are sorted by groups. Every use of a block checks its checksum. A look-up finds the files of the
- * group's month by binary search, and goes through each file's range of starts, its filter, and an index of
- * the blocks' first groups.
- */
+ * A day's records are its head cell, with its flags, and then the cells of the other combinations.
+ *
+ * Files are sorted by group. A block's checksum is verified on every use. A lookup finds the files of the
+ * group's month by binary search. It then checks each file's range of start times, its Bloom filter, and its
+ * index of each block's first group. */
 #ifndef TM_CELL_GROUPS_H
 #define TM_CELL_GROUPS_H
 
@@ -19,9 +20,9 @@
 #include "fold/sets.h"
 #include "fold/thresholds.h"
 
-enum { DAMAGED = -2 }; /* stands in place of a record or of a file's number */
+enum { DAMAGED = -2 }; /* returned instead of a record number or a file number */
 
-/* The group that a record belongs to. The kind is twice the metric's slot, plus one for a period. */
+/* Return the name of a record's cell group. Its `kind` is twice the metric's slot, plus one for a period. */
 static inline tm_group_name name_of(const tm_cell *record) {
     int64_t is_period = record->combination >= MEMBERS_RECORD;
     return (tm_group_name){(int64_t)record->metric << 1 | is_period, record->account, record->start};
@@ -41,7 +42,8 @@ static inline bool is_own_month(int64_t start) {
     return start < OWN_MONTH / 2;
 }
 
-/* Whether retention has deleted a group. */
+/* Whether a cell group starts below its metric's retention floor, which means that retention has deleted
+ * it. */
 static inline bool is_below_floors(const tm_floors *floors, int64_t count, tm_group_name group) {
     if (group.kind >> 1 >= count) return false;
     const tm_floors *own = &floors[group.kind >> 1];
@@ -53,7 +55,7 @@ static inline bool is_dropped(const tm_fold *fold, tm_group_name group) {
     return is_below_floors(fold->floors, fold->floor_count, group);
 }
 
-/* Files hold it in their filters: it must not change. */
+/* The Bloom filters in files are built with this hash, so it must never change. */
 static inline uint64_t group_hash(tm_group_name group) {
     return mix64(mix64(mix64((uint64_t)group.kind + TM_GOLDEN) ^ group.account) ^ (uint64_t)group.start);
 }
@@ -62,14 +64,15 @@ static inline const tm_cell *record_of(const tm_cell_file_view *file, int64_t re
     return &file->blocks[record / CELL_BLOCK_RECORDS].records[record % CELL_BLOCK_RECORDS];
 }
 
-/* The content of a record of thresholds or of set entries: the words behind the group's name. */
+/* Return the words of a record that follow the group's name: statistics, thresholds or set entries. */
 static inline void *content_of(const tm_cell *record) {
     return (uint8_t *)record + offsetof(tm_cell, count);
 }
 
-enum { STATISTICS_BYTES = offsetof(tm_cell, links) - offsetof(tm_cell, count) }; /* of a cell's content */
+/* From `count` up to `links`. */
+enum { STATISTICS_BYTES = offsetof(tm_cell, links) - offsetof(tm_cell, count) };
 
-/* Where a hash's six bits lie in a filter: its line, and each bit's word and place. */
+/* Return the 512-bit line of a Bloom filter that holds the six bits of a hash. */
 static inline uint64_t *filter_line(const uint64_t *filter, int64_t lines, uint64_t hash) {
     return (uint64_t *)filter + (((hash >> 32) * (uint64_t)lines) >> 32) * 8;
 }
@@ -78,44 +81,51 @@ void add_to_group_filter(uint64_t *filter, int64_t lines, uint64_t hash);
 
 int64_t block_checksum(const tm_cell_block *block, int64_t number);
 
-bool is_sound(const tm_cell_file_view *file, int64_t block);
+bool is_intact(const tm_cell_file_view *file, int64_t block);
 
-/* Return whether a file's range of starts, and its filter if that is in memory, allow that it has a group. */
+/* Return whether a file may contain a cell group, judging by its range of start times and by its Bloom
+ * filter, if that is loaded. */
 bool may_have_group(const tm_cell_file_view *file, tm_group_name group);
 
-/* Return the first block that, by the file's index, doesn't begin before a group. */
+/* Return the first block whose first cell group doesn't sort before `group`, according to the file's
+ * index. */
 int64_t first_block_from(const tm_cell_file_view *file, tm_group_name group);
 
-/* Return the numbers of the unsorted files among the first `count` files. */
+/* Return the range of the files that aren't limited to one month, among the first `count` files. */
 tm_interval unsorted_files(const tm_cell_file_view *files, int64_t count);
 
-/* Return the numbers of the files of a group's month, among the first `count` files. Unsorted files may have
- * the group, too. */
+/* Return the range of the files of a cell group's month, among the first `count` files. The group may also be
+ * in one of the `unsorted_files`. */
 tm_interval files_of_group(const tm_cell_file_view *files, int64_t count, tm_group_name group);
 
-/* Return the newest file that has a group, -1 if none has; DAMAGED if a damaged block hides the answer.
- * `record` becomes the group's first record there; for DAMAGED the file's number. */
-int64_t find_filed_group(const tm_fold *fold, tm_group_name group, int64_t *record);
+/* Return the number of the newest file that contains a cell group, and set `record` to the group's first
+ * record. Return -1 if no file contains it. If a damaged block prevents the answer, return DAMAGED and set
+ * `record` to the file's number. */
+int64_t find_group_in_files(const tm_fold *fold, tm_group_name group, int64_t *record);
 
-/* Add to two counts the cells and the entries of sets that files have of the group whose first cell is in
- * memory at a row. Return false if a file is damaged. */
-bool count_hidden_group(const tm_fold *fold, int64_t row, int64_t *counts);
+/* If `row` is the first cell of a group in memory that shadows an older copy in a file, add the number of
+ * that copy's cells to `counts[0]`, and of its set entries to `counts[1]`. Return false if a file is
+ * damaged. */
+bool count_shadowed_group(const tm_fold *fold, int64_t row, int64_t *counts);
 
-/* Return how many records the group has that begins with `record`, in a block that was checked; DAMAGED as
- * above. */
+/* Return the number of records of the cell group that starts at `record`, whose block is already verified.
+ * Return DAMAGED if a further block of the group is damaged. */
 int64_t group_length(const tm_cell_file_view *file, int64_t record);
 
-/* Bring a group of `length` records into memory, except for its `done` first ones. Its blocks are sound, and
- * the dense arrays have room. Return how many records are in memory: fewer than `length` if an index is due
- * to grow, -1 if a record is invalid. Without `is_indexed`, make a copy that only scans will see. */
+/* Load the records [done, length) of a cell group into memory. The caller has verified the blocks and
+ * reserved space in the arrays. Without `is_indexed`, the rows aren't added to the indexes, so only scans see
+ * them.
+ *
+ * Return how many of the group's records are now loaded: fewer than `length` if an index has to grow first,
+ * or -1 if a record is invalid. */
 int64_t load_group(const tm_fold *fold, const tm_cell_file_view *file, int64_t record, int64_t length,
     int64_t done, int64_t combination_count, bool is_indexed);
 
-/* Return the row of a group's first cell, -1 if it isn't in memory. */
+/* Return the row of a cell group's first cell, or -1 if the group isn't in memory. */
 int64_t find_group_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_group_name group);
 
-/* Bring back a group if a file has it. Return false if the caller in Python has to do it: the counters name
- * the group. */
-bool bring_group(const tm_fold *fold, const tm_dimensions *dimensions, tm_group_name group, bool is_set);
+/* Reload a cell group into memory if a file contains it. Return false if Python has to take over, because the
+ * group is large or damaged; `counters->need` and the fields after it then describe the group. */
+bool reload_group(const tm_fold *fold, const tm_dimensions *dimensions, tm_group_name group, bool is_set);
 
 #endif

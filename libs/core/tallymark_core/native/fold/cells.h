@@ -1,4 +1,4 @@
-/* Finding, making and updating cells (`tm_cell`): see the struct for what a cell is. */
+/* Finds, creates and updates cells. `tm_cell` in api/fold.h describes their fields. */
 #ifndef TM_CELLS_H
 #define TM_CELLS_H
 
@@ -11,8 +11,7 @@ static inline int64_t cell_key(int64_t metric, uint32_t combination) {
     return (int64_t)((uint64_t)combination << 32 | (uint32_t)metric);
 }
 
-/* The hash of a cell's start and key, which many accounts share. The seed keeps callers from choosing
- * collisions. */
+/* Hash a cell's start and key, which are the same for many accounts. The seed prevents hash flooding. */
 static inline uint64_t start_hash(int64_t start, int64_t key, uint64_t seed) {
     return fold_multiply((uint64_t)start ^ seed, (uint64_t)key ^ TM_GOLDEN);
 }
@@ -29,7 +28,7 @@ static inline bool is_cell(const tm_cell *cell, uint64_t account, int64_t start,
     return cell->key == key && cell->start == start && cell->account == account;
 }
 
-/* Return the row of a cell, -1 if there is none in memory. */
+/* Return the row of a cell, or -1 if the cell isn't in memory. */
 static inline int64_t find_cell(
     const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
     index_search search = begin_search(&fold->cell_index, hash);
@@ -39,7 +38,7 @@ static inline int64_t find_cell(
     return row;
 }
 
-/* Return the row of the head of a day's chain, -1 if there is none. `hash` is that of the combination
+/* Return the row of the head of a day's chain of cells, or -1. `hash` is computed with the combination
  * HEAD_KEY. */
 static inline int64_t find_head(
     const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t metric) {
@@ -47,7 +46,7 @@ static inline int64_t find_head(
     for (;;) {
         int64_t row = next_match(&search);
         if (row < 0) return row;
-        /* Other cells of the same day, and the period's cell, may lie here under the same tag. */
+        /* The day's other cells and the period's cell may have the same tag, so the flag is checked too. */
         const tm_cell *cell = &fold->cells[row];
         if (cell->account == account && cell->start == start && cell->metric == metric &&
             cell->combination != PERIOD && (cell->aux & CELL_HEAD))
@@ -55,8 +54,8 @@ static inline int64_t find_head(
     }
 }
 
-/* Return the first row whose tag matches, most probably the cell, and ask for its memory; -1 if there is
- * none. */
+/* Return the first row whose tag matches a hash, which is probably the wanted cell, and prefetch it. Return
+ * -1 if no tag matches. */
 static inline int64_t guess_cell(const tm_fold *fold, uint64_t hash) {
     index_search search = begin_search(&fold->cell_index, hash);
     int64_t row = next_match(&search);
@@ -67,14 +66,14 @@ static inline int64_t guess_cell(const tm_fold *fold, uint64_t hash) {
     return row;
 }
 
-/* Return the row behind a cell in the chain of its day, -1 at the end. */
+/* Return the row of the next cell in a day's chain, or -1 at the end. */
 static inline int64_t next_in_day(const tm_cell *cell) {
     return (int64_t)cell->next - 1;
 }
 
-/* Add an event to the time and offset of the last one. `time` is its order time. */
-static inline bool take_last(tm_cell *cell, int64_t time, int64_t offset, event_order order) {
-    if (cell->count != 0 && !is_next(time, cell->last_time, cell->last_offset, order)) return false;
+/* If an event is the latest of a cell, record its order time and offset there, and return true. */
+static inline bool update_latest(tm_cell *cell, int64_t time, int64_t offset, event_order order) {
+    if (cell->count != 0 && !is_new_latest(time, cell->last_time, cell->last_offset, order)) return false;
     cell->last_time = time;
     cell->last_offset = offset;
     return true;
@@ -85,36 +84,37 @@ static inline void add_value(tm_cell *cell, int64_t value, int64_t time, int64_t
     cell->hi += (value >> 63) + (cell->lo < (uint64_t)value);
     cell->min = cell->count == 0 ? value : min_i64(cell->min, value);
     cell->max = cell->count == 0 ? value : max_i64(cell->max, value);
-    if (take_last(cell, time, offset, order)) cell->last_value = value;
+    if (update_latest(cell, time, offset, order)) cell->last_value = value;
     cell->count++;
 }
 
-/* Add a change of an amount. `time` is its event time. */
+/* Add an event of a time-weighted metric, whose value is a change of the level. `time` is its event time. */
 static inline void add_change(tm_cell *cell, int64_t value, int64_t time, int64_t offset, event_order order) {
     cell->lo += (uint64_t)value;
     cell->hi += (value >> 63) + (cell->lo < (uint64_t)value);
     add_moment(&cell->moment, moment_of(value, time));
-    take_last(cell, time, offset, order);
+    update_latest(cell, time, offset, order);
     cell->count++;
 }
 
 /* Add an event to a cell of a COUNT metric, which ignores values. */
 static inline void add_count(tm_cell *cell, int64_t time, int64_t offset, event_order order) {
-    take_last(cell, time, offset, order);
+    update_latest(cell, time, offset, order);
     cell->count++;
 }
 
-/* Return a row for a new cell. Every word but the key is zero. */
+/* Allocate a row for a new cell, from the free list if possible. The caller sets its account, start and key;
+ * the other words are zero. */
 static inline int64_t new_cell_row(const tm_fold *fold) {
     tm_counters *counters = fold->counters;
     int64_t row = counters->free_cell - 1;
-    if (row < 0) return counters->cells++; /* fresh rows are zero */
+    if (row < 0) return counters->cells++; /* rows that were never used are zero */
     counters->free_cell = (int64_t)fold->cells[row].account;
     counters->free_cells--;
     return row;
 }
 
-/* Make a cell, and return its row. The index has room. */
+/* Create and index a cell, and return its row. The caller has checked that the index isn't full. */
 static inline int64_t new_cell(
     const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
     int64_t row = new_cell_row(fold);
@@ -126,8 +126,7 @@ static inline int64_t new_cell(
     return row;
 }
 
-/* Put a new cell of a combination into the chain of its day. Without a head (-1), the cell becomes the head.
- */
+/* Link a new cell into the chain of its day. If `head` is -1, the cell becomes the head. */
 static inline void join_chain(const tm_fold *fold, int64_t head, int64_t row) {
     tm_cell *cell = &fold->cells[row];
     if (head < 0) {
@@ -141,7 +140,7 @@ static inline void join_chain(const tm_fold *fold, int64_t head, int64_t row) {
     }
 }
 
-/* Free a cell's row. The caller has removed its index entries. */
+/* Put a cell's row on the free list. The caller has already removed its index entries. */
 static inline void free_cell_row(const tm_fold *fold, int64_t row) {
     fold->cells[row] = (tm_cell){.account = (uint64_t)fold->counters->free_cell, .key = FREE_CELL};
     fold->counters->free_cell = row + 1;

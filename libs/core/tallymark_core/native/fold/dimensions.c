@@ -1,7 +1,7 @@
-/* Numbering dimension values and combinations: see dimensions.h. */
+/* Interns dimension values and their combinations. See dimensions.h. */
 #include "fold/dimensions.h"
 
-/* The seed keeps callers from choosing values that collide. */
+/* The seed prevents hash flooding with chosen values. */
 static uint64_t value_hash(const uint8_t *text, int64_t length, int64_t owner, uint64_t seed) {
     return mix64(hash_bytes(text, length, mix64(seed) ^ ((uint64_t)owner * TM_GOLDEN)));
 }
@@ -53,7 +53,8 @@ static int64_t find_combination(
     }
 }
 
-/* Return a value's code; -1 if the value has no number yet, and none is given without `intern`. */
+/* Return the code of a dimension value. If the dimension accepts any value and this value is new, intern it
+ * when `intern` is set, and return -1 otherwise. */
 static int64_t code_of(const tm_dimensions *dimensions, int64_t owner, const uint8_t *text, int64_t length,
     int64_t offset, bool intern) {
     bool takes_any = dimensions->dimensions[owner].any != 0;

@@ -1,9 +1,9 @@
-/* Dimension values and their combinations, as numbers.
+/* Maps dimension values and their combinations to small integers.
  *
- * Each dimension of an event has a code: CODE_MISSING, CODE_OTHER (a value outside the declared ones), or
- * CODE_VALUES plus the number of a value. An event's combination is the codes of all dimensions of its
- * metric. Numbers are given in log order, so they are the same on every replica, and are never freed.
- */
+ * Each dimension of an event has a code: CODE_MISSING, CODE_OTHER for a value that isn't declared, or
+ * CODE_VALUES plus the number of the interned value. An event's **combination** is the tuple of the codes of
+ * all its metric's dimensions. Numbers are assigned in log order, so they are the same on every replica. They
+ * are never freed. */
 #ifndef TM_DIMENSIONS_H
 #define TM_DIMENSIONS_H
 
@@ -11,15 +11,15 @@
 #include "chunks/columns.h"
 #include "common/hash_index.h"
 
-/* Return the combination of an event's property set for a metric with `width` dimensions.
+/* Return the number of the combination that a property set has, for a metric with `width` dimensions.
  *
- * A combination without a number gets one with `intern`, and is -1 otherwise. `offset` is the event's. */
+ * A new combination is interned if `intern` is set; otherwise the result is -1. `offset` is the event's
+ * offset. */
 int64_t resolve_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width,
     const uint8_t *data, span set, int64_t offset, bool intern);
 
-/* Whether a combination passes every filter: a list of dimensions and codes, ascending. A filter passes any
- * of its codes.
- */
+/* Whether a combination passes all filters. `choices` lists the allowed (dimension, code) pairs, sorted by
+ * dimension; the combination must match one pair of each listed dimension. */
 static inline bool is_selected(
     const tm_combination *combination, const tm_filter_code *choices, int64_t count) {
     for (int64_t i = 0; i < count;) {

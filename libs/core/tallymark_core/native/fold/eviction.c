@@ -1,33 +1,33 @@
-/* Moving groups out of memory: they are copied first, and those that are unchanged by then are removed later.
+/* Spills cell groups from memory, in two steps: it copies the cold groups, and later evicts those that
+ * haven't changed since.
  *
- * In between, a thread writes the copies to a file (cell_files.c) while the fold goes on. The entries of a
- * set lie anywhere among the entries of all sets: one pass counts each set's entries, another finds them, for
- * all sets of a piece at once. A set that changes meanwhile stays in memory.
- */
+ * In between, a thread writes the copies to a file (cell_files.c) while the fold continues. The entries of
+ * one set are scattered among those of all sets, so one pass counts each set's entries, and another copies
+ * them for all sets of a batch at once. A set that changes in the meantime stays in memory. */
 #include "common/defects.h"
 #include "fold/cell_groups.h"
 #include "metrics/calendar.h"
 
 #define OWN_MONTH_NS_MAX (1000000000ll * 86400 * 35)
 
-/* Whether a group whose interval ends at `ends` may leave memory. `touched` is the offset that last changed
- * it. */
-static bool is_cold(const tm_cutoff *cut, bool is_set, int64_t ends, int64_t touched) {
-    bool is_over = ends <= cut->log_time;
-    if (is_set) /* a set has no offset of its last change, and an open one may be in use */
-        return is_over ? cut->over > 0 : cut->open == INT64_MAX;
-    return touched < (is_over ? cut->over : cut->open);
+/* Whether a cell group is cold enough to be spilled. `ends` is the end of its period or day, and `touched`
+ * the offset of its last change. */
+static bool is_cold(const tm_cutoff *cutoff, bool is_set, int64_t ends, int64_t touched) {
+    bool is_over = ends <= cutoff->log_time;
+    if (is_set) /* a set doesn't record its last change, and the set of an open period may be in use */
+        return is_over ? cutoff->over > 0 : cutoff->open == INT64_MAX;
+    return touched < (is_over ? cutoff->over : cutoff->open);
 }
 
-/* Whether a group leaves memory by its age. */
-static bool is_old(const tm_cutoff *cut, const tm_cell *cell, int64_t ends) {
-    if (cell->combination != PERIOD) return max_i64(cell->start, 0) < cut->days_before;
-    return is_own_month(cell->start) ? (cell->start & INT64_MAX) < cut->own_months_before
-                                     : ends <= cut->periods_until;
+/* Whether a cell group is old enough to be spilled, however recently it changed. */
+static bool is_old(const tm_cutoff *cutoff, const tm_cell *cell, int64_t ends) {
+    if (cell->combination != PERIOD) return max_i64(cell->start, 0) < cutoff->days_before;
+    return is_own_month(cell->start) ? (cell->start & INT64_MAX) < cutoff->own_months_before
+                                     : ends <= cutoff->periods_until;
 }
 
 static tm_interval interval_of(const tm_schemas *schemas, const tm_cell *cell) {
-    if (cell->combination == PERIOD && is_own_month(cell->start)) { /* the end matters only roughly */
+    if (cell->combination == PERIOD && is_own_month(cell->start)) { /* an upper bound of the end suffices */
         int64_t start = cell->start & INT64_MAX;
         return (tm_interval){start, min_i64(start, TIME_END - OWN_MONTH_NS_MAX) + OWN_MONTH_NS_MAX};
     }
@@ -49,21 +49,21 @@ void tm_ends_of_cells(const tm_fold *fold, const tm_schemas *schemas, const int6
 
 /* ---------------------------------------------------------------- copying */
 
-/* What a group would be in a file; a length of 0: the row isn't a group's first cell, or the group can't
- * leave memory. */
+/* The size that a cell group would have in a file. `length` is 0 if the row isn't the first cell of a group,
+ * or if the group can't be spilled. */
 typedef struct {
     int64_t length; /* in records */
     int64_t entries;
     int64_t touched;
     int64_t threshold_records;
-} measured;
+} group_size;
 
-static measured measure_group(const tm_fold *fold, const tm_cell *cell, int64_t row, bool is_set,
+static group_size measure_group(const tm_fold *fold, const tm_cell *cell, int64_t row, bool is_set,
     const int32_t *set_sizes, int64_t size_count) {
-    measured group = {.touched = cell->last_offset};
+    group_size group = {.touched = cell->last_offset};
     if (cell->combination == PERIOD) {
         group.threshold_records = (cell->thresholds + THRESHOLDS_PER_RECORD - 1) / THRESHOLDS_PER_RECORD;
-        if (is_set && row >= size_count) return group; /* a set that began after the entries were counted */
+        if (is_set && row >= size_count) return group; /* the set was created after the counting pass */
         if (is_set) group.entries = set_sizes[row];
         group.length =
             1 + group.threshold_records + (group.entries + MEMBERS_PER_RECORD - 1) / MEMBERS_PER_RECORD;
@@ -81,10 +81,10 @@ static tm_cell named_record(const tm_cell *cell, uint32_t combination) {
         .account = cell->account, .start = cell->start, .key = cell_key(cell->metric, combination)};
 }
 
-/* Copy a period's cell and thresholds, and leave room for the entries of its set. Return the next free
- * record. */
+/* Copy a period's cell and thresholds to records, and add empty records for the entries of its set. Return
+ * the next free record. */
 static tm_cell *copy_period(
-    const tm_fold *fold, const tm_cell *cell, const measured *group, tm_cell *records) {
+    const tm_fold *fold, const tm_cell *cell, const group_size *group, tm_cell *records) {
     tm_cell *past = records + group->length;
     *records = *cell;
     records++->links = cell->links & 0xFFFFFFFF;
@@ -113,18 +113,19 @@ static tm_cell *copy_day(const tm_fold *fold, const tm_cell *head, tm_cell *reco
 }
 
 int64_t tm_collect_groups(const tm_fold *fold, const tm_schemas *schemas, int64_t first, int64_t end,
-    const tm_cutoff *cut, tm_cell *records, int64_t record_capacity, tm_cell_group *groups,
+    const tm_cutoff *cutoff, tm_cell *records, int64_t record_capacity, tm_cell_group *groups,
     int64_t group_capacity, int64_t group_records_max, const int32_t *set_sizes, int64_t size_count,
     int64_t *set_groups, int64_t *counts) {
     for (int64_t row = first; row < end; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL || cell->start == LEVEL_START) continue;
         bool is_set = schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
-        measured group = measure_group(fold, cell, row, is_set, set_sizes, size_count);
+        group_size group = measure_group(fold, cell, row, is_set, set_sizes, size_count);
         if (group.length == 0 || group.length > group_records_max) continue;
         int64_t ends = interval_of(schemas, cell).end;
-        if (!is_cold(cut, is_set, ends, group.touched) && !is_old(cut, cell, ends)) continue;
-        if (is_dropped(fold, name_of(cell))) continue; /* it was made later, and would vanish in a file */
+        if (!is_cold(cutoff, is_set, ends, group.touched) && !is_old(cutoff, cell, ends)) continue;
+        /* Recreated below the retention floor: lookups in files would ignore it. */
+        if (is_dropped(fold, name_of(cell))) continue;
         if (counts[0] + group.length > record_capacity || counts[1] == group_capacity) return row;
         bool is_period = cell->combination == PERIOD;
         groups[counts[1]++] = (tm_cell_group){
@@ -156,7 +157,7 @@ void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const 
         if (is_free_member(member) || member->owner >= set_count || set_groups[member->owner] == 0) continue;
         tm_cell_group *group = &groups[set_groups[member->owner] - 1];
         int64_t found = group->found++;
-        if (found >= group->entries) continue; /* the set has grown, and will stay */
+        if (found >= group->entries) continue; /* the set has grown, so it won't be evicted */
         int64_t at = group->members + found / MEMBERS_PER_RECORD, q = found % MEMBERS_PER_RECORD;
         tm_stored_member *stored = content_of(&records[at]);
         stored[q] = (tm_stored_member){member->lo, member->hi, member->time, member->offset};
@@ -165,7 +166,7 @@ void tm_copy_set_entries(const tm_fold *fold, int64_t first, int64_t end, const 
     }
 }
 
-/* ---------------------------------------------------------------- removing */
+/* ---------------------------------------------------------------- evicting */
 
 static void evict_entries(
     const tm_fold *fold, int64_t owner, const tm_cell_group *group, const int64_t *entry_rows) {
@@ -187,12 +188,12 @@ static void evict_cell(const tm_fold *fold, int64_t row) {
     fold->counters->spilled++;
 }
 
-/* The counts alone don't tell: a correction may have taken out as many events as have come. */
+/* Compare all statistics, not only the counts: a correction may have removed as many events as were added. */
 static bool has_same_statistics(const tm_cell *cell, const tm_cell *record) {
     return memcmp(content_of(cell), content_of(record), STATISTICS_BYTES) == 0;
 }
 
-/* Remove a period if it is unchanged. Return whether it was. */
+/* Evict a period's cell group if it hasn't changed since it was copied. Return whether it was evicted. */
 static bool evict_period(const tm_fold *fold, const tm_schemas *schemas, int64_t row,
     const tm_cell_group *group, const tm_cell *record, const int64_t *entry_rows) {
     const tm_cell *cell = &fold->cells[row];
@@ -208,11 +209,11 @@ static bool evict_period(const tm_fold *fold, const tm_schemas *schemas, int64_t
     return true;
 }
 
-/* Remove a day if it is unchanged. Return whether it was. */
+/* Evict a day's cell group if it hasn't changed since it was copied. Return whether it was evicted. */
 static bool evict_day(const tm_fold *fold, int64_t row, const tm_cell *record) {
     const tm_cell *head = &fold->cells[row];
     if (head->aux != record->aux) return false;
-    /* The flags include the chain's length, so it has the same cells in the same order. */
+    /* `aux` includes the chain's length, so the chain and its copy have the same cells in the same order. */
     for (int64_t r = row; r >= 0; r = next_in_day(&fold->cells[r]), record++)
         if (!has_same_statistics(&fold->cells[r], record) || fold->cells[r].key != record->key) return false;
     if (head->combination != NO_COMBINATION) {
@@ -261,12 +262,12 @@ static void drop_cell(const tm_fold *fold, int64_t row) {
 
 bool tm_drop_groups(const tm_fold *fold, const tm_floors *floors, int64_t floor_count) {
     tm_counters *counters = fold->counters;
-    int64_t hidden[2] = {0, 0};
+    int64_t shadowed[2] = {0, 0};
     for (int64_t row = 0; fold->file_count > 0 && row < counters->cells; row++)
-        if (is_row_below(fold, row, floors, floor_count) && !count_hidden_group(fold, row, hidden))
+        if (is_row_below(fold, row, floors, floor_count) && !count_shadowed_group(fold, row, shadowed))
             return false;
-    counters->spilled += hidden[0];
-    counters->spilled_members += hidden[1];
+    counters->spilled += shadowed[0];
+    counters->spilled_members += shadowed[1];
     for (int64_t row = 0; row < counters->members; row++) {
         const tm_member *member = &fold->members[row];
         if (is_free_member(member) || !is_row_below(fold, member->owner, floors, floor_count)) continue;

@@ -1,12 +1,12 @@
-/* The fold's one pass over a payload: each accepted event updates its cells, its set and its thresholds.
+/* Folds a payload in one pass: each accepted event updates its cells, its set and its thresholds.
  *
- * Events are taken in log order, in blocks. For a block the first step works out every event's cells and
- * prefetches their index entries, then the cells themselves; the second step updates them, one event after
- * the other. So with a million cold cells the waits for memory overlap instead of adding up.
+ * Events are processed in log order, in blocks. The planning step computes the cells of all events of a
+ * block, and prefetches first their index entries and then the cells. The update step then applies the events
+ * one by one. With a million cells that aren't in the CPU's cache, the cache misses overlap instead of adding
+ * up.
  *
- * The pass stops between two events if an index is due to grow, or if a group has to come back from a file
- * first.
- */
+ * The pass returns between two events if an index has to grow, or if Python has to reload a cell group from a
+ * file. */
 #include "common/defects.h"
 #include "fold/cell_groups.h"
 #include "fold/dimensions.h"
@@ -14,32 +14,32 @@
 #include "metrics/billings.h"
 #include "metrics/calendar.h"
 
-enum { BLOCK = 64, REINDEX_AHEAD = 16 /* rows whose index entries are prefetched */ };
+enum { BLOCK = 64, REINDEX_AHEAD = 16 /* prefetch distance, in rows */ };
 
-/* An event of the block, and the cells that it belongs to. */
+/* One event of a block, with the cells that it will update. */
 typedef struct {
-    int64_t metric; /* -1: the event doesn't count */
+    int64_t metric; /* the metric's slot; -1: the event is skipped */
     int64_t aggregation;
     uint64_t account;
-    int64_t time; /* its order time, see event_order.h; of a change its event time */
+    int64_t time; /* order time (event_order.h); event time for a time-weighted metric */
     tm_interval period;
     int64_t day_start;
-    int64_t combination; /* -1: the combination has no number yet */
+    int64_t combination; /* -1: the combination isn't interned yet */
     uint64_t period_hash;
     uint64_t day_hash;
-    int64_t period_row; /* of the cells if they existed before the block, else -1 */
+    int64_t period_row; /* this and the other rows are guesses until the update step; -1: none found */
     int64_t day_row;
-    tm_interval month; /* the account's own one, if that has a cell; else empty */
+    tm_interval month; /* the account's billing month if that has a cell, else empty */
     uint64_t month_hash;
     int64_t month_row;
-} planned;
+} planned_event;
 
-/* What the steps of a pass share. */
+/* The arguments of one pass over a payload. */
 typedef struct {
     const uint8_t *data;
     const tm_columns *columns;
     const uint8_t *verdicts; /* NULL: all events are accepted */
-    const int64_t *slots;    /* of the payload's metrics */
+    const int64_t *slots;    /* the slot of each entry of the payload's metric table */
     const tm_schemas *schemas;
     const tm_dimensions *dimensions;
     const tm_fold *fold;
@@ -57,8 +57,8 @@ static int64_t resolve(const pass *p, int64_t event, int64_t metric, bool intern
     return resolve_combination(p->dimensions, metric, width, p->data, set, p->base_offset + event, intern);
 }
 
-/* Return an event's combination if it has a number. Most sets of properties come again, so a memo is asked
- * first. */
+/* Return the number of an event's combination, or -1 if it isn't interned. Property sets repeat often, so
+ * results are memoized. */
 static int64_t known_combination(const pass *p, int64_t event, int64_t metric_index, int64_t metric) {
     int64_t properties = properties_of(p->data, p->columns, event);
     int64_t asked = metric_index << 32 | properties;
@@ -69,23 +69,24 @@ static int64_t known_combination(const pass *p, int64_t event, int64_t metric_in
     return combination;
 }
 
-/* ---------------------------------------------------------------- the first step */
+/* ---------------------------------------------------------------- the planning step */
 
-/* The stats that events of one metric, period and day share. Most events have those of the event before. */
+/* The values that are the same for all events of one metric, period and day. They are reused from event to
+ * event. */
 typedef struct {
     int64_t metric_index;
     int64_t metric;
     int64_t aggregation;
     int64_t width;
-    bool skips_zero;   /* whether an event with the value 0 is in no cell */
-    tm_interval valid; /* the event times for which the rest holds */
+    bool skips_zero;   /* whether events with the value 0 are skipped */
+    tm_interval valid; /* the event times for which the other fields are valid */
     tm_interval period;
     int64_t day_start;
     uint64_t period_hash;
     uint64_t day_hash;
-} shared;
+} common_fields;
 
-static void share(const pass *p, shared *s, int64_t metric_index, int64_t time) {
+static void fill_common(const pass *p, common_fields *s, int64_t metric_index, int64_t time) {
     int64_t metric = p->slots[metric_index];
     s->metric_index = metric_index;
     s->metric = metric;
@@ -101,15 +102,15 @@ static void share(const pass *p, shared *s, int64_t metric_index, int64_t time) 
     s->day_hash = start_hash(day.start, cell_key(metric, NO_COMBINATION), p->fold->seed);
 }
 
-static uint64_t head_hash(const pass *p, const planned *event) {
+static uint64_t head_hash(const pass *p, const planned_event *event) {
     return cell_hash(event->account, event->day_start, cell_key(event->metric, HEAD_KEY), p->fold->seed);
 }
 
-static inline bool has_month(const planned *event) {
+static inline bool has_month(const planned_event *event) {
     return event->month.start < event->month.end;
 }
 
-static void plan_month(const pass *p, planned *event, int64_t time) {
+static void plan_month(const pass *p, planned_event *event, int64_t time) {
     own_month own = month_at(p->billings, event->account, time);
     if (!has_cell(own)) return;
     event->month = own.month;
@@ -118,21 +119,21 @@ static void plan_month(const pass *p, planned *event, int64_t time) {
     prefetch_entry(&p->fold->cell_index, event->month_hash);
 }
 
-/* Work out the cells of the events [first, first + count), and ask for their memory. */
-static void plan_block(const pass *p, int64_t first, int64_t count, planned *block) {
+/* Compute the cells of the events [first, first + count), and prefetch them. */
+static void plan_block(const pass *p, int64_t first, int64_t count, planned_event *block) {
     const tm_fold *fold = p->fold;
     int64_t latest = time_bound(p->base_offset, p->append_ns, p->order);
-    shared s = {.metric_index = -1};
+    common_fields s = {.metric_index = -1};
     bool has_more = false; /* whether some event's metric has thresholds or dimensions */
     for (int64_t j = 0; j < count; j++) {
         int64_t i = first + j;
-        planned *event = &block[j];
+        planned_event *event = &block[j];
         event->metric = -1;
         if (p->verdicts && p->verdicts[i] != ACCEPTED) continue;
         int64_t metric_index = metric_of(p->data, p->columns, i);
         int64_t time = time_of(p->data, p->columns, i, p->append_ns);
         if (metric_index != s.metric_index || time < s.valid.start || time >= s.valid.end) {
-            share(p, &s, metric_index, time);
+            fill_common(p, &s, metric_index, time);
             has_more = has_more || s.width > 0 || p->schemas->metrics[s.metric].thresholds > 0;
         }
         if (s.skips_zero && value_of(p->data, p->columns, i) == 0) continue;
@@ -161,18 +162,19 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
         prefetch_entry(&fold->cell_index, event->day_hash);
     }
     for (int64_t j = 0; j < count; j++) {
-        planned *event = &block[j];
+        planned_event *event = &block[j];
         if (event->metric < 0) continue;
         event->period_row = guess_cell(fold, event->period_hash);
         if (has_month(event)) event->month_row = guess_cell(fold, event->month_hash);
         event->day_row = event->combination >= 0 ? guess_cell(fold, event->day_hash) : -1;
         bool is_new = event->combination >= 0 && event->day_row < 0;
         if (is_new &&
-            p->schemas->metrics[event->metric].dimensions > 0) /* a new cell joins the chain of its day */
+            /* A new cell will need the head of its day's chain. */
+            p->schemas->metrics[event->metric].dimensions > 0)
             prefetch_entry(&fold->cell_index, head_hash(p, event));
     }
     for (int64_t j = 0; has_more && j < count; j++) {
-        const planned *event = &block[j];
+        const planned_event *event = &block[j];
         if (event->metric < 0) continue;
         const tm_metric *metric = &p->schemas->metrics[event->metric];
         if (metric->thresholds > 0 && event->period_row >= 0 &&
@@ -183,15 +185,16 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
     }
 }
 
-/* ---------------------------------------------------------------- finding and making cells */
+/* ---------------------------------------------------------------- finding and creating cells */
 
-/* Return the day cell of an event whose metric has dimensions; -1 if its day has too many combinations.
+/* Find or create the day cell of an event whose metric has dimensions, and return its row. Return -1 if the
+ * day already has the maximum number of combinations.
  *
- * If the event's combination has a number, the day has no cell of it yet. */
-static int64_t day_cell(const pass *p, int64_t i, const planned *event) {
+ * If `event->combination` is known, the caller has already searched for the cell in vain. */
+static int64_t day_cell(const pass *p, int64_t i, const planned_event *event) {
     const tm_fold *fold = p->fold;
     int64_t combination = event->combination;
-    if (combination < 0) { /* an earlier event of the block may have given it a number */
+    if (combination < 0) { /* an earlier event of the block may have interned it */
         combination = resolve(p, i, event->metric, false);
         if (combination >= 0) {
             int64_t key = cell_key(event->metric, (uint32_t)combination);
@@ -213,15 +216,16 @@ static int64_t day_cell(const pass *p, int64_t i, const planned *event) {
     return row;
 }
 
-/* Bring back an event's period and day from files. Return false as `bring_group` does. */
-static bool bring_back(const pass *p, planned *event) {
+/* Reload an event's period and day from files, if they were spilled. Return false if Python has to do it (see
+ * `reload_group`). */
+static bool reload_cells(const pass *p, planned_event *event) {
     const tm_fold *fold = p->fold;
     bool is_set = event->aggregation == AGGREGATION_COUNT_UNIQUE;
     int64_t start = event->period.start, key = cell_key(event->metric, PERIOD);
     if (event->period_row < 0 || !is_cell(&fold->cells[event->period_row], event->account, start, key)) {
         event->period_row = find_cell(fold, event->period_hash, event->account, start, key);
         tm_group_name group = {event->metric << 1 | 1, event->account, start};
-        if (event->period_row < 0 && !bring_group(fold, p->dimensions, group, is_set)) return false;
+        if (event->period_row < 0 && !reload_group(fold, p->dimensions, group, is_set)) return false;
     }
     if (is_set) return true;
     start = event->day_start;
@@ -233,7 +237,7 @@ static bool bring_back(const pass *p, planned *event) {
     }
     tm_group_name group = {event->metric << 1, event->account, start};
     return find_group_in_memory(fold, p->schemas, group) >= 0 ||
-           bring_group(fold, p->dimensions, group, false);
+           reload_group(fold, p->dimensions, group, false);
 }
 
 static bool is_any_full(const pass *p) {
@@ -241,14 +245,14 @@ static bool is_any_full(const pass *p) {
            is_full(&p->dimensions->combination_index) || is_full(&p->dimensions->value_index);
 }
 
-/* Put the rows of an event's cells into its plan: cells that exist, come back from a file, or are new.
+/* Find, reload or create an event's period cell and day cell, and store their rows in `event`.
  *
- * The day's row is -1 if the day has too many combinations. Return false if the pass has to stop before this
+ * The day's row is -1 if the day has too many combinations. Return false if the pass must stop before this
  * event. */
-static bool fetch_cells(const pass *p, int64_t i, planned *event) {
+static bool fetch_cells(const pass *p, int64_t i, planned_event *event) {
     const tm_fold *fold = p->fold;
     if (is_any_full(p)) return false;
-    if (fold->file_count > 0 && !bring_back(p, event)) return false;
+    if (fold->file_count > 0 && !reload_cells(p, event)) return false;
     int64_t start = event->period.start, key = cell_key(event->metric, PERIOD);
     int64_t row = event->period_row;
     if (row < 0 || !is_cell(&fold->cells[row], event->account, start, key))
@@ -272,8 +276,8 @@ static bool fetch_cells(const pass *p, int64_t i, planned *event) {
     return true;
 }
 
-/* Put the row of the cell of an event's own month into its plan, as `fetch_cells` does the others. */
-static bool fetch_month(const pass *p, planned *event) {
+/* Find, reload or create the cell of the account's billing month. The result is that of `fetch_cells`. */
+static bool fetch_month(const pass *p, planned_event *event) {
     const tm_fold *fold = p->fold;
     int64_t start = event->month.start | OWN_MONTH, key = cell_key(event->metric, PERIOD);
     if (event->month_row >= 0 && is_cell(&fold->cells[event->month_row], event->account, start, key))
@@ -282,7 +286,7 @@ static bool fetch_month(const pass *p, planned *event) {
     int64_t row = find_cell(fold, event->month_hash, event->account, start, key);
     if (row < 0 && fold->file_count > 0) {
         tm_group_name group = {event->metric << 1 | 1, event->account, start};
-        if (!bring_group(fold, p->dimensions, group, event->aggregation == AGGREGATION_COUNT_UNIQUE))
+        if (!reload_group(fold, p->dimensions, group, event->aggregation == AGGREGATION_COUNT_UNIQUE))
             return false;
         if (is_any_full(p)) return false;
         row = find_cell(fold, event->month_hash, event->account, start, key);
@@ -291,8 +295,9 @@ static bool fetch_month(const pass *p, planned *event) {
     return true;
 }
 
-/* Whether an event's cells are in memory at their guessed rows: most are, and need no search. */
-static inline bool are_cells_here(const tm_fold *fold, const planned *event) {
+/* Whether the rows guessed in the planning step are the event's cells. They usually are, which saves the
+ * search. */
+static inline bool are_guesses_right(const tm_fold *fold, const planned_event *event) {
     if (event->period_row < 0) return false;
     const tm_cell *cell = &fold->cells[event->period_row];
     if (!is_cell(cell, event->account, event->period.start, cell_key(event->metric, PERIOD))) return false;
@@ -302,16 +307,17 @@ static inline bool are_cells_here(const tm_fold *fold, const planned *event) {
     return is_cell(&fold->cells[event->day_row], event->account, event->day_start, key);
 }
 
-/* ---------------------------------------------------------------- the second step */
+/* ---------------------------------------------------------------- the update step */
 
-/* Apply an operation to a value of the set of a period cell. Return the change of the number of members. */
+/* Apply an add or remove operation to the set of the period cell `owner`. Return the change in the number of
+ * members. */
 static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value, int64_t time, int64_t offset,
     int64_t operation, event_order order) {
     int64_t added = operation != OPERATION_REMOVE;
     uint64_t hash = member_hash(owner, value.lo, value.hi, fold->seed);
     tm_member *member = find_member(fold, hash, owner, value);
     if (member) {
-        if (!is_next(time, member->time, member->offset, order) && !HAS_DEFECT(DEFECT_SET_BY_ARRIVAL))
+        if (!is_new_latest(time, member->time, member->offset, order) && !HAS_DEFECT(DEFECT_SET_BY_ARRIVAL))
             return 0;
         int64_t before = member->operation != OPERATION_REMOVE;
         member->operation = (uint32_t)operation;
@@ -325,24 +331,26 @@ static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value,
     return added;
 }
 
-/* Add a change to its level cells. `day` is its day cell; NULL: its combination has none. */
-static void update_levels(const tm_fold *fold, const planned *event, const tm_cell *day, int64_t value) {
+/* Add a change of a level to the level cells. `day` is the event's day cell, or NULL if the day has
+ * overflowed. */
+static void update_levels(
+    const tm_fold *fold, const planned_event *event, const tm_cell *day, int64_t value) {
     tm_cell change = {.account = event->account, .key = cell_key(event->metric, PERIOD)};
     add_change(&change, value, event->time, 0, order_of(fold));
     add_to_level(fold, &change, false);
     if (!day) {
-        mark_level_overflow(fold, event->account, event->metric);
+        flag_level_overflow(fold, event->account, event->metric);
     } else if (counts_for_level(day)) {
         change.key = day->key;
         add_to_level(fold, &change, false);
     }
 }
 
-static inline void update_cells(const pass *p, int64_t i, const planned *event) {
+static inline void update_cells(const pass *p, int64_t i, const planned_event *event) {
     const tm_fold *fold = p->fold;
     tm_cell *cell = &fold->cells[event->period_row];
-    tm_cell *day =
-        event->day_row >= 0 ? &fold->cells[event->day_row] : NULL; /* NULL: its combination has no cell */
+    /* NULL: the day has overflowed. */
+    tm_cell *day = event->day_row >= 0 ? &fold->cells[event->day_row] : NULL;
     tm_cell *month = event->month_row >= 0 ? &fold->cells[event->month_row] : NULL;
     int64_t offset = p->base_offset + i;
     if (event->time < fold->counters->earliest) fold->counters->earliest = event->time;
@@ -369,7 +377,7 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
         if (has_levels(fold, &p->schemas->metrics[event->metric])) update_levels(fold, event, day, value);
         fold->counters->changes_from = min_i64(fold->counters->changes_from, event->time);
         fold->counters->changes++;
-        return; /* its thresholds are a matter of time: see reached_totals.c */
+        return; /* the leader checks time-weighted thresholds: see reached_totals.c */
     } else {
         int64_t value = value_of(p->data, p->columns, i);
         add_value(cell, value, event->time, offset, p->order);
@@ -380,13 +388,13 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
     int64_t count = metric->thresholds;
     if ((count | metric->role) == 0) return;
     if (metric->role == ROLE_ALERTS &&
-        value_of(p->data, p->columns, i) == 0) /* any other value is withheld overage */
+        value_of(p->data, p->columns, i) == 0) /* an event with another value records withheld overage */
         record_feature_alert(
             fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
     if (metric->role == ROLE_ALERTS || count == 0) return;
     bool is_own = month && metric->months == MONTHS_BILLED;
     if (is_own) cell = month;
-    wide aggregate = total_of(event->aggregation, figures_of(cell));
+    wide aggregate = total_of(event->aggregation, stats_of(cell));
     if (is_below_thresholds(fold, cell, count, aggregate)) return;
     crossing found = {is_own ? event->month : event->period, offset, p->append_ns};
     check_thresholds(fold, cell, &p->schemas->thresholds[event->metric * THRESHOLD_POSITIONS_MAX], count,
@@ -394,23 +402,23 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
 }
 
 static int64_t fold_payload(const pass *p, int64_t first) {
-    planned block[BLOCK];
+    planned_event block[BLOCK];
     int64_t n = p->columns->events;
     for (; first < n; first += BLOCK) {
         int64_t count = min_i64(BLOCK, n - first);
         plan_block(p, first, count, block);
         for (int64_t j = 0; j < count; j++) {
-            planned *event = &block[j];
+            planned_event *event = &block[j];
             if (event->metric < 0) continue;
             if (has_month(event) && !fetch_month(p, event)) return first + j;
-            if (!are_cells_here(p->fold, event)) {
+            if (!are_guesses_right(p->fold, event)) {
                 if (!fetch_cells(p, first + j, event))
                     return first + j - (HAS_DEFECT(DEFECT_FOLD_AGAIN) && j > 0);
             } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE && is_full(&p->fold->member_index)) {
                 return first + j;
             }
             if (is_over_time(event->aggregation) && is_full(&p->fold->cell_index))
-                return first + j; /* for its levels */
+                return first + j; /* the event may create level cells */
             update_cells(p, first + j, event);
         }
     }
@@ -426,7 +434,7 @@ int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uin
     return fold_payload(&p, first);
 }
 
-/* ---------------------------------------------------------------- runs of small batches */
+/* ---------------------------------------------------------------- runs of small records */
 
 int64_t tm_locate_run_columns(
     const uint8_t *data, int64_t size, const tm_batch *batches, int64_t count, tm_columns *columns) {
@@ -443,13 +451,13 @@ int64_t tm_chunks_of_run(const uint8_t *data, const tm_batch *batches, int64_t c
     int64_t found = 0;
     for (int64_t b = 0; b < count; b++) {
         const tm_batch *batch = &batches[b];
-        bool is_marked = batch->verdicts_end > batch->verdicts;
+        bool has_verdicts = batch->verdicts_end > batch->verdicts;
         const uint8_t *entry = data + columns[b].chunk_table;
         int64_t first = 0;
         for (int64_t c = 0; c < columns[b].chunks; c++, entry += CHUNK_ENTRY_BYTES) {
             int64_t events = get_u32(entry + 28);
             if (events < 1 || first + events > columns[b].events) return -1;
-            if (!is_marked || data[batch->verdicts + first] != REPEAT)
+            if (!has_verdicts || data[batch->verdicts + first] != REPEAT)
                 chunks[found++] = (tm_chunk){get_u64(entry), get_u64(entry + 8), get_u64(entry + 24),
                     (uint64_t)(batch->base_offset + first), batch->base_offset, batch->append_ns};
             first += events;
@@ -473,7 +481,7 @@ void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t count, co
     }
 }
 
-/* ---------------------------------------------------------------- what else the fold asks */
+/* ---------------------------------------------------------------- checks and reindexing */
 
 bool tm_names_unknown_metric(
     const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, const int64_t *slots) {
@@ -496,8 +504,8 @@ int64_t tm_reindex_cells(const tm_fold *fold, int64_t row) {
         if (cell->start == LEVEL_START) note_level(fold, cell);
         if (cell->combination == PERIOD || cell->combination == NO_COMBINATION || !(cell->aux & CELL_HEAD))
             continue;
-        int64_t key =
-            cell_key(cell->metric, HEAD_KEY); /* the head of a chain with combinations has two entries */
+        /* The head of a chain with combinations has a second index entry. */
+        int64_t key = cell_key(cell->metric, HEAD_KEY);
         index_row(&fold->cell_index, cell_hash(cell->account, cell->start, key, fold->seed), row);
     }
     return row;
@@ -512,14 +520,14 @@ int64_t tm_reindex_members(const tm_fold *fold, int64_t row) {
     return row;
 }
 
-static bool has_sound_thresholds(const tm_fold *fold, const tm_cell *cell) {
+static bool has_valid_thresholds(const tm_fold *fold, const tm_cell *cell) {
     if (cell->thresholds > THRESHOLD_POSITIONS_MAX || (cell->thresholds > 0 && cell->threshold_row == 0))
         return false;
     return (int64_t)cell->threshold_row - 1 + cell->thresholds <= fold->counters->rows;
 }
 
-/* Whether the chain of a day's cells has as many cells as its head says, all of that day. */
-static bool is_sound_chain(const tm_fold *fold, const tm_cell *head) {
+/* Whether a day's chain has exactly the length that its head states, and contains only cells of that day. */
+static bool is_valid_chain(const tm_fold *fold, const tm_cell *head) {
     int64_t left = head->aux & CELL_LENGTH;
     const tm_cell *cell = head;
     for (int64_t row; --left > 0; cell = &fold->cells[row]) {
@@ -535,23 +543,23 @@ static bool is_sound_chain(const tm_fold *fold, const tm_cell *head) {
 
 int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_t combinations) {
     int64_t cells = fold->counters->cells, members = fold->counters->members, entries = 0;
-    int64_t chained = 0; /* the cells of all chains so far: none is in two of them */
+    int64_t chained = 0; /* total length of all chains so far; chains can't share cells */
     for (int64_t row = 0; row < cells; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key == FREE_CELL) continue;
         if (cell->metric >= metrics) return -1;
         entries++;
         if (cell->combination == PERIOD) {
-            if (!has_sound_thresholds(fold, cell)) return -1;
+            if (!has_valid_thresholds(fold, cell)) return -1;
             continue;
         }
         if (cell->combination >= combinations) return -1;
         if (cell->aux & CELL_HEAD) {
             chained += cell->aux & CELL_LENGTH;
-            if (chained > cells || !is_sound_chain(fold, cell)) return -1;
-            entries += cell->combination != NO_COMBINATION; /* a head's second entry */
+            if (chained > cells || !is_valid_chain(fold, cell)) return -1;
+            entries += cell->combination != NO_COMBINATION; /* the head's second index entry */
         } else if (cell->combination == NO_COMBINATION && cell->next != 0) {
-            return -1; /* this cell is found without a head */
+            return -1; /* without dimensions, a cell is read without its head being validated */
         }
     }
     for (int64_t row = 0; row < members; row++) {

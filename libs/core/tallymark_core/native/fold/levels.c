@@ -1,4 +1,4 @@
-/* Keeping and finding level cells: see levels.h. */
+/* Updates and scans level cells. See levels.h. */
 #include "fold/levels.h"
 
 static int64_t find_level_head(const tm_fold *fold, uint64_t account, int64_t metric) {
@@ -6,7 +6,8 @@ static int64_t find_level_head(const tm_fold *fold, uint64_t account, int64_t me
     return find_head(fold, hash, account, LEVEL_START, metric);
 }
 
-/* Return the level cell with the account and the key of another cell. The index has room for two entries. */
+/* Find or create the level cell with the same account and key as `cell`. The index must have space for two
+ * entries. */
 static tm_cell *level_of(const tm_fold *fold, const tm_cell *cell) {
     uint64_t hash = cell_hash(cell->account, LEVEL_START, cell->key, fold->seed);
     int64_t row = find_cell(fold, hash, cell->account, LEVEL_START, cell->key);
@@ -35,7 +36,7 @@ void add_to_level(const tm_fold *fold, const tm_cell *more, bool subtracts) {
     note_level(fold, level);
 }
 
-void mark_level_overflow(const tm_fold *fold, uint64_t account, int64_t metric) {
+void flag_level_overflow(const tm_fold *fold, uint64_t account, int64_t metric) {
     int64_t head = find_level_head(fold, account, metric);
     if (head >= 0) fold->cells[head].aux |= CELL_OVERFLOW;
 }
@@ -48,14 +49,14 @@ int64_t tm_add_to_levels(
             continue;
         add_to_level(fold, cell, false);
         if (cell->combination == PERIOD || !(cell->aux & CELL_HEAD) || !(cell->aux & CELL_OVERFLOW)) continue;
-        level_of(fold, cell); /* corrections may have emptied the head */
-        mark_level_overflow(fold, cell->account, cell->metric);
+        level_of(fold, cell); /* creates the chain's head even if corrections have emptied the day's head */
+        flag_level_overflow(fold, cell->account, cell->metric);
     }
     return first;
 }
 
-int64_t tm_scan_levels(
-    const tm_fold *fold, int64_t metric, bool by_combination, bool keeps_zero, int64_t *found, int64_t room) {
+int64_t tm_scan_levels(const tm_fold *fold, int64_t metric, bool by_combination, bool keeps_zero,
+    int64_t *found, int64_t capacity) {
     int64_t n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];
@@ -63,7 +64,7 @@ int64_t tm_scan_levels(
         if ((cell->combination != PERIOD) != by_combination) continue;
         if (by_combination && (cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW)) return -1;
         if (cell->count == 0 || (!keeps_zero && cell->lo == 0 && cell->hi == 0)) continue;
-        if (n < room) found[n] = row;
+        if (n < capacity) found[n] = row;
         n++;
     }
     return n;

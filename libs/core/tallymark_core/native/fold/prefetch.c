@@ -1,5 +1,5 @@
-/* Which groups a fold or a read would look for in files, and in which blocks. No result depends on these
- * lists. */
+/* Predicts which blocks of cell files a fold or a query will read, so that a thread can load them in advance.
+ * The predictions affect only speed. */
 #include "chunks/columns.h"
 #include "fold/cell_groups.h"
 #include "metrics/billings.h"
@@ -7,43 +7,45 @@
 
 #define MONTH_NS_MAX (INT64_C(1000000000) * 86400 * 32)
 
-/* A list that counts its entries beyond its room. */
+/* An output list. `count` keeps growing when `capacity` is exhausted, so the caller learns the required
+ * size. */
 typedef struct {
     const tm_fold *fold;
     const tm_schemas *schemas;
     tm_wanted_groups *entries;
-    int64_t room;
+    int64_t capacity;
     int64_t count;
 } wanted_list;
 
-static void want_in(wanted_list *list, tm_interval files, tm_group_name group) {
+static void list_in_files(wanted_list *list, tm_interval files, tm_group_name group) {
     for (int64_t f = files.start; f < files.end; f++) {
         if (!may_have_group(&list->fold->files[f], group)) continue;
         if (find_group_in_memory(list->fold, list->schemas, group) >= 0) return;
-        if (list->count < list->room) list->entries[list->count] = (tm_wanted_groups){f, group, group.start};
+        if (list->count < list->capacity)
+            list->entries[list->count] = (tm_wanted_groups){f, group, group.start};
         list->count++;
     }
 }
 
-static void want(wanted_list *list, tm_group_name group) {
+static void list_group(wanted_list *list, tm_group_name group) {
     const tm_fold *fold = list->fold;
     if (is_dropped(fold, group)) return;
-    want_in(list, files_of_group(fold->files, fold->file_count, group), group);
-    want_in(list, unsorted_files(fold->files, fold->file_count), group);
+    list_in_files(list, files_of_group(fold->files, fold->file_count, group), group);
+    list_in_files(list, unsorted_files(fold->files, fold->file_count), group);
 }
 
 int64_t tm_list_period_reads(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
-    int64_t time, tm_wanted_groups *wanted, int64_t room) {
-    wanted_list list = {fold, schemas, wanted, room, 0};
-    want(&list, (tm_group_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
+    int64_t time, tm_wanted_groups *wanted, int64_t capacity) {
+    wanted_list list = {fold, schemas, wanted, capacity, 0};
+    list_group(&list, (tm_group_name){metric << 1 | 1, account, period_of(schemas, metric, time).start});
     return list.count;
 }
 
-/* The highest starts that files have, so that events of the present need no search. */
+/* The latest start of a cell group in any file. Events with later starts, which are most, need no search. */
 typedef struct {
     int64_t day;
     int64_t period;
-    int64_t own_month; /* without the bit OWN_MONTH */
+    int64_t own_month; /* without the OWN_MONTH bit */
 } latest_starts;
 
 static latest_starts latest_starts_of(const tm_fold *fold) {
@@ -59,7 +61,7 @@ static latest_starts latest_starts_of(const tm_fold *fold) {
     return latest;
 }
 
-static void want_of_events(wanted_list *list, latest_starts latest, const uint8_t *data,
+static void list_groups_of_events(wanted_list *list, latest_starts latest, const uint8_t *data,
     const tm_columns *columns, bool has_verdicts, const uint8_t *verdicts, int64_t append_ns,
     const int64_t *slots, const tm_billings *billings) {
     int64_t metric = -1;
@@ -76,32 +78,33 @@ static void want_of_events(wanted_list *list, latest_starts latest, const uint8_
         const tm_metric *schema = &list->schemas->metrics[metric];
         uint64_t account = account_of(data, columns, i);
         if (period.start <= latest.period)
-            want(list, (tm_group_name){metric << 1 | 1, account, period.start});
+            list_group(list, (tm_group_name){metric << 1 | 1, account, period.start});
         if (day.start <= latest.day && schema->aggregation != AGGREGATION_COUNT_UNIQUE)
-            want(list, (tm_group_name){metric << 1, account, day.start});
+            list_group(list, (tm_group_name){metric << 1, account, day.start});
         if (!billings || schema->months == MONTHS_IGNORED || time - MONTH_NS_MAX > latest.own_month) continue;
         own_month own = month_at(billings, account, time);
-        if (has_cell(own)) want(list, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
+        if (has_cell(own))
+            list_group(list, (tm_group_name){metric << 1 | 1, account, own.month.start | OWN_MONTH});
     }
 }
 
 int64_t tm_list_event_reads(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts,
     int64_t append_ns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
-    const tm_billings *billings, tm_wanted_groups *wanted, int64_t room) {
-    wanted_list list = {fold, schemas, wanted, room, 0};
-    want_of_events(
+    const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity) {
+    wanted_list list = {fold, schemas, wanted, capacity, 0};
+    list_groups_of_events(
         &list, latest_starts_of(fold), data, columns, verdicts != NULL, verdicts, append_ns, slots, billings);
     return list.count;
 }
 
 int64_t tm_list_run_reads(const uint8_t *data, const tm_batch *batches, int64_t count,
     const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas, const tm_fold *fold,
-    const tm_billings *billings, tm_wanted_groups *wanted, int64_t room) {
-    wanted_list list = {fold, schemas, wanted, room, 0};
+    const tm_billings *billings, tm_wanted_groups *wanted, int64_t capacity) {
+    wanted_list list = {fold, schemas, wanted, capacity, 0};
     latest_starts latest = latest_starts_of(fold);
     for (int64_t b = 0; b < count; b++) {
         const tm_batch *batch = &batches[b];
-        want_of_events(&list, latest, data, &columns[b], batch->verdicts_end > batch->verdicts,
+        list_groups_of_events(&list, latest, data, &columns[b], batch->verdicts_end > batch->verdicts,
             data + batch->verdicts, batch->append_ns, slots + batch->slots, billings);
     }
     return list.count;
@@ -115,7 +118,7 @@ void tm_blocks_of_groups(
         int64_t first = first_block_from(file, wanted[i].first),
                 end = max_i64(first_block_from(file, last), first);
         while (end < file->block_count && is_same_group(file->index[end], last)) end++;
-        /* A group may begin in the block before, and its end shows only in the block behind. */
+        /* A cell group may start in the previous block, and finding its end may read the next block. */
         blocks[i] = (tm_interval){max_i64(first - 1, 0), min_i64(end + 1, file->block_count)};
     }
 }

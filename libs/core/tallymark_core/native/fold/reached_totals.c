@@ -1,9 +1,8 @@
-/* Thresholds of metrics over time. Such a total grows without events, so a leader works it out, and writes it
- * into the log.
+/* Checks the thresholds of time-weighted metrics. Their totals grow without events, so the leader computes
+ * the totals and writes them to the log.
  *
- * The period's cell has the state of the thresholds, as for every metric. So a total that is written twice
- * raises no second alert.
- */
+ * The period's cell holds the state of the thresholds, as for any metric. A total that is written twice
+ * therefore raises only one alert. */
 #include "fold/cell_groups.h"
 #include "metrics/billings.h"
 #include "metrics/calendar.h"
@@ -25,7 +24,7 @@ int64_t tm_apply_reached_totals(const tm_reached *totals, int64_t first, int64_t
         uint64_t hash = cell_hash(account, start, key, fold->seed);
         int64_t row = find_cell(fold, hash, account, start, key);
         if (row < 0 && fold->file_count > 0) {
-            if (!bring_group(fold, dimensions, (tm_group_name){metric << 1 | 1, account, start}, false))
+            if (!reload_group(fold, dimensions, (tm_group_name){metric << 1 | 1, account, start}, false))
                 break;
             row = find_cell(fold, hash, account, start, key);
         }

@@ -1,13 +1,11 @@
-/* Cells and entries of sets that a leader has counted again, without the events that corrections have taken
- * out.
+/* Replaces cells and set entries with the results of a leader's recount, which excludes corrected events.
  *
- * A recount has no event that the fold lacks. So it changes cells and entries, and makes none but level
- * cells. A cell may be left without events.
- */
+ * A recount contains only events that the fold has already seen. It therefore updates existing cells and
+ * entries, and creates only level cells. A cell may end up with no events. */
 #include "fold/cell_groups.h"
 #include "fold/levels.h"
 
-/* Return a cell in memory; NULL where there is none, as for a combination that its day had no room for. */
+/* Return a cell in memory, or NULL if there is none, as for a combination that exceeded its day's limit. */
 static tm_cell *cell_named(const tm_fold *fold, uint64_t account, int64_t start, int64_t key) {
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
     return row < 0 ? NULL : &fold->cells[row];
@@ -20,8 +18,9 @@ int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count, con
         if ((int64_t)counted->metric >= schemas->count) continue;
         if (is_full(&fold->cell_index) || is_full(&fold->member_index)) break;
         bool is_set = schemas->metrics[counted->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
-        bool may_be_away = fold->file_count > 0 && find_group_in_memory(fold, schemas, name_of(counted)) < 0;
-        if (may_be_away && !bring_group(fold, dimensions, name_of(counted), is_set)) break;
+        bool may_be_spilled =
+            fold->file_count > 0 && find_group_in_memory(fold, schemas, name_of(counted)) < 0;
+        if (may_be_spilled && !reload_group(fold, dimensions, name_of(counted), is_set)) break;
         tm_cell *cell = cell_named(fold, counted->account, counted->start, counted->key);
         fold->counters->changes += is_over_time(schemas->metrics[counted->metric].aggregation);
         if (!cell) continue;

@@ -1,11 +1,11 @@
-/* What a leader looks up while its store's memory is nearly full: whether an event brings a new value, and
- * which accounts exist. */
+/* Lookups for a restricted leader, whose store is nearly out of memory: whether an event would add a new
+ * value, and which accounts exist. */
 #include "fold/cell_groups.h"
 #include "fold/dimensions.h"
 #include "metrics/calendar.h"
 
-/* Return how many values a property set has of dimensions without declared values; -1 if one of these values
- * is new. */
+/* Count a property set's values of dimensions that accept any value. Return -1 if one of these values isn't
+ * interned yet. */
 static int64_t count_known_values(
     const tm_dimensions *dimensions, int64_t metric, int64_t width, const uint8_t *data, span set) {
     int64_t count = 0;
@@ -27,12 +27,12 @@ static int64_t count_known_values(
     return count;
 }
 
-/* Whether memory lacks an event's value in the set of its period. */
+/* Whether an event's value is missing from the in-memory set of its period. */
 static bool has_new_member(const uint8_t *data, const tm_columns *columns, int64_t event, int64_t metric,
     int64_t append_ns, const tm_schemas *schemas, const tm_fold *fold) {
     int64_t time = time_of(data, columns, event, append_ns);
     if (time < 0 || time > append_ns + TIME_FUTURE_NS_MAX)
-        return false; /* the event is refused for its time */
+        return false; /* the judge rejects the event for its time anyway */
     uint64_t account = account_of(data, columns, event);
     int64_t start = period_of(schemas, metric, time).start, key = cell_key(metric, PERIOD);
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
@@ -50,12 +50,12 @@ void tm_find_new_values(const uint8_t *data, const tm_columns *columns, const in
         int64_t width = schemas->metrics[metric].dimensions;
         span set = property_set_of(data, columns, properties_of(data, columns, i));
         if (schemas->metrics[metric].aggregation ==
-            AGGREGATION_COUNT_UNIQUE) { /* it numbers no dimension values */
+            AGGREGATION_COUNT_UNIQUE) { /* such a metric interns no dimension values */
             is_new[i] = with_sets && has_new_member(data, columns, i, metric, append_ns, schemas, fold);
             continue;
         }
         int64_t known = count_known_values(dimensions, metric, width, data, set);
-        /* With only one such value, the declared values bound the number of combinations. */
+        /* With at most one undeclared value, the declared values bound the number of combinations. */
         is_new[i] =
             known < 0 || (known > 1 && with_combinations &&
                              resolve_combination(dimensions, metric, width, data, set, INT64_MAX, false) < 0);

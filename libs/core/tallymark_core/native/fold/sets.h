@@ -1,9 +1,8 @@
-/* The sets of COUNT_UNIQUE metrics: from (period cell, value) to the operation that counts.
+/* The sets of COUNT_UNIQUE metrics: a hash table from (period cell, value) to the latest operation on the
+ * value.
  *
- * Of several operations on one value in one period the latest one counts, in the order of event_order.h. ADD
- * and NONE make the value a member, REMOVE doesn't. A removed value keeps its entry, because an older ADD may
- * still arrive.
- */
+ * "Latest" is by the order of event_order.h. ADD and NONE make the value a member; REMOVE doesn't. A removed
+ * value keeps its entry, because an older ADD may still arrive. */
 #ifndef TM_SETS_H
 #define TM_SETS_H
 
@@ -14,7 +13,7 @@ static inline uint64_t member_hash(int64_t owner, uint64_t lo, uint64_t hi, uint
     return mix64(mix64((uint64_t)owner + seed) ^ mix64(lo ^ mix64(hi)));
 }
 
-/* Return the entry of a value in the set of a period cell; NULL if there is none. */
+/* Return the entry of a value in the set of the period cell `owner`, or NULL. */
 static inline tm_member *find_member(const tm_fold *fold, uint64_t hash, int64_t owner, tm_key value) {
     index_search search = begin_search(&fold->member_index, hash);
     for (int64_t row; (row = next_match(&search)) >= 0;) {
@@ -24,7 +23,7 @@ static inline tm_member *find_member(const tm_fold *fold, uint64_t hash, int64_t
     return NULL;
 }
 
-/* Return a row for a new entry. Its words may hold anything. */
+/* Allocate a row for a new set entry, from the free list if possible. The row isn't initialized. */
 static inline int64_t new_member_row(const tm_fold *fold) {
     tm_counters *counters = fold->counters;
     int64_t row = counters->free_member - 1;
@@ -34,7 +33,7 @@ static inline int64_t new_member_row(const tm_fold *fold) {
     return row;
 }
 
-/* Free an entry's row. The caller has removed its index entry. */
+/* Put a set entry's row on the free list. The caller has already removed its index entry. */
 static inline void free_member_row(const tm_fold *fold, int64_t row) {
     fold->members[row].owner = fold->members[row].operation = UINT32_MAX;
     fold->members[row].lo = (uint64_t)fold->counters->free_member;

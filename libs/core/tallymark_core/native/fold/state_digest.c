@@ -1,10 +1,8 @@
-/* A digest of the fold's logical state, for comparing replicas.
+/* Computes a digest of the fold's logical state, for comparing replicas.
  *
- * Every item (cell, set entry, threshold, alert record) is hashed by its meaning (account, metric uid, times,
- * dimension values), never by row or combination numbers. The item hashes are added up, so neither order nor
- * the layout of hash tables counts. The digest finds defects; it doesn't protect against somebody who wants
- * two states to look alike.
- */
+ * Each cell, set entry, threshold and alert record is hashed by its content (account, metric uid, times,
+ * dimension values), never by row or combination numbers. The hashes are summed, so order and table layout
+ * don't matter. The digest detects bugs; it isn't collision-resistant against an adversary. */
 #include "api/queries.h"
 #include "fold/dimensions.h"
 #include "fold/sets.h"

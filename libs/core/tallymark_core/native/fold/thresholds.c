@@ -1,11 +1,11 @@
-/* What happens when a total reaches a threshold. */
+/* Writes alert records when a total reaches a threshold. See thresholds.h. */
 #include "api/ledger.h"
 #include "common/defects.h"
 #include "fold/thresholds.h"
 
 static const tm_total NEVER_FIRES = {UINT64_MAX, INT64_MAX};
 
-/* Give a cell as many rows as its metric has thresholds. */
+/* Reallocate a cell's threshold rows, so that it has one for each threshold of its metric. */
 static void renew_rows(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count) {
     int64_t had = cell->thresholds, old = (int64_t)cell->threshold_row - 1;
     int64_t first = new_threshold_rows(fold, count);
@@ -52,7 +52,7 @@ void check_thresholds(const tm_fold *fold, tm_cell *cell, const tm_threshold *th
     }
 }
 
-/* Return the whole number that a property set has under a key; 0 if it has none. */
+/* Parse the decimal value of a property. Return 0 if the property set doesn't have the key. */
 static int64_t number_under(const uint8_t *data, span set, const char *key) {
     int64_t length = (int64_t)strlen(key);
     for (int64_t position = set.start; position < set.end;) {

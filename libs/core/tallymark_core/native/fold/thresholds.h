@@ -1,11 +1,10 @@
-/* Threshold crossings, found at the very event that causes them.
+/* Detects threshold crossings at the exact event that causes them.
  *
- * A period cell of a metric with thresholds owns a run of rows, one for each threshold: the total at which it
- * fires next. The next total of a recurring threshold is the next multiple; of any other, once it has fired,
- * a number that no total reaches. The run is as long as the metric had thresholds when it was made; the
- * cell's next event moves it to a longer one. Aggregates are below 2^126, so none reaches NEVER_FIRES, which
- * also stands for a multiple that doesn't fit.
- */
+ * If a metric has thresholds, each of its period cells owns consecutive threshold rows, one for each
+ * threshold. A row holds the total at which the threshold fires next: the next multiple for a recurring
+ * threshold, and NEVER_FIRES once any other threshold has fired. When the metric gains thresholds, the cell's
+ * next event reallocates the rows. Totals are below 2^126, so they never reach NEVER_FIRES, which also
+ * replaces a multiple that would overflow. */
 #ifndef TM_THRESHOLDS_H
 #define TM_THRESHOLDS_H
 
@@ -13,13 +12,15 @@
 #include "fold/cells.h"
 #include "metrics/aggregations.h"
 
-/* A set's cell has its members in place of a sum. */
-static inline stats figures_of(const tm_cell *cell) {
-    return (stats){
+/* Return a cell's statistics. For a COUNT_UNIQUE metric, `lo` holds the number of members instead of a
+ * sum. */
+static inline event_stats stats_of(const tm_cell *cell) {
+    return (event_stats){
         cell->count, {cell->lo, cell->hi}, cell->min, cell->max, cell->last_value, (int64_t)cell->lo};
 }
 
-/* Return the first of `count` free rows. */
+/* Allocate `count` consecutive threshold rows, from the free list of that length if possible. Return the
+ * first row. */
 static inline int64_t new_threshold_rows(const tm_fold *fold, int64_t count) {
     tm_counters *counters = fold->counters;
     int64_t first = counters->free_rows[count - 1] - 1;
@@ -37,7 +38,7 @@ static inline void free_threshold_rows(const tm_fold *fold, int64_t first, int64
     fold->counters->free_rows[count - 1] = first + 1;
 }
 
-/* Whether an aggregate reaches no threshold, so that `check_thresholds` would change nothing. */
+/* Whether a total is below all thresholds of a cell, so that `check_thresholds` can be skipped. */
 static inline bool is_below_thresholds(
     const tm_fold *fold, const tm_cell *cell, int64_t count, wide aggregate) {
     if (cell->thresholds != count) return false;
@@ -47,21 +48,24 @@ static inline bool is_below_thresholds(
     return is_below;
 }
 
-/* What the alert records of an event say besides the cell and the thresholds. */
+/* The fields of an alert record that come from the event, not from the cell or the threshold. */
 typedef struct {
     tm_interval period;
     int64_t offset;
     int64_t append_ns;
 } crossing;
 
-/* Compare a period cell's aggregate with its metric's thresholds, and write an alert record for each one it
- * reaches. */
+/* Compare a period cell's total with its metric's thresholds, and write an alert record for each threshold
+ * that is reached. */
 void check_thresholds(const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count,
     wide aggregate, crossing event);
 
-/* Write the alert record that an event of a feature's alerts stands for. The record's `threshold` is the
- * posting's kind, `value` is what was used, `first_multiple` the mark, and `last_multiple` has what is
- * included in `lo` and what is left in `hi`. */
+/* Convert an event of a feature's internal alerts metric to an alert record. The record's fields are reused:
+ *
+ * - `threshold`: the kind of alert, a PENDING_ value
+ * - `value`: the used amount
+ * - `first_multiple`: the alert threshold, or the time at which the grants run out
+ * - `last_multiple`: the included amount in `lo`; in `hi` the amount left, or the label of a cap */
 void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_t *data,
     const tm_columns *columns, int64_t event, crossing at);
 

@@ -1,24 +1,25 @@
-/* The short way through the judge: a small payload whose chunks and events are all new, in one call. */
+/* The judge's fast path: handles a small payload in one call, if all its chunks and events are new and
+ * accepted. */
 #include "api/judge.h"
 
-/* Judge the events' ids, and remember them. Return false where one is known, or a shard is full: then none is
- * remembered. */
+/* Insert the events' ids into the deduplication table. If an id is already known or a shard is full, insert
+ * none of them and return false. */
 static bool remember_ids(const uint8_t *payload, const tm_columns *columns, const int64_t *slots,
-    const tm_schemas *schemas, const tm_shards *ids, const tm_append_context *moment, uint8_t *verdicts) {
+    const tm_schemas *schemas, const tm_shards *ids, const tm_append_context *context, uint8_t *verdicts) {
     uint64_t lo[FRESH_EVENTS_MAX], hi[FRESH_EVENTS_MAX], fingerprints[FRESH_EVENTS_MAX];
     uint8_t wants[FRESH_EVENTS_MAX];
     int64_t originals[FRESH_EVENTS_MAX];
     if (!tm_event_keys(payload, columns, slots, schemas, verdicts, wants, lo, hi, fingerprints)) return true;
-    int64_t judged = tm_judge_ids(ids, lo, hi, fingerprints, wants, 0, columns->events, moment->base_offset,
-        moment->floor_offset, moment->keep_offset, verdicts, originals);
+    int64_t judged = tm_judge_ids(ids, lo, hi, fingerprints, wants, 0, columns->events, context->base_offset,
+        context->floor_offset, context->keep_offset, verdicts, originals);
     bool are_new = judged == columns->events;
     for (int64_t i = 0; i < judged; i++) are_new &= verdicts[i] == ACCEPTED;
-    if (!are_new) tm_forget_ids(ids, lo, hi, wants, verdicts, judged, moment->base_offset);
+    if (!are_new) tm_forget_ids(ids, lo, hi, wants, verdicts, judged, context->base_offset);
     return are_new;
 }
 
 int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
-    const tm_append_context *moment, const tm_billings *billings, const uint8_t *payload, int64_t length) {
+    const tm_append_context *context, const tm_billings *billings, const uint8_t *payload, int64_t length) {
     tm_columns *columns = judge->columns;
     const int64_t *slots = metrics->slots;
     if (tm_validate_payload(payload, length, 0, length, columns) != OK) return 0;
@@ -32,25 +33,25 @@ int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
         sent[c] =
             (tm_sent_chunk){get_u64(entry), get_u64(entry + 8), get_u64(entry + 24), get_i64(entry + 16)};
     }
-    int64_t fresh = tm_judge_chunks(judge->chunks, sent, count, moment->append_ns, moment->base_offset,
+    int64_t fresh = tm_judge_chunks(judge->chunks, sent, count, context->append_ns, context->base_offset,
         verdicts, first_offsets, record_bases);
     if (fresh != count) return 0;
     memset(verdicts, ACCEPTED, (size_t)n);
-    if (tm_judge_events(payload, columns, slots, metrics->schemas, moment->append_ns, verdicts) != n)
+    if (tm_judge_events(payload, columns, slots, metrics->schemas, context->append_ns, verdicts) != n)
         return 0;
     if (tm_sealed_events(
-            payload, columns, slots, metrics->calendar, billings, moment->sealing_ns, verdicts, is_sealed))
+            payload, columns, slots, metrics->calendar, billings, context->sealing_ns, verdicts, is_sealed))
         return 0;
-    tm_time_range(payload, columns, moment->append_ns, verdicts, judge->times);
-    if (judge->times[0] < moment->earliest_ns) return 0;
+    tm_time_range(payload, columns, context->append_ns, verdicts, judge->times);
+    if (judge->times[0] < context->earliest_ns) return 0;
     if (columns->encoding[COLUMN_ID] == PLAIN &&
-        !remember_ids(payload, columns, slots, metrics->schemas, judge->ids, moment, verdicts))
+        !remember_ids(payload, columns, slots, metrics->schemas, judge->ids, context, verdicts))
         return 0;
     tm_chunk remembered[FRESH_CHUNKS_MAX];
     for (int64_t c = 0; c < count; c++)
         remembered[c] = (tm_chunk){sent[c].producer, sent[c].sequence, sent[c].packed,
-            (uint64_t)first_offsets[c], moment->base_offset, moment->append_ns};
-    /* There is room for all of them: `tm_judge_chunks` has just had them in the table. */
+            (uint64_t)first_offsets[c], context->base_offset, context->append_ns};
+    /* This can't run out of space: `tm_judge_chunks` has just inserted and removed the same chunks. */
     tm_insert_chunks(judge->chunks, remembered, 0, count);
     return n;
 }

@@ -1,16 +1,15 @@
-/* Lookups in files of event ids, and merges of such files.
+/* Looks up event ids in the files to which they were spilled, and merges such files.
  *
- * Entries are `tm_id`, with the offset itself in place of the mark, sorted by the low half of their keys, in
- * blocks of ID_BLOCK_ENTRIES. A file has one entry of each key, the newest. An origin (see event_ids.c) lies
- * beside its entry.
+ * A file's entries are `tm_id` structs whose stamp is the plain offset. They are sorted by the low half of
+ * the key, in blocks of ID_BLOCK_ENTRIES. A file has only the newest entry of each key. The origin of a
+ * renewal (see event_ids.c) is next to its entry.
  *
- * A filter has lines of 512 bits. A key's low half gives its line, so a filter that is built in the order of
- * the file is written in order; the high half gives seven bits in the line, and the bit that tells an origin
- * is not among them.
- */
+ * Each file has a blocked Bloom filter with lines of 512 bits. The low half of a key selects the line, so
+ * building the filter in file order writes sequentially. The high half selects seven bits in the line; the
+ * ID_ORIGIN bit isn't used for that. */
 #include "api/judge.h"
 
-enum { LINE_WORDS = 8, HASHES = 7, AHEAD = 16 /* events between a prefetch and its use */ };
+enum { LINE_WORDS = 8, HASHES = 7, AHEAD = 16 /* prefetch distance, in events */ };
 
 static inline const uint64_t *line_of(const uint64_t *filter, uint64_t lines, uint64_t lo) {
     return filter + (((lo >> 32) * lines) >> 32) * LINE_WORDS;
@@ -27,7 +26,7 @@ void tm_fill_id_filter(uint64_t *filter, int64_t words, const tm_id *entries, in
 int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t *keys_lo,
     const uint64_t *keys_hi, const uint8_t *wants, int64_t count, int64_t *chosen) {
     uint64_t lines = (uint64_t)(words / LINE_WORDS);
-    int64_t many = 0;
+    int64_t chosen_count = 0;
     for (int64_t j = 0; j < min_i64(AHEAD, count); j++) TM_PREFETCH(line_of(filter, lines, keys_lo[j]));
     for (int64_t i = 0; i < count; i++) {
         if (i + AHEAD < count) TM_PREFETCH(line_of(filter, lines, keys_lo[i + AHEAD]));
@@ -39,25 +38,25 @@ int64_t tm_pass_id_filter(const uint64_t *filter, int64_t words, const uint64_t 
             rest >>= 9;
             k++;
         }
-        if (k == HASHES) chosen[many++] = i;
+        if (k == HASHES) chosen[chosen_count++] = i;
     }
-    return many;
+    return chosen_count;
 }
 
 void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *keys_lo,
-    const int64_t *chosen, int64_t many, int64_t *blocks) {
-    for (int64_t c = 0; c < many; c++) {
-        /* Keys are spread evenly, mostly: the search begins where a key should be, and doubles its steps from
+    const int64_t *chosen, int64_t chosen_count, int64_t *blocks) {
+    for (int64_t c = 0; c < chosen_count; c++) {
+        /* Keys are nearly uniform, so the search starts at the interpolated position and gallops from
          * there. */
         uint64_t lo = keys_lo[chosen[c]];
         int64_t guess = (int64_t)(((lo >> 32) * (uint64_t)fence_count) >> 32);
-        int64_t low, high, pace = 1;
+        int64_t low, high, step = 1;
         if (fences[guess] < lo) {
             low = high = guess + 1;
             while (high < fence_count && fences[high] < lo) {
                 low = high + 1;
-                high += pace;
-                pace += pace;
+                high += step;
+                step += step;
             }
             high = min_i64(high, fence_count);
         } else {
@@ -65,8 +64,8 @@ void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *
             low = high - 1;
             while (low >= 0 && fences[low] >= lo) {
                 high = low;
-                low -= pace;
-                pace += pace;
+                low -= step;
+                step += step;
             }
             low = max_i64(low + 1, 0);
         }
@@ -77,20 +76,21 @@ void tm_locate_ids(const uint64_t *fences, int64_t fence_count, const uint64_t *
             else
                 high = middle;
         }
-        /* The first block that begins at or above the key; the key may begin in the one before. */
+        /* `low` is the first block that starts at or above the key. The key may also be in the previous
+         * block. */
         blocks[c] = max_i64(low - 1, 0);
     }
 }
 
-/* What a file remembers of a key; the offset is -1 if it has no entry that is still remembered. */
+/* The result of looking up a key in a file. `offset` is -1 if the file has no unexpired entry of the key. */
 typedef struct {
     int64_t offset;
     uint64_t fingerprint;
     int64_t original;
 } remembered;
 
-/* Look a key up from a block on. Return the block that has to be verified before it can be read, -1 if all
- * are. */
+/* Look up a key, starting at a block. Return -1 when done, or the number of a block whose checksum the caller
+ * must verify first. */
 static int64_t look_up(
     const tm_id_file *file, int64_t block, uint64_t lo, uint64_t hi, int64_t floor, remembered *found) {
     *found = (remembered){-1, 0, -1};
@@ -114,7 +114,7 @@ static int64_t look_up(
         }
         const tm_id *entry = &file->entries[at];
         if (entry->lo != lo) break;
-        int64_t offset = (int64_t)entry->mark;
+        int64_t offset = (int64_t)entry->stamp;
         if (offset < floor) continue;
         if (entry->hi == hi) {
             found->offset = offset;
@@ -130,8 +130,8 @@ static int64_t look_up(
 
 int64_t tm_judge_ids_in_file(const tm_id_file *file, const int64_t *blocks, const uint64_t *keys_lo,
     const uint64_t *keys_hi, uint64_t *fingerprints, uint8_t *wants, const int64_t *chosen, int64_t begin,
-    int64_t many, int64_t floor_offset, uint8_t *verdicts, int64_t *originals, int64_t *unverified) {
-    for (int64_t c = begin; c < many; c++) {
+    int64_t chosen_count, int64_t floor_offset, uint8_t *verdicts, int64_t *originals, int64_t *unverified) {
+    for (int64_t c = begin; c < chosen_count; c++) {
         int64_t i = chosen[c];
         remembered found;
         *unverified = look_up(file, blocks[c], keys_lo[i], keys_hi[i], floor_offset, &found);
@@ -143,7 +143,7 @@ int64_t tm_judge_ids_in_file(const tm_id_file *file, const int64_t *blocks, cons
         wants[i] = 0;
     }
     *unverified = -1;
-    return many;
+    return chosen_count;
 }
 
 int64_t tm_merge_ids(const tm_id *source, int64_t *heads, const int64_t *ends, int64_t runs,
@@ -155,11 +155,11 @@ int64_t tm_merge_ids(const tm_id *source, int64_t *heads, const int64_t *ends, i
             if (heads[r] < ends[r] && (best < 0 || source[heads[r]].lo < source[heads[best]].lo)) best = r;
         if (best < 0) return done;
         const tm_id *entry = &source[heads[best]++];
-        if (entry->mark < (uint64_t)floor_offset) continue;
+        if (entry->stamp < (uint64_t)floor_offset) continue;
         int64_t same = done - 1;
         while (same >= 0 && out[same].lo == entry->lo && out[same].hi != entry->hi) same--;
         if (same >= 0 && out[same].lo == entry->lo) {
-            if (out[same].mark < entry->mark) out[same] = *entry;
+            if (out[same].stamp < entry->stamp) out[same] = *entry;
         } else {
             out[done++] = *entry;
         }

@@ -1,4 +1,5 @@
-/* The judge's view of single events: whether each is acceptable by itself, and the key of its id. */
+/* Judges events one by one: validates their fields, finds sealed periods, and computes the keys of their
+ * ids. */
 #include "api/judge.h"
 #include "chunks/columns.h"
 #include "metrics/billings.h"
@@ -70,7 +71,9 @@ int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int6
         }
         span text = text_of(data, columns, i);
         if (text.end >
-            text.start) /* an event without a text has the same fingerprint beside events with one */
+            /* An empty text isn't hashed, so the fingerprint doesn't depend on whether the payload has a text
+             * column. */
+            text.start)
             state = mix64(hash_bytes(data + text.start, text.end - text.start, state));
         fingerprints[i] = state;
         wants[i] = 1;
@@ -82,7 +85,7 @@ int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int6
 void tm_copy_keys(int64_t partition, const uint64_t *accounts, const uint64_t *uids, const int64_t *offsets,
     int64_t count, uint64_t *keys_lo, uint64_t *keys_hi) {
     for (int64_t i = 0; i < count; i++) {
-        char id[48]; /* as `voids.id_of_copy` makes it, behind the tag of text */
+        char id[48]; /* TAG_TEXT, then the id in the format of Python's `voids.id_of_copy` */
         int length = snprintf(id, sizeof id, "\x01%" PRId64 ":%" PRId64, partition, offsets[i]);
         tm_key key = blake2b_128(accounts[i], uids[i], (const uint8_t *)id, length);
         keys_lo[i] = key.lo;
@@ -109,7 +112,8 @@ int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const i
         sealed[i] = is_past(end, grace, sealing_ns);
         if (billings && schemas->metrics[slot].months == MONTHS_BILLED && is_past(time, grace, sealing_ns)) {
             own_month own = month_at(billings, account_of(data, columns, i), time);
-            /* A billing day opens no period again that had usage, and was sealed when the day was set. */
+            /* Setting a billing day doesn't reopen a period that had usage and was already sealed at that
+             * time. */
             int64_t until_ns = own.is_own ? min_i64(own.set_ns, sealing_ns) : sealing_ns;
             sealed[i] = is_past(own.month.end, grace, sealing_ns) || is_past(end, grace, until_ns);
         }

@@ -1,21 +1,24 @@
-/* The chunks that a partition remembers, by producer and sequence: a hash table in shards.
+/* The deduplication table of chunks, keyed by producer id and sequence number: a sharded hash table.
  *
- * A slot is a chunk's entry, or the **head** of a producer with entries. A head is told by its record base,
- * -1, and uses the words otherwise: `sequence` is the highest as of the producer's latest append, `append_ns`
- * that entry's append time, `mark` the latest append time plus MARK_BIAS, `packed` a scratch word.
+ * A slot holds either the entry of a chunk, or the **head** of a producer, which summarizes the producer's
+ * entries. A head has `record_base` -1, and reuses the other fields:
  *
- * The rules by which chunks are judged stand in the docstring of `producer_windows`. Functions grow nothing:
- * where a shard is full they stop; the caller makes room and calls again.
- */
+ * - `sequence`: the highest sequence number as of the producer's latest append
+ * - `append_ns`: the append time of the entry with that sequence number
+ * - `stamp`: the producer's latest append time, plus STAMP_BIAS
+ * - `packed`: scratch space
+ *
+ * The docstring of `producer_windows.py` has the rules for judging chunks. No function grows the table. When
+ * a shard is full, a function returns; the caller grows the shard and calls it again. */
 #include <stdlib.h>
 
 #include "api/judge.h"
 #include "common/defects.h"
 
-enum { SHARDS = 16, MARK_BIAS = 2, AHEAD = 8 /* chunks between a prefetch and its use */ };
+enum { SHARDS = 16, STAMP_BIAS = 2, AHEAD = 8 /* prefetch distance, in chunks */ };
 
 static const int64_t HEAD = -1;
-static const int64_t NEVER = INT64_MAX; /* nothing was appended that late */
+static const int64_t NEVER = INT64_MAX; /* later than any append time */
 
 typedef struct {
     tm_chunk *slots;
@@ -38,16 +41,16 @@ static inline chunk_shard shard_at(const tm_shards *table, int64_t shard) {
         slots, slots + table->capacity[shard], (uint64_t)table->capacity[shard], table->salt};
 }
 
-static inline tm_chunk *home_of(const chunk_shard *shard, uint64_t hashed) {
+static inline tm_chunk *first_slot_of(const chunk_shard *shard, uint64_t hashed) {
     return shard->slots + (((hashed >> 32) * shard->capacity) >> 32);
 }
 
-static inline tm_chunk *head_home(const chunk_shard *shard, uint64_t producer) {
-    return home_of(shard, mix64(producer_hash(producer, shard->salt) + 1));
+static inline tm_chunk *first_head_slot(const chunk_shard *shard, uint64_t producer) {
+    return first_slot_of(shard, mix64(producer_hash(producer, shard->salt) + 1));
 }
 
-static inline tm_chunk *entry_home(const chunk_shard *shard, uint64_t producer, uint64_t sequence) {
-    return home_of(shard, mix64(producer_hash(producer, shard->salt) ^ mix64(sequence + TM_GOLDEN)));
+static inline tm_chunk *first_entry_slot(const chunk_shard *shard, uint64_t producer, uint64_t sequence) {
+    return first_slot_of(shard, mix64(producer_hash(producer, shard->salt) ^ mix64(sequence + TM_GOLDEN)));
 }
 
 static inline tm_chunk *next_of(const chunk_shard *shard, tm_chunk *slot) {
@@ -55,33 +58,34 @@ static inline tm_chunk *next_of(const chunk_shard *shard, tm_chunk *slot) {
 }
 
 static inline bool is_free(const tm_chunk *slot) {
-    return slot->mark == 0;
+    return slot->stamp == 0;
 }
 
 static inline bool is_head(const tm_chunk *slot) {
     return slot->record_base == HEAD;
 }
 
-/* Ask for the cache lines that a chunk's head and entry begin and end in. */
+/* Prefetch the slots of a chunk's entry and of its producer's head. A slot may span two cache lines. */
 static inline void prefetch_chunk(const tm_shards *table, uint64_t producer, uint64_t sequence) {
     chunk_shard shard = shard_at(table, shard_of(producer, table->salt));
-    tm_chunk *head = head_home(&shard, producer), *entry = entry_home(&shard, producer, sequence);
+    tm_chunk *head = first_head_slot(&shard, producer), *entry = first_entry_slot(&shard, producer, sequence);
     TM_PREFETCH(&head->producer);
     TM_PREFETCH(&head->append_ns);
     TM_PREFETCH(&entry->producer);
     TM_PREFETCH(&entry->append_ns);
 }
 
-/* Return the producer's head, or the empty slot for it. */
+/* Return the producer's head, or the empty slot in which to insert it. */
 static tm_chunk *find_head(const chunk_shard *shard, uint64_t producer) {
-    tm_chunk *slot = head_home(shard, producer);
+    tm_chunk *slot = first_head_slot(shard, producer);
     while (!is_free(slot) && !(slot->producer == producer && is_head(slot))) slot = next_of(shard, slot);
     return slot;
 }
 
-/* Return the chunk's entry that was appended at `cut_ns` or later, or the empty slot for one. */
+/* Return the chunk's entry if it was appended at `cut_ns` or later, or else the empty slot in which to insert
+ * one. */
 static tm_chunk *find_entry(const chunk_shard *shard, uint64_t producer, uint64_t sequence, int64_t cut_ns) {
-    tm_chunk *slot = entry_home(shard, producer, sequence);
+    tm_chunk *slot = first_entry_slot(shard, producer, sequence);
     for (; !is_free(slot); slot = next_of(shard, slot))
         if (slot->sequence == sequence && slot->producer == producer && !is_head(slot) &&
             slot->append_ns >= cut_ns)
@@ -89,16 +93,17 @@ static tm_chunk *find_entry(const chunk_shard *shard, uint64_t producer, uint64_
     return slot;
 }
 
-/* Find the highest sequence of the head's producer that was appended at `cut_ns` or later.
+/* Find a producer's highest sequence number among its entries appended at `cut_ns` or later. Return false if
+ * there are none.
  *
- * Mostly the head has it. When that entry has expired, any other one that hasn't lies within a window below
- * it: the rest was appended before it. */
+ * Usually the head has the answer. If the head's entry has expired, every unexpired entry is less than
+ * PRODUCER_WINDOW below it, because all lower entries were appended before it. */
 static bool find_highest(
     const chunk_shard *shard, const tm_chunk *head, int64_t cut_ns, uint64_t *sequence, int64_t *append_ns) {
     *sequence = head->sequence;
     *append_ns = head->append_ns;
     if (head->append_ns >= cut_ns) return true;
-    if ((int64_t)head->mark - MARK_BIAS < cut_ns) return false;
+    if ((int64_t)head->stamp - STAMP_BIAS < cut_ns) return false;
     for (uint64_t back = 1; back < PRODUCER_WINDOW && back <= head->sequence; back++) {
         const tm_chunk *entry = find_entry(shard, head->producer, head->sequence - back, cut_ns);
         if (is_free(entry)) continue;
@@ -113,15 +118,15 @@ static inline bool is_below_window(uint64_t sequence, uint64_t highest) {
     return highest >= PRODUCER_WINDOW && sequence <= highest - PRODUCER_WINDOW;
 }
 
-/* What a judgement has put into the table, and what was there before. */
+/* An undo entry for a chunk that `tm_judge_chunks` has tentatively inserted. */
 typedef struct {
     tm_chunk *entry;
     tm_chunk *head;
-    tm_chunk before; /* of the head; free if it is a new one */
+    tm_chunk before; /* the head before the insertion; an empty slot if the head is new */
     int64_t shard;
 } change;
 
-/* Bring the producer's head up to an entry just appended. Return whether the head is a new one. */
+/* Update a producer's head for a newly appended entry. Return whether the head was created. */
 static bool raise_head(
     const chunk_shard *shard, uint64_t producer, uint64_t sequence, int64_t append_ns, change *undo) {
     tm_chunk *head = find_head(shard, producer);
@@ -130,7 +135,7 @@ static bool raise_head(
         undo->head = head;
         undo->before = *head;
     }
-    uint64_t latest = (uint64_t)append_ns + MARK_BIAS;
+    uint64_t latest = (uint64_t)append_ns + STAMP_BIAS;
     if (is_new) {
         *head = (tm_chunk){producer, sequence, 0, latest, HEAD, append_ns};
         return true;
@@ -143,18 +148,18 @@ static bool raise_head(
         highest_ns = append_ns;
     }
     head->sequence = highest;
-    head->mark = latest;
+    head->stamp = latest;
     head->append_ns = highest_ns;
     return false;
 }
 
-/* Take out what a judgement has put in, last first, which leaves every probe chain as it was. */
-static void take_back(const tm_shards *table, const change *changes, int64_t count) {
+/* Undo tentative insertions in reverse order, which restores every probe chain exactly. */
+static void roll_back(const tm_shards *table, const change *changes, int64_t count) {
     while (count-- > 0) {
         const change *undo = &changes[count];
         table->used[undo->shard] -= is_free(&undo->before) ? 2 : 1;
         *undo->head = undo->before;
-        undo->entry->mark = 0;
+        undo->entry->stamp = 0;
     }
 }
 
@@ -181,7 +186,7 @@ int64_t tm_judge_chunks(const tm_shards *table, const tm_sent_chunk *chunks, int
         tm_chunk *entry = find_entry(&shard, chunk->producer, chunk->sequence, cut_ns);
         if (!is_free(entry)) {
             verdicts[i] = entry->packed == chunk->packed ? CHUNK_REPEAT : CHUNK_REUSED;
-            first_offsets[i] = (int64_t)entry->mark - MARK_BIAS;
+            first_offsets[i] = (int64_t)entry->stamp - STAMP_BIAS;
             record_bases[i] = entry->record_base;
             continue;
         }
@@ -193,9 +198,9 @@ int64_t tm_judge_chunks(const tm_shards *table, const tm_sent_chunk *chunks, int
         verdicts[i] = CHUNK_NEW;
         first_offsets[i] = next_offset;
         record_bases[i] = record_base;
-        /* Later chunks of the call see this one. */
+        /* Insert the chunk tentatively, so that a repeat later in the same call finds it. */
         *entry = (tm_chunk){chunk->producer, chunk->sequence, chunk->packed,
-            (uint64_t)next_offset + MARK_BIAS, record_base, now_ns};
+            (uint64_t)next_offset + STAMP_BIAS, record_base, now_ns};
         changes[done].entry = entry;
         changes[done].shard = number;
         bool has_new_head = raise_head(&shard, chunk->producer, chunk->sequence, now_ns, &changes[done]);
@@ -203,7 +208,7 @@ int64_t tm_judge_chunks(const tm_shards *table, const tm_sent_chunk *chunks, int
         done++;
         next_offset += (int64_t)(chunk->packed >> 32);
     }
-    take_back(table, changes, done);
+    roll_back(table, changes, done);
     if (changes != few) free(changes);
     return full < 0 ? done : -1 - full;
 }
@@ -215,11 +220,12 @@ int64_t tm_insert_chunks(const tm_shards *table, const tm_chunk *entries, int64_
         tm_chunk chunk = entries[i];
         int64_t number = shard_of(chunk.producer, table->salt);
         chunk_shard shard = shard_at(table, number);
-        /* The same entry, not merely a live one: an older one of the same name may have expired. */
+        /* Only an entry with this append time counts as present: an older entry of the same chunk may have
+         * expired. */
         tm_chunk *slot = find_entry(&shard, chunk.producer, chunk.sequence, chunk.append_ns);
         if (!is_free(slot)) continue;
         if (table->used[number] + 2 > table->limit[number]) return i;
-        chunk.mark += MARK_BIAS;
+        chunk.stamp += STAMP_BIAS;
         *slot = chunk;
         table->used[number] +=
             raise_head(&shard, chunk.producer, chunk.sequence, chunk.append_ns, NULL) ? 2 : 1;
@@ -238,7 +244,7 @@ int64_t tm_collect_chunks(const tm_shards *table, int64_t number, int64_t commit
     *heads = 0;
     for (tm_chunk *slot = shard.slots; slot < shard.end; slot++) {
         if (is_free(slot) || !is_head(slot)) continue;
-        slot->packed = 0; /* the producer's committed highest */
+        slot->packed = 0; /* collects the producer's highest committed sequence number */
         ++*heads;
     }
     for (const tm_chunk *slot = shard.slots; slot < shard.end; slot++) {
@@ -251,8 +257,8 @@ int64_t tm_collect_chunks(const tm_shards *table, int64_t number, int64_t commit
     for (const tm_chunk *slot = shard.slots; slot < shard.end; slot++) {
         if (is_free(slot) || is_head(slot)) continue;
         if (slot->append_ns < min_i64(cut_ns, kept_ns) || slot->record_base >= log_end) continue;
-        /* Only what is committed itself: a later entry may be below the window of a highest that had expired
-         * when it was appended, and is live. */
+        /* Drop only committed entries here. An uncommitted entry can be below the window and still live, if
+         * the highest sequence number had expired when the entry was appended. */
         if (slot->record_base < committed_end &&
             is_below_window(slot->sequence, find_head(&shard, slot->producer)->packed))
             continue;
@@ -269,18 +275,18 @@ int64_t tm_refill_chunks(const tm_shards *table, int64_t number, const tm_chunk 
         uint64_t producer = entries[i].producer;
         *find_entry(&shard, producer, entries[i].sequence, NEVER) = entries[i];
         tm_chunk *head = find_head(&shard, producer);
-        uint64_t latest = (uint64_t)entries[i].append_ns + MARK_BIAS;
+        uint64_t latest = (uint64_t)entries[i].append_ns + STAMP_BIAS;
         if (is_free(head)) {
             used++;
             *head = (tm_chunk){producer, 0, 0, latest, HEAD, -1};
-        } else if (latest > head->mark) {
-            head->mark = latest;
+        } else if (latest > head->stamp) {
+            head->stamp = latest;
         }
     }
     for (int64_t i = 0; i < count; i++) {
         tm_chunk *head = find_head(&shard, entries[i].producer);
         int64_t append_ns = entries[i].append_ns;
-        if (append_ns < (int64_t)head->mark - MARK_BIAS - PRODUCER_RETENTION_NS) continue;
+        if (append_ns < (int64_t)head->stamp - STAMP_BIAS - PRODUCER_RETENTION_NS) continue;
         bool is_unset = head->append_ns == -1;
         if (!is_unset && entries[i].sequence < head->sequence) continue;
         bool is_same = !is_unset && entries[i].sequence == head->sequence;

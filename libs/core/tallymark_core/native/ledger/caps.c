@@ -1,10 +1,10 @@
-/* Caps: how much of a feature each account, or each value of a dimension, has used in the running window (ADR
- * 38).
+/* Counts and enforces caps: how much of a feature each account, or each value of a dimension, has used in the
+ * running window (ADR 38).
  *
- * A count belongs to a cap's shape, and not to its amount, so it stays when the amount or the plan changes.
- * Counts are never removed here: a count whose window is over is 0, and `tm_copy_counts` leaves it out. Which
- * caps an account has is Python's business: the functions here stop, and say in the state what they need.
- */
+ * A count is keyed by the cap's shape, not by its amount, so it survives a change of the amount or of the
+ * plan. Counts are never deleted here: an expired count reads as 0, and Python drops it when it compacts the
+ * table with `tm_copy_counts`. Python decides which caps an account has. When that is unknown, a function
+ * returns and describes the request in `tm_cap_state`. */
 #include <stddef.h>
 
 #include "api/caps.h"
@@ -13,16 +13,16 @@
 
 /* ---------------------------------------------------------------- counts */
 
-/* A text of a count: the value of a dimension, or one of the kinds from TEXT_SHARED on. */
+/* The last part of a count's key: the value of a dimension, or one of the TEXT_ constants. */
 typedef struct {
-    uint32_t kind; /* 0: the bytes are the text */
+    uint32_t kind; /* a TEXT_ constant; 0: the key is `bytes` */
     const uint8_t *bytes;
     int64_t length;
 } cap_text;
 
-static cap_text text_at(const tm_caps *caps, uint32_t place) {
-    if (place >= TEXT_SHARED) return (cap_text){place, NULL, 0};
-    const uint8_t *at = caps->texts + place;
+static cap_text text_at(const tm_caps *caps, uint32_t position) {
+    if (position >= TEXT_SHARED) return (cap_text){position, NULL, 0};
+    const uint8_t *at = caps->texts + position;
     return (cap_text){0, at + 2, at[0] | at[1] << 8};
 }
 
@@ -57,20 +57,21 @@ static tm_count *find_count(const tm_caps *caps, uint64_t account, tm_shape shap
     return NULL;
 }
 
-/* Add a count whose window is over. There is room for it. */
+/* Add an empty, already expired count. The caller has checked that there is space. */
 static tm_count *new_count(const tm_caps *caps, uint64_t account, tm_shape shape, cap_text value) {
     tm_cap_state *state = caps->state;
-    uint32_t place = value.kind;
-    if (!place) {
+    uint32_t position = value.kind;
+    if (!position) {
         uint8_t *at = caps->texts + state->text_bytes;
-        place = (uint32_t)state->text_bytes;
+        position = (uint32_t)state->text_bytes;
         at[0] = (uint8_t)value.length;
         at[1] = (uint8_t)(value.length >> 8);
         memcpy(at + 2, value.bytes, (size_t)value.length);
         state->text_bytes += 2 + value.length;
     }
     int64_t row = state->counts++;
-    caps->counts[row] = (tm_count){account, {0, 0, 0}, (uint32_t)shape.checksum, place, shape.lo, shape.hi};
+    caps->counts[row] =
+        (tm_count){account, {0, 0, 0}, (uint32_t)shape.checksum, position, shape.lo, shape.hi};
     index_row(&caps->index, count_hash(caps, account, shape, value), row);
     return &caps->counts[row];
 }
@@ -80,7 +81,7 @@ static void write_count(const tm_caps *caps, int64_t offset, tm_count *count, tm
     count->tally = tally;
 }
 
-static bool has_room_for(const tm_caps *caps, int64_t counts) {
+static bool has_space_for(const tm_caps *caps, int64_t counts) {
     const tm_cap_state *state = caps->state;
     return state->counts + counts <= caps->counts_capacity &&
            state->changes + counts <= caps->changes_capacity &&
@@ -138,19 +139,19 @@ uint64_t tm_digest_counts(const tm_count *counts, const uint8_t *texts, int64_t 
 bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns) {
     cap_text assigned = {TEXT_ASSIGNED, NULL, 0};
     tm_count *count = find_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
-    if (!count && !has_room_for(caps, 1)) return false;
+    if (!count && !has_space_for(caps, 1)) return false;
     if (!count) count = new_count(caps, account, (tm_shape){feature, 0, 0}, assigned);
     count->tally =
         (tm_tally){.since_ns = until_ns, .end_ns = TIME_END, .used = caps->state->generation << 32 | rule};
     return true;
 }
 
-/* Return the first of an account's rules; NULL if Python has to assign them. */
-static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, const use *event) {
+/* Return the first of an account's cap rules, or NULL if Python has to assign them first. */
+static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, const feature_use *event) {
     const tm_count *count = find_count(
         caps, event->account, (tm_shape){event->feature, 0, 0}, (cap_text){TEXT_ASSIGNED, NULL, 0});
-    if (!count && !has_billing_day(ledger, event->account)) /* every subscriber has one */
-        return &caps->rules[caps->common[event->feature]];
+    /* Every subscriber has a billing day, so this account has no plan. */
+    if (!count && !has_billing_day(ledger, event->account)) return &caps->rules[caps->common[event->feature]];
     if (count && count->tally.used >> 32 == caps->state->generation &&
         event->append_ns < count->tally.since_ns)
         return &caps->rules[count->tally.used & 0xFFFFFFFF];
@@ -161,7 +162,7 @@ static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, cons
 
 /* ---------------------------------------------------------------- windows */
 
-static tm_interval month_window(const tm_ledger *ledger, const use *event) {
+static tm_interval month_window(const tm_ledger *ledger, const feature_use *event) {
     own_month own = month_at(ledger->billings, event->account, event->append_ns);
     tm_interval calendar = ledger->features[event->feature].month;
     return own.is_own ? own.month : (tm_interval){calendar.start, min_i64(calendar.end, own.month.end)};
@@ -171,9 +172,10 @@ static bool is_monthly(const tm_cap *rule) {
     return rule->window == WINDOW_MONTH || rule->window == WINDOW_PLAN_MONTH;
 }
 
-/* Return the window that an event would begin. */
+/* Return the window of a cap that contains an event's append time. A first-use window would start with the
+ * event. */
 static tm_interval cap_window(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event) {
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const feature_use *event) {
     int64_t now = event->append_ns;
     if (rule->window == WINDOW_FIRST_USE) return (tm_interval){now, now + rule->length_ns};
     if (rule->window == WINDOW_MONTH) return month_window(ledger, event);
@@ -185,8 +187,9 @@ static tm_interval cap_window(
     return (tm_interval){start, min_i64(start + rule->length_ns, days.end)};
 }
 
-/* Return the usage that the ledger has for an account's running month, or its overage. */
-static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const use *event) {
+/* Return an account's usage in its running billing month, according to the ledger; for a cap on overage, only
+ * the overage. */
+static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const feature_use *event) {
     int64_t first = tm_first_grant(ledger, event->account, event->feature);
     int64_t row = first < 0 ? -1 : tm_find_month(ledger, first, event->append_ns);
     if (row < 0) return 0;
@@ -194,31 +197,32 @@ static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const us
     return clamped(to_wide(month->over) + (rule->is_of_overage ? 0 : to_wide(month->included)));
 }
 
-static bool awaits_recount(const tm_ledger *ledger, const use *event) {
+static bool awaits_recount(const tm_ledger *ledger, const feature_use *event) {
     int64_t first = tm_first_grant(ledger, event->account, event->feature);
-    return first >= 0 && side_row_of(ledger, first)->history.is_stale;
+    return first >= 0 && side_row_of(ledger, first)->recount.is_stale;
 }
 
-static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
+static bool is_running(
+    const tm_ledger *ledger, const tm_cap *rule, const feature_use *event, const tm_count *count) {
     if (!count || count->tally.end_ns <= event->append_ns) return false;
     if (rule->window == WINDOW_PLAN_MONTH) return count->tally.since_ns >= rule->plan_month.start;
     return rule->window != WINDOW_MONTH || count->tally.since_ns >= month_window(ledger, event).start;
 }
 
-/* Return a rule's count of a value, or NULL. A window that began under rules without digests runs on to its
- * end. */
-static tm_count *count_of(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, cap_text value) {
+/* Return a rule's count for a dimension value, or NULL. A count from before rules version 13 is keyed only by
+ * the shape's checksum, and is used until its window ends. */
+static tm_count *count_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, cap_text value) {
     tm_count *count = find_count(caps, event->account, rule->shape, value);
     if (count && count->tally.end_ns > event->append_ns) return count;
     tm_count *former = find_count(caps, event->account, (tm_shape){rule->shape.checksum, 0, 0}, value);
     return is_running(ledger, rule, event, former) ? former : count;
 }
 
-/* Return what a count has now. A monthly cap on all usage has at least the month's usage, also that of times
- * without the cap. */
-static tm_tally tally_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
-    const tm_count *count) {
+/* Return the current state of a count, which is empty once its window has ended. An unfiltered monthly cap
+ * counts at least the month's usage in the ledger, which includes usage from before the cap was set. */
+static tm_tally tally_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, const tm_count *count) {
     bool is_of_month = rule->window == WINDOW_MONTH && !rule->per.end && !rule->where_key.end;
     if (is_running(ledger, rule, event, count)) {
         tm_tally tally = count->tally;
@@ -234,29 +238,30 @@ static tm_tally tally_of(const tm_caps *caps, const tm_ledger *ledger, const tm_
     return (tm_tally){window.start, window.end, month_usage(ledger, rule, event)};
 }
 
-/* Whether an event that was stored at an instant is too old for the window that a count has. */
-static bool is_late(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
-    int64_t stored_ns, tm_tally tally) {
+/* Whether an event, stored at `stored_ns`, has an event time too far before a count's window to be counted in
+ * it. */
+static bool is_late(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, int64_t stored_ns, tm_tally tally) {
     if (event->time >= stored_ns - CAP_SLACK_NS) return false;
     int64_t start =
         rule->window == WINDOW_FIRST_USE ? tally.since_ns : cap_window(caps, ledger, rule, event).start;
     return event->time < start - CAP_SLACK_NS;
 }
 
-/* ---------------------------------------------------------------- what an event means to a cap */
+/* ---------------------------------------------------------------- matching events to caps */
 
-static cap_text rule_text(const tm_caps *caps, tm_interval place) {
-    return (cap_text){0, caps->rule_texts + place.start, place.end - place.start};
+static cap_text rule_text(const tm_caps *caps, tm_interval range) {
+    return (cap_text){0, caps->rule_texts + range.start, range.end - range.start};
 }
 
-/* The property sets of an event: its own, and one that stands in for properties that it lacks. */
+/* An event's own property set, and a fallback set for the properties that it lacks. */
 typedef struct {
     const uint8_t *data[2];
     span set[2];
-} described;
+} property_sets;
 
-/* Return the value of a property; TEXT_SHARED where the event has none, or an empty one. */
-static cap_text value_under(const described *event, cap_text key) {
+/* Return the value of an event's property, or TEXT_SHARED if the property is missing or empty. */
+static cap_text value_under(const property_sets *event, cap_text key) {
     for (int k = 0; k < 2; k++)
         for (int64_t position = event->set[k].start; position < event->set[k].end;) {
             const uint8_t *data = event->data[k];
@@ -289,10 +294,10 @@ static int64_t amount_for(const tm_caps *caps, const tm_cap *rule, cap_text valu
 typedef struct {
     bool applies;
     bool lacks_dimension;
-    cap_text value; /* of the count */
+    cap_text value; /* the dimension value under which the event is counted */
 } match;
 
-static match match_of(const tm_caps *caps, const tm_cap *rule, const described *sets) {
+static match match_of(const tm_caps *caps, const tm_cap *rule, const property_sets *sets) {
     match found = {true, false, {TEXT_SHARED, NULL, 0}};
     if (rule->where_key.end) {
         cap_text value = value_under(sets, rule_text(caps, rule->where_key));
@@ -306,30 +311,30 @@ static match match_of(const tm_caps *caps, const tm_cap *rule, const described *
     return found;
 }
 
-/* Return how many values an account has begun to count in the running window, and write where that is
- * counted. */
-static tm_tally values_of(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, tm_count **count) {
+/* Return how many distinct dimension values an account has used under a rule in the running window. Set
+ * `count` to the row that stores this number, or NULL. */
+static tm_tally values_of(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, tm_count **count) {
     *count = count_of(caps, ledger, rule, event, (cap_text){TEXT_VALUES, NULL, 0});
     return tally_of(caps, ledger, rule, event, *count);
 }
 
 /* ---------------------------------------------------------------- judging and counting */
 
-/* Return why a cap refuses an event, and write its count; 0 if it doesn't. `event->place` is the overage that
- * the event adds. */
-static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
-    match found, tm_tally *tally) {
+/* Return the REFUSED_ reason for which a cap refuses an event, or 0. Set `tally` to the count that
+ * decided. */
+static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, match found, tm_tally *tally) {
     int64_t amount = amount_for(caps, rule, found.value);
-    if (!found.applies || (rule->is_of_overage && event->place == 0)) return 0;
+    if (!found.applies || (rule->is_of_overage && event->added_overage == 0)) return 0;
     if (found.lacks_dimension && !rule->shares_missing) return REFUSED_MISSING;
     if (amount == UNLIMITED) return 0;
     tm_count *count = rule->is_of_overage ? NULL : count_of(caps, ledger, rule, event, found.value);
     *tally = tally_of(caps, ledger, rule, event, count);
     if (is_late(caps, ledger, rule, event, event->append_ns, *tally)) return REFUSED_LATE;
     if (rule->is_of_overage && event->time < tally->since_ns)
-        return REFUSED_LATE; /* its overage is an earlier month's */
-    wide cost = rule->is_of_overage ? event->place : event->cost;
+        return REFUSED_LATE; /* the overage would belong to an earlier month */
+    wide cost = rule->is_of_overage ? event->added_overage : event->cost;
     if (cost > amount && !rule->is_of_overage) return REFUSED_TOO_LARGE;
     if (tally->used + cost > amount) return REFUSED_FULL;
     if (found.value.kind || is_running(ledger, rule, event, count)) return 0;
@@ -338,17 +343,20 @@ static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm
 }
 
 /* Return what is left of a cap that has refused an event; -1 if the refusal isn't about amounts. */
-static int64_t left_of(int64_t amount, const tm_cap *rule, const use *event, int64_t reason, tm_tally tally) {
+static int64_t left_of(
+    int64_t amount, const tm_cap *rule, const feature_use *event, int64_t reason, tm_tally tally) {
     if (reason != REFUSED_FULL && reason != REFUSED_TOO_LARGE) return -1;
-    /* The overage of reservations and of earlier events of the payload is in no count yet. */
-    wide pending = rule->is_of_overage && event->place > event->cost ? event->place - event->cost : 0;
+    /* The overage of reservations and of earlier events in the payload isn't counted yet. */
+    wide pending =
+        rule->is_of_overage && event->added_overage > event->cost ? event->added_overage - event->cost : 0;
     wide left = (wide)amount - tally.used - pending;
     return left > 0 ? clamped(left) : 0;
 }
 
-/* Return whether all caps have room. Otherwise the state names the cap that has room again last. */
-static bool has_room_in_all(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
-    const use *event, const described *sets) {
+/* Return whether all caps allow an event. If not, `caps->state` describes the refusing cap with the latest
+ * retry time. */
+static bool all_caps_allow(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, const property_sets *sets) {
     tm_cap_state *state = caps->state;
     for (state->retry_ns = 0; rule->shape.checksum; rule++) {
         tm_tally tally = {0};
@@ -364,10 +372,10 @@ static bool has_room_in_all(const tm_caps *caps, const tm_ledger *ledger, const 
     return state->retry_ns == 0;
 }
 
-/* Add an event to the count of a shape. Return the count, and write what it had; NULL where the event doesn't
- * count. */
-static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
-    cap_text value, int64_t *before) {
+/* Add an event to its count for a rule's shape. Return the count, and set `before` to its previous usage.
+ * Return NULL if the event is late, or would exceed the limit on distinct values. */
+static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, cap_text value, int64_t *before) {
     tm_shape shape = rule->shape;
     tm_count *count = count_of(caps, ledger, rule, event, value), *values;
     tm_tally tally = tally_of(caps, ledger, rule, event, count);
@@ -386,8 +394,8 @@ static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const t
     return count;
 }
 
-/* Count an alert towards its account's limit. Return false if the limit is reached. */
-static bool add_alert(const tm_caps *caps, const tm_cap *rule, const use *event) {
+/* Count an alert against the account's daily limit of cap alerts. Return false if the limit is reached. */
+static bool add_alert(const tm_caps *caps, const tm_cap *rule, const feature_use *event) {
     cap_text alerts = {TEXT_VALUES, NULL, 0};
     tm_count *count = find_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
     if (!count) count = new_count(caps, event->account, (tm_shape){0, 0, 0}, alerts);
@@ -399,12 +407,12 @@ static bool add_alert(const tm_caps *caps, const tm_cap *rule, const use *event)
     return true;
 }
 
-static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
-    const tm_count *count, int64_t before) {
+static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, const tm_count *count, int64_t before) {
     int64_t amount = amount_for(caps, rule, text_at(caps, count->text));
     for (int k = 0; amount > 0 && k < FEATURE_THRESHOLDS_MAX && rule->percents[k]; k++) {
-        wide mark = (wide)amount * rule->percents[k];
-        if ((wide)before * 100 >= mark || (wide)count->tally.used * 100 < mark) continue;
+        wide threshold = (wide)amount * rule->percents[k];
+        if ((wide)before * 100 >= threshold || (wide)count->tally.used * 100 < threshold) continue;
         if (rule->alerts_max && !add_alert(caps, rule, event)) return;
         int64_t start = rule->window == WINDOW_FIRST_USE ? count->tally.since_ns
                                                          : cap_window(caps, ledger, rule, event).start;
@@ -413,9 +421,10 @@ static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const t
     }
 }
 
-/* Count an event. Rules of one shape follow each other, and share their counts. */
-static void count_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
-    const described *sets) {
+/* Count an event under all of an account's rules. Rules with the same shape are adjacent and use the same
+ * count. */
+static void count_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule,
+    const feature_use *event, const property_sets *sets) {
     const tm_count *count = NULL;
     int64_t before = 0;
     for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
@@ -428,30 +437,33 @@ static void count_event(const tm_caps *caps, const tm_ledger *ledger, const tm_c
     }
 }
 
-/* Find an account's rules, with room to count an event. Return 0, or what is needed. */
-static int64_t prepare(const tm_caps *caps, const tm_ledger *ledger, const use *event, const tm_cap **rules) {
+/* Find an account's rules, and check that there is space to count an event. Return 0, or a CAPS_NEED_
+ * value. */
+static int64_t prepare(
+    const tm_caps *caps, const tm_ledger *ledger, const feature_use *event, const tm_cap **rules) {
     *rules = rules_of(caps, ledger, event);
     if (!*rules) return CAPS_NEED_RULES;
     int64_t count = 0, alerts = 0;
     for (; (*rules)[count].shape.checksum; count++)
         alerts += (*rules)[count].alerts_max ? FEATURE_THRESHOLDS_MAX : 0;
-    bool has_room = has_room_for(caps, 2 * count + alerts) &&
-                    caps->state->crossings + count * FEATURE_THRESHOLDS_MAX <= caps->crossings_capacity;
-    return has_room ? 0 : CAPS_NEED_ROOM;
+    bool has_space = has_space_for(caps, 2 * count + alerts) &&
+                     caps->state->crossings + count * FEATURE_THRESHOLDS_MAX <= caps->crossings_capacity;
+    return has_space ? 0 : CAPS_NEED_SPACE;
 }
 
 int64_t tm_judge_caps(
     const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length) {
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
-    use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature, request.cost,
-        request.over, 0, false, NULL};
+    feature_use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature,
+        request.cost, {request.over}, 0, false, NULL};
     const tm_cap *rules;
     int64_t need = prepare(caps, ledger, &event, &rules);
     if (need) return need;
-    if (request.checks && !has_room_in_all(caps, ledger, rules, &event, &(described){{set}, {{0, length}}}))
+    if (request.checks &&
+        !all_caps_allow(caps, ledger, rules, &event, &(property_sets){{set}, {{0, length}}}))
         return CAPS_REFUSED;
-    if (request.counts) count_event(caps, ledger, rules, &event, &(described){{set}, {{0, length}}});
+    if (request.counts) count_event(caps, ledger, rules, &event, &(property_sets){{set}, {{0, length}}});
     return 0;
 }
 
@@ -459,7 +471,7 @@ int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const ui
     int64_t first, int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots,
     const uint8_t *others, int64_t length, const tm_ledger *ledger, const tm_caps *caps) {
     for (int64_t i = first; i < last; i++) {
-        use event;
+        feature_use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
         if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
         if (event.source || event.cost <= 0 || caps->common[event.feature] < 0) continue;
@@ -467,7 +479,7 @@ int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const ui
         caps->state->need = prepare(caps, ledger, &event, &rules);
         if (caps->state->need) return i;
         span own = property_set_of(data, columns, properties_of(data, columns, i));
-        count_event(caps, ledger, rules, &event, &(described){{data, others}, {own, {0, length}}});
+        count_event(caps, ledger, rules, &event, &(property_sets){{data, others}, {own, {0, length}}});
     }
     return last;
 }
@@ -476,7 +488,7 @@ bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t fir
     const uint8_t *set, int64_t length, int64_t stored_ns, int64_t offset) {
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
-    use event = {.offset = offset,
+    feature_use event = {.offset = offset,
         .append_ns = request.now_ns,
         .time = request.time,
         .account = request.account,
@@ -486,7 +498,7 @@ bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t fir
     while (rule[rules].shape.checksum) rules++;
     if (caps->state->changes + rules > caps->changes_capacity) return false;
     for (tm_shape shape = {0, 0, 0}; rule->shape.checksum; shape = rule->shape, rule++) {
-        match found = match_of(caps, rule, &(described){{set}, {{0, length}}});
+        match found = match_of(caps, rule, &(property_sets){{set}, {{0, length}}});
         if (is_same_shape(rule->shape, shape) || !found.applies) continue;
         tm_count *count = count_of(caps, ledger, rule, &event, found.value);
         if (!is_running(ledger, rule, &event, count) || stored_ns < count->tally.since_ns) continue;
@@ -499,7 +511,7 @@ bool tm_correct_counts(const tm_caps *caps, const tm_ledger *ledger, int64_t fir
 
 void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account,
     int64_t feature, int64_t now, int64_t *found) {
-    use event = {.append_ns = now, .account = account, .feature = feature};
+    feature_use event = {.append_ns = now, .account = account, .feature = feature};
     const tm_cap *own = &caps->rules[rule];
     const tm_count *count = count_of(caps, ledger, own, &event, (cap_text){TEXT_SHARED, NULL, 0});
     tm_tally tally = tally_of(caps, ledger, own, &event, count);

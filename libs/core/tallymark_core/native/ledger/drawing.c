@@ -1,39 +1,39 @@
-/* The events of metrics that draw on a feature use their accounts' grants up.
+/* Draws the cost of events from their accounts' grants.
  *
- * Without books, an event draws on the grants that are in force when it is appended. With books it draws on
- * those of its own time, and the account's month gets its cost. Windows follow the calendar, which Python
- * knows: the functions here stop, and say in the counters what they need.
+ * If a feature doesn't track usage, an event draws on the grants in force at its append time. If it does, the
+ * event draws on the grants in force at its event time, and its cost is added to the account's month. Most
+ * windows need calendar rules that only Python has: a function then returns, and describes what it needs in
+ * the ledger's counters.
  *
- * From rules 12 on, only an event of the running interval draws for good. Any other event makes a recount due
- * (ADR 35).
- */
+ * From rules version 12 on, a draw is final only for an event in the **running interval**: the time since the
+ * account's grants, windows or billing month last changed. Any other event triggers a recount (ADR 35). */
 #include "ledger/grants.h"
 #include "ledger/usage_index.h"
 
-/* ---------------------------------------------------------------- what a grant has */
+/* ---------------------------------------------------------------- balances */
 
 static inline wide left_of(int64_t amount, const tm_window_usage *window) {
-    if (amount == UNLIMITED) return ENDLESS;
+    if (amount == UNLIMITED) return WIDE_UNLIMITED;
     wide left = (wide)amount - to_wide(window->used);
     return left > 0 ? left : 0;
 }
 
-static inline wide endless_sum(wide sum, wide more) {
-    return sum >= ENDLESS || more >= ENDLESS ? ENDLESS : sum + more;
+static inline wide saturating_sum(wide sum, wide more) {
+    return sum >= WIDE_UNLIMITED || more >= WIDE_UNLIMITED ? WIDE_UNLIMITED : sum + more;
 }
 
 static inline wide wide_amount(int64_t amount) {
-    return amount == UNLIMITED ? ENDLESS : amount;
+    return amount == UNLIMITED ? WIDE_UNLIMITED : amount;
 }
 
 static void add_to_balance(const tm_ledger *ledger, feature_balance *found, const tm_grant *grant) {
     int64_t amount = amount_of(ledger, grant);
     found->is_granted = true;
-    found->left = endless_sum(found->left, left_of(amount, &grant->present));
+    found->left = saturating_sum(found->left, left_of(amount, &grant->present));
     found->over += to_wide(grant->present.beyond);
-    found->overage_max = endless_sum(found->overage_max, wide_amount(overage_max_of(ledger, grant)));
+    found->overage_max = saturating_sum(found->overage_max, wide_amount(overage_max_of(ledger, grant)));
     if (!recurs(grant)) return;
-    found->included = endless_sum(found->included, wide_amount(amount));
+    found->included = saturating_sum(found->included, wide_amount(amount));
     found->used += to_wide(grant->present.used) + to_wide(grant->present.beyond);
     found->period_start = max_i64(found->period_start, grant->window_start);
     if (found->period.end == 0 || grant->window_end < found->period.end)
@@ -44,25 +44,26 @@ static void add_to_balance(const tm_ledger *ledger, feature_balance *found, cons
 feature_balance balance_of(
     const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now) {
     const tm_feature *allowance = &ledger->features[feature];
-    feature_balance found = {.resets = TIME_END, .turns = TIME_END};
-    const tm_grant *own = NULL; /* the default allowance */
+    feature_balance found = {.resets = TIME_END, .next_change = TIME_END};
+    const tm_grant *default_grant = NULL;
     bool is_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         if (is_default(grant)) {
-            own = grant;
+            default_grant = grant;
         } else if (is_in_force(grant, now)) {
             is_replaced |= replaces_default(grant);
             found.is_stale |= now >= renewal_of(ledger, grant);
-            found.turns = min_i64(found.turns, min_i64(grant->expires_ns, turns_of(ledger, grant)));
+            found.next_change =
+                min_i64(found.next_change, min_i64(grant->expires_ns, terms_change_of(ledger, grant)));
             add_to_balance(ledger, &found, grant);
         } else if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns) {
-            found.turns = min_i64(found.turns, grant->starts_ns);
+            found.next_change = min_i64(found.next_change, grant->starts_ns);
         }
     }
     if (is_replaced || allowance->amount == NOTHING) return found;
-    if (own && is_running(own, allowance, now)) {
-        add_to_balance(ledger, &found, own);
+    if (default_grant && is_running(default_grant, allowance, now)) {
+        add_to_balance(ledger, &found, default_grant);
         return found;
     }
     tm_grant unused = unused_default(ledger, feature);
@@ -71,29 +72,30 @@ feature_balance balance_of(
     return found;
 }
 
-void tm_read_balance(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room) {
+void tm_read_balance(
+    const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *balance) {
     feature_balance found =
         balance_of(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
-    room[0] = !found.is_granted ? NOTHING : found.left >= ENDLESS ? UNLIMITED : clamped(found.left);
-    room[1] = found.is_stale ? now : found.resets;
-    room[2] = clamped(found.over);
-    room[3] = found.overage_max >= ENDLESS ? UNLIMITED : clamped(found.overage_max);
+    balance[0] = !found.is_granted ? NOTHING : found.left >= WIDE_UNLIMITED ? UNLIMITED : clamped(found.left);
+    balance[1] = found.is_stale ? now : found.resets;
+    balance[2] = clamped(found.over);
+    balance[3] = found.overage_max >= WIDE_UNLIMITED ? UNLIMITED : clamped(found.overage_max);
 }
 
 void tm_read_balances(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features,
-    int64_t count, int64_t now, int64_t *rooms) {
+    int64_t count, int64_t now, int64_t *balances) {
     for (int64_t i = 0; i < count; i++)
-        if (features[i] >= 0) tm_read_balance(ledger, accounts[i], features[i], now, &rooms[4 * i]);
+        if (features[i] >= 0) tm_read_balance(ledger, accounts[i], features[i], now, &balances[4 * i]);
 }
 
-/* ---------------------------------------------------------------- bringing windows up to date */
+/* ---------------------------------------------------------------- renewing windows */
 
 /* The grants that an event may draw on. */
 typedef struct {
-    int64_t first;     /* of the chain; -1: the account has no grant, and needs none */
-    int64_t own;       /* the default allowance; -1 where there is none, or a grant has taken its place */
-    int64_t in_force;  /* the instant at which grants have to be in force */
-    bool has_tranches; /* whether plan grants are drawn on by their tranches */
+    int64_t first;       /* first grant of the account's chain; -1: the account has no grant and needs none */
+    int64_t default_row; /* row of the default allowance; -1 if there is none, or a grant replaces it */
+    int64_t in_force;    /* only the grants in force at this instant apply */
+    bool has_tranches;   /* whether plan grants are drawn tranche by tranche */
 } chain;
 
 static bool needs_window(const tm_ledger *ledger, int64_t row) {
@@ -102,10 +104,10 @@ static bool needs_window(const tm_ledger *ledger, int64_t row) {
     return false;
 }
 
-static bool has_room(const tm_ledger *ledger, int64_t length) {
+static bool has_space(const tm_ledger *ledger, int64_t length) {
     const tm_ledger_counters *counters = ledger->counters;
-    /* Each grant changes once. Some change once more: for a new row, window, month or usage row, for overage,
-     * and for two reviews. */
+    /* Reserve one undo entry for each grant of the chain, and ten more: for a new grant row, window, month or
+     * usage row, for overage, and for two alert checks. */
     return counters->changes + length + 10 <= ledger->changes_capacity &&
            counters->grants < ledger->grants_capacity && !is_full(&ledger->index) &&
            counters->months < ledger->months_capacity &&
@@ -116,99 +118,100 @@ static bool has_room(const tm_ledger *ledger, int64_t length) {
                ledger->pending_events_capacity;
 }
 
-/* Begin the feature's window in the row of a default allowance. `windows.renewed` in Python does the same. */
-static void renew_default(const tm_ledger *ledger, const use *event, int64_t row) {
+/* Reset an account's default allowance to the feature's current window. Python's `GrantWindows.renewed` does
+ * the same. */
+static void renew_default(const tm_ledger *ledger, const feature_use *event, int64_t row) {
     const tm_feature *feature = &ledger->features[event->feature];
-    tm_grant *own = &ledger->grants[row];
+    tm_grant *default_grant = &ledger->grants[row];
     tm_save_grant(ledger, event->offset, row);
     if (feature->tracks_usage) {
         tm_side_row *side_row = side_row_of(ledger, row);
-        bool is_same_rule = own->terms == 0 || own->terms == feature->rule;
-        bool is_next =
-            is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
-        side_row->past = is_next ? own->present : (tm_window_usage){0};
-        side_row->past_ns = is_next        ? own->window_end - own->window_start
+        bool is_same_rule = default_grant->terms == 0 || default_grant->terms == feature->rule;
+        bool is_next = is_same_rule && default_grant->window_start < default_grant->window_end &&
+                       default_grant->window_end == feature->window.start;
+        side_row->past = is_next ? default_grant->present : (tm_window_usage){0};
+        side_row->past_ns = is_next        ? default_grant->window_end - default_grant->window_start
                             : is_same_rule ? feature->past_ns
                                            : 0;
-        side_row->past_amount = is_next && own->terms ? own->amount : feature->amount;
-        own->amount = feature->amount;
-        own->terms = (uint32_t)feature->rule;
+        side_row->past_amount = is_next && default_grant->terms ? default_grant->amount : feature->amount;
+        default_grant->amount = feature->amount;
+        default_grant->terms = (uint32_t)feature->rule;
     }
-    own->window_start = feature->window.start;
-    own->window_end = feature->window.end;
-    own->present = (tm_window_usage){0};
+    default_grant->window_start = feature->window.start;
+    default_grant->window_end = feature->window.end;
+    default_grant->present = (tm_window_usage){0};
 }
 
-/* Find an account's grants, each in its last window that has begun. Return false if the event has to wait:
- * for room, or a window. */
-static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) {
+/* Find an account's grants, and make sure that each is in its latest window. Return false if Python first has
+ * to grow a table or renew a window. */
+static bool find_chain(const tm_ledger *ledger, const feature_use *event, chain *found) {
     const tm_feature *feature = &ledger->features[event->feature];
-    int64_t now = event->append_ns, own = -1, length = 0;
+    int64_t now = event->append_ns, default_row = -1, length = 0;
     *found = (chain){tm_first_grant(ledger, event->account, event->feature), -1,
         feature->tracks_usage ? event->time : now, false};
     bool was_replaced = false, is_replaced = false;
     for (int64_t row = found->first; row >= 0; row = next_grant(ledger, row), length++) {
         const tm_grant *grant = &ledger->grants[row];
-        if (is_default(grant)) own = row;
+        if (is_default(grant)) default_row = row;
         if (is_default(grant) || now < grant->starts_ns) continue;
         was_replaced |= replaces_default(grant) && is_in_force(grant, found->in_force);
         is_replaced |= replaces_default(grant) && is_in_force(grant, now);
         bool is_over = min_i64(now, grant->expires_ns - 1) >= renewal_of(ledger, grant);
         if (is_over && (feature->tracks_usage || is_in_force(grant, now))) return needs_window(ledger, row);
     }
-    if (!has_room(ledger, length)) return false;
+    if (!has_space(ledger, length)) return false;
     bool has_default = feature->amount != NOTHING && !(was_replaced && is_replaced);
-    if (own < 0 && (has_default || (feature->tracks_usage && found->first < 0))) {
-        own = tm_add_default(ledger, event->account, event->feature, event->offset);
-        if (found->first < 0) found->first = own;
+    if (default_row < 0 && (has_default || (feature->tracks_usage && found->first < 0))) {
+        default_row = tm_add_default(ledger, event->account, event->feature, event->offset);
+        if (found->first < 0) found->first = default_row;
     }
     if (!has_default) return true;
-    if (!is_running(&ledger->grants[own], feature, now)) {
+    if (!is_running(&ledger->grants[default_row], feature, now)) {
         if (feature->tracks_usage && has_billing_day(ledger, event->account))
-            return needs_window(ledger, own);
-        renew_default(ledger, event, own);
+            return needs_window(ledger, default_row);
+        renew_default(ledger, event, default_row);
     }
-    if (!was_replaced) found->own = own;
+    if (!was_replaced) found->default_row = default_row;
     return true;
 }
 
 /* ---------------------------------------------------------------- drawing */
 
-/* A grant in the window that has an event's time. */
+/* A grant that an event can draw on, in the window that contains the event time. */
 typedef struct {
-    int64_t row;             /* -1: there is no such grant */
-    tm_window_usage *window; /* NULL: the window isn't remembered */
-    int64_t
-        amount; /* with tranches, the usage at which the first tranche that has something left is used up */
+    int64_t row;             /* -1: no grant */
+    tm_window_usage *window; /* NULL: the window is too old, and its usage is no longer known */
+    /* The window's amount; with tranches, the usage at which the current tranche is exhausted. */
+    int64_t amount;
     int64_t end;
-    int64_t expires; /* of that tranche */
+    int64_t expires; /* when the current tranche expires */
     int64_t seniority;
-} source;
+} grant_window;
 
 static inline bool applies(const tm_grant *grant, int64_t row, chain grants) {
-    return is_default(grant) ? row == grants.own : is_in_force(grant, grants.in_force);
+    return is_default(grant) ? row == grants.default_row : is_in_force(grant, grants.in_force);
 }
 
-static source source_of(const tm_ledger *ledger, int64_t row, int64_t time) {
+static grant_window grant_window_of(const tm_ledger *ledger, int64_t row, int64_t time) {
     tm_grant *grant = &ledger->grants[row];
     if (time >= grant->window_start) {
         int64_t end = min_i64(grant->window_end, grant->expires_ns);
-        return (source){row, &grant->present, amount_of(ledger, grant), end, end, grant->starts_ns};
+        return (grant_window){row, &grant->present, amount_of(ledger, grant), end, end, grant->starts_ns};
     }
     tm_side_row *side_row = side_row_of(ledger, row);
     int64_t end = grant->window_start;
     if (time >= end - side_row->past_ns)
-        return (source){row, &side_row->past, side_row->past_amount, end, end, grant->starts_ns};
-    return (source){.row = row, .amount = amount_of(ledger, grant)};
+        return (grant_window){row, &side_row->past, side_row->past_amount, end, end, grant->starts_ns};
+    return (grant_window){.row = row, .amount = amount_of(ledger, grant)};
 }
 
 static inline bool is_in_tranches(const tm_ledger *ledger, int64_t row) {
     return ledger->grants[row].every & EVERY_PLAN && ledger->grants[row].window_start >= ledger->tranches_ns;
 }
 
-/* Have an event of the running interval draw by tranches, if it has several grants. Return false if some
- * lack. */
-static bool find_tranches(const tm_ledger *ledger, const use *event, chain *grants) {
+/* Enable drawing by tranches for an event of the running interval, if several grants apply. Return false if
+ * Python has to compute the tranches first. */
+static bool find_tranches(const tm_ledger *ledger, const feature_use *event, chain *grants) {
     int64_t count = 0;
     bool lacks_tranches = false;
     for (int64_t row = grants->first; row >= 0; row = next_grant(ledger, row)) {
@@ -225,7 +228,7 @@ static bool find_tranches(const tm_ledger *ledger, const use *event, chain *gran
     return false;
 }
 
-static void narrow_to_tranche(const tm_ledger *ledger, source *one) {
+static void narrow_to_tranche(const tm_ledger *ledger, grant_window *one) {
     const tm_tranche *tranche = &ledger->tranches[ledger->tranche_starts[one->row] - 1];
     while (!tranche->is_last && to_wide(one->window->used) >= tranche->until) tranche++;
     if (!tranche->is_last) one->amount = min_i64(one->amount, tranche->until);
@@ -233,22 +236,22 @@ static void narrow_to_tranche(const tm_ledger *ledger, source *one) {
     one->seniority = tranche->seniority;
 }
 
-/* Compare grants by `draw_order.Rank`. */
-static bool ranks_before(const tm_ledger *ledger, source one, source other) {
+/* Compare two grants by window end, seniority and offset, as Python's `draw_order.Rank` does. */
+static bool ranks_before(const tm_ledger *ledger, grant_window one, grant_window other) {
     if (one.end != other.end) return one.end < other.end;
     if (one.seniority != other.seniority) return one.seniority < other.seniority;
     return ledger->grants[one.row].offset < ledger->grants[other.row].offset;
 }
 
-/* Grants are drawn on in the order of `draw_order.shares_of`. */
-static bool is_before(const tm_ledger *ledger, source one, source other) {
+/* Whether one grant is drawn on before another. The order is that of Python's `draw_order.split_cost`. */
+static bool is_before(const tm_ledger *ledger, grant_window one, grant_window other) {
     if (other.row < 0) return true;
     return one.expires != other.expires ? one.expires < other.expires : ranks_before(ledger, one, other);
 }
 
-/* With books, overage stays with a recurring grant rather than another, and then with a soft one: so it ends
- * with the plan's window. */
-static bool keeps_overage_before(const tm_ledger *ledger, source one, source other) {
+/* Whether overage is recorded on one grant rather than another. With usage tracking, recurring grants are
+ * preferred, and then soft limits, so that the overage resets with the plan's window. */
+static bool is_preferred_for_overage(const tm_ledger *ledger, grant_window one, grant_window other) {
     if (other.row < 0) return true;
     const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
     if (ledger->features[a->feature].tracks_usage) {
@@ -259,24 +262,26 @@ static bool keeps_overage_before(const tm_ledger *ledger, source one, source oth
     return ranks_before(ledger, one, other);
 }
 
-/* Use up grants, the first one first, and return the rest of a cost. `month` gets the prepaid part, unless it
- * is NULL. */
-static wide draw(const tm_ledger *ledger, const use *event, chain grants, wide cost, tm_month *month) {
+/* Draw a cost from the grants in order, and return the uncovered rest, which is overage. If `month` isn't
+ * NULL, add the part drawn from one-time grants to `month->prepaid`. */
+static wide draw(
+    const tm_ledger *ledger, const feature_use *event, chain grants, wide cost, tm_month *month) {
     while (cost > 0) {
-        source next = {.row = -1},
-               keeper = {.row = -1}; /* the first grant that has something left; that of overage */
+        grant_window next = {.row = -1},
+                     /* `next`: the grant to draw on; `overage_grant`: the grant that records any overage. */
+            overage_grant = {.row = -1};
         for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
             if (!applies(&ledger->grants[row], row, grants)) continue;
-            source one = source_of(ledger, row, event->time);
+            grant_window one = grant_window_of(ledger, row, event->time);
             if (!one.window) continue;
             if (grants.has_tranches && is_in_tranches(ledger, row)) narrow_to_tranche(ledger, &one);
-            if (keeps_overage_before(ledger, one, keeper)) keeper = one;
+            if (is_preferred_for_overage(ledger, one, overage_grant)) overage_grant = one;
             if (left_of(one.amount, one.window) > 0 && is_before(ledger, one, next)) next = one;
         }
-        if (keeper.row < 0) break;
-        tm_save_grant(ledger, event->offset, next.row < 0 ? keeper.row : next.row);
+        if (overage_grant.row < 0) break;
+        tm_save_grant(ledger, event->offset, next.row < 0 ? overage_grant.row : next.row);
         if (next.row < 0) {
-            add_to(&keeper.window->beyond, cost);
+            add_to(&overage_grant.window->beyond, cost);
             break;
         }
         wide left = left_of(next.amount, next.window), part = cost < left ? cost : left;
@@ -287,48 +292,55 @@ static wide draw(const tm_ledger *ledger, const use *event, chain grants, wide c
     return cost;
 }
 
-/* Whether a late event lies in a window that isn't remembered, of a grant without a limit. */
-static bool was_unlimited(const tm_ledger *ledger, const use *event, chain grants) {
+/* Whether a late event falls into a window of an unlimited grant that is too old to be known. */
+static bool was_unlimited(const tm_ledger *ledger, const feature_use *event, chain grants) {
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         if (!applies(&ledger->grants[row], row, grants)) continue;
-        source one = source_of(ledger, row, event->time);
+        grant_window one = grant_window_of(ledger, row, event->time);
         if (!one.window && one.amount == UNLIMITED) return true;
     }
     return false;
 }
 
-/* Note an event in its month if no grant was in force for it: no window has its overage. */
-static void note_if_bare(const tm_ledger *ledger, const use *event, chain grants, tm_month *month) {
+/* If no grant was in force for an event, extend the month's `bare` range to its offset: no window records its
+ * overage. */
+static void note_if_ungranted(
+    const tm_ledger *ledger, const feature_use *event, chain grants, tm_month *month) {
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row))
         if (applies(&ledger->grants[row], row, grants)) return;
-    if (month->bare.end == 0) month->bare.start = event->place;
-    month->bare.end = event->place + 1;
+    if (month->bare.end == 0) month->bare.start = event->event_offset;
+    month->bare.end = event->event_offset + 1;
 }
 
-/* A default allowance's row notes the feature's amount, which is its `past_amount` in the next window. */
-static void note_amount(const tm_ledger *ledger, const use *event, int64_t own) {
+/* Copy the feature's current default amount to the account's default allowance row. It becomes `past_amount`
+ * when the window resets. */
+static void note_amount(const tm_ledger *ledger, const feature_use *event, int64_t default_row) {
     const tm_feature *feature = &ledger->features[event->feature];
-    if (own < 0 || (ledger->grants[own].amount == feature->amount && ledger->grants[own].terms)) return;
-    tm_save_grant(ledger, event->offset, own);
-    ledger->grants[own].amount = feature->amount;
-    ledger->grants[own].terms = (uint32_t)feature->rule;
+    if (default_row < 0 ||
+        (ledger->grants[default_row].amount == feature->amount && ledger->grants[default_row].terms))
+        return;
+    tm_save_grant(ledger, event->offset, default_row);
+    ledger->grants[default_row].amount = feature->amount;
+    ledger->grants[default_row].terms = (uint32_t)feature->rule;
 }
 
-/* Return when a grant of a chain, a window or the default allowance changed last. */
-static int64_t last_change(const tm_ledger *ledger, const use *event, chain grants) {
+/* Return the last time at which one of a chain's grants, one of its windows or the default allowance
+ * changed. */
+static int64_t last_change(const tm_ledger *ledger, const feature_use *event, chain grants) {
     int64_t now = event->append_ns;
     int64_t found = max_i64(
-        ledger->features[event->feature].changed_ns, side_row_of(ledger, grants.first)->history.changed_ns);
+        ledger->features[event->feature].changed_ns, side_row_of(ledger, grants.first)->recount.changed_ns);
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
-        if (is_default(grant) ? row != grants.own : now < grant->starts_ns) continue;
+        if (is_default(grant) ? row != grants.default_row : now < grant->starts_ns) continue;
         found = max_i64(found, grant->expires_ns <= now ? grant->expires_ns : grant->window_start);
         found = max_i64(found, grant->starts_ns);
     }
     return found;
 }
 
-/* Whether the account has agreed to pay for overage. `account_grants.is_payable` has the same rule. */
+/* Whether the account's overage is payable: a soft limit applies outside a trial. Python's
+ * `account_grants.is_payable` has the same rule. */
 static bool is_payable(const tm_ledger *ledger, chain grants) {
     for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
@@ -338,9 +350,9 @@ static bool is_payable(const tm_ledger *ledger, chain grants) {
     return false;
 }
 
-/* Draw for an event of a feature that is recounted. Return false if the event has to wait, as for
- * `find_chain`. */
-static bool draw_recounted(const tm_ledger *ledger, const use *event, chain grants) {
+/* Draw for an event of a feature that keeps usage rows for recounts. Return false if Python has to act first
+ * (see `find_chain`). */
+static bool draw_recounted(const tm_ledger *ledger, const feature_use *event, chain grants) {
     int64_t since = last_change(ledger, event, grants), month_row = -1;
     if (event->source == 0 && event->time >= since) {
         month_row = month_of(ledger, event, grants.first);
@@ -349,19 +361,20 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
         since = event->append_ns < month.end ? max_i64(since, month.start) : TIME_END;
     }
     bool is_running = month_row >= 0 && event->time >= since;
-    bool is_stale = side_row_of(ledger, grants.first)->history.is_stale;
+    bool is_stale = side_row_of(ledger, grants.first)->recount.is_stale;
     if (is_running && !is_stale && !find_tranches(ledger, event, &grants)) return false;
     int64_t row = is_running ? running_usage(ledger, event, grants.first, since)
                              : usage_of(ledger, event, grants.first);
     if (row < 0) return false;
-    note_amount(ledger, event, grants.own);
-    bool has_marks = ledger->features[event->feature].thresholds_hash != 0;
-    if (has_marks) check_alerts(ledger, event, grants.first, true);
+    note_amount(ledger, event, grants.default_row);
+    bool has_thresholds = ledger->features[event->feature].thresholds_hash != 0;
+    if (has_thresholds) check_alerts(ledger, event, grants.first, true);
     if (!is_running || is_stale) {
         add_to_usage(ledger, event, row, 0);
         if (event->is_staged) return true;
         make_stale(ledger, event->offset, grants.first);
-        draw(ledger, event, grants, event->cost, NULL); /* provisionally, for alerts */
+        /* Provisional until the recount, but alerts need it. */
+        draw(ledger, event, grants, event->cost, NULL);
         return true;
     }
     wide over = draw(ledger, event, grants, event->cost, NULL);
@@ -378,12 +391,12 @@ static bool draw_recounted(const tm_ledger *ledger, const use *event, chain gran
         tm_queue_overage(
             ledger, event->offset, event->account, event->feature, event->time, (int64_t)over, withheld);
     }
-    if (has_marks) check_alerts(ledger, event, grants.first, false);
+    if (has_thresholds) check_alerts(ledger, event, grants.first, false);
     return true;
 }
 
-/* Return false if the event has to wait, as for `find_chain`. */
-static bool draw_event(const tm_ledger *ledger, use *event) {
+/* Draw an event's cost. Return false if Python has to act first (see `find_chain`). */
+static bool draw_event(const tm_ledger *ledger, feature_use *event) {
     const tm_feature *feature = &ledger->features[event->feature];
     if (feature->tracks_usage) {
         event->time = min_i64(event->time, event->append_ns);
@@ -397,13 +410,13 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     }
     int64_t row = month_of(ledger, event, grants.first);
     if (row < 0) return false;
-    note_amount(ledger, event, grants.own);
+    note_amount(ledger, event, grants.default_row);
     if (feature->thresholds_hash) check_alerts(ledger, event, grants.first, true);
     tm_save_month(ledger, event->offset, row);
     tm_month *month = &ledger->months[row];
     bool is_covered = event->time < event->append_ns && was_unlimited(ledger, event, grants);
     wide over = is_covered ? 0 : draw(ledger, event, grants, event->cost, month);
-    if (over) note_if_bare(ledger, event, grants, month);
+    if (over) note_if_ungranted(ledger, event, grants, month);
     add_to(&month->included, event->cost - over);
     add_to(&month->over, over);
     if (over)
@@ -414,13 +427,14 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
 }
 
 bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time,
-    int64_t place, int64_t offset, int64_t append_ns) {
-    return draw_event(ledger, &(use){offset, append_ns, time, account, feature, cost, place, 0, false, NULL});
+    int64_t event_offset, int64_t offset, int64_t append_ns) {
+    return draw_event(ledger,
+        &(feature_use){offset, append_ns, time, account, feature, cost, {event_offset}, 0, false, NULL});
 }
 
 bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost,
     int64_t time, int64_t offset, int64_t append_ns) {
-    use event = {offset, append_ns, time, account, feature, cost, offset, source, false, NULL};
+    feature_use event = {offset, append_ns, time, account, feature, cost, {offset}, source, false, NULL};
     chain grants;
     if (!find_chain(ledger, &event, &grants)) return false;
     int64_t row = usage_of(ledger, &event, grants.first);
@@ -432,12 +446,12 @@ bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int
 
 bool tm_find_changes(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset,
     int64_t append_ns, int64_t *instants) {
-    use event = {offset, append_ns, append_ns, account, feature, 0, offset, 0, false, NULL};
+    feature_use event = {offset, append_ns, append_ns, account, feature, 0, {offset}, 0, false, NULL};
     chain grants;
     if (!find_chain(ledger, &event, &grants)) return false;
     feature_balance found = balance_of(ledger, grants.first, account, feature, append_ns);
     instants[0] = last_change(ledger, &event, grants);
-    instants[1] = min_i64(found.resets, found.turns);
+    instants[1] = min_i64(found.resets, found.next_change);
     return true;
 }
 
@@ -445,7 +459,7 @@ int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t featur
     int64_t first = tm_first_grant(ledger, account, feature);
     if (first < 0) return 0;
     int64_t found =
-        max_i64(ledger->features[feature].changed_ns, side_row_of(ledger, first)->history.changed_ns);
+        max_i64(ledger->features[feature].changed_ns, side_row_of(ledger, first)->recount.changed_ns);
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         int64_t instants[] = {
@@ -459,7 +473,8 @@ int64_t tm_last_change(const tm_ledger *ledger, uint64_t account, int64_t featur
 int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
     int64_t feature, int64_t offset, int64_t append_ns, bool arms) {
     for (; first < last; first++) {
-        use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset, 0, false, NULL};
+        feature_use event = {
+            offset, append_ns, append_ns, accounts[first], feature, 0, {offset}, 0, false, NULL};
         chain grants;
         if (tm_first_grant(ledger, event.account, feature) < 0) continue;
         if (!find_chain(ledger, &event, &grants)) break;
@@ -468,9 +483,10 @@ int64_t tm_check_alerts(const tm_ledger *ledger, const uint64_t *accounts, int64
     return first;
 }
 
-/* ---------------------------------------------------------------- what events cost */
+/* ---------------------------------------------------------------- the cost of events */
 
-/* Compare a text of a payload with a text of the ledger, in the order of prices. */
+/* Compare a string in a payload with a string in `ledger->texts`: by length, then by bytes, as `value_rates`
+ * is sorted. */
 static int compare_texts(
     const uint8_t *data, span text, const tm_ledger *ledger, int64_t start, int64_t end) {
     int64_t length = text.end - text.start;
@@ -481,9 +497,9 @@ static int compare_texts(
 int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
     for (int64_t low = rule->first_value_rate, high = rule->end_value_rate; low < high;) {
         int64_t middle = low + (high - low) / 2;
-        const tm_value_rate *price = &ledger->value_rates[middle];
-        int order = compare_texts(data, value, ledger, price->start, price->end);
-        if (order == 0) return price->rate;
+        const tm_value_rate *entry = &ledger->value_rates[middle];
+        int order = compare_texts(data, value, ledger, entry->start, entry->end);
+        if (order == 0) return entry->rate;
         if (order < 0)
             high = middle;
         else
@@ -506,20 +522,20 @@ static int64_t rate_of(const uint8_t *data, const tm_columns *columns, int64_t e
 }
 
 bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
-    int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, use *event) {
+    int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, feature_use *event) {
     const tm_draw *newest = &ledger->draws[slots[metric_of(data, columns, position)]], *rule = newest;
     int64_t time = time_of(data, columns, position, append_ns);
     while (time < rule->since_ns) rule = &ledger->draws[rule->earlier];
     if (rule->feature < 0) return false;
     int64_t rate = rate_of(data, columns, position, rule, ledger);
-    *event = (use){
+    *event = (feature_use){
         .offset = base_offset,
         .append_ns = append_ns,
         .time = time,
         .account = account_of(data, columns, position),
         .feature = rule->feature,
         .cost = (wide)rate * (rule->counts ? 1 : value_of(data, columns, position)),
-        .place = base_offset + position,
+        .event_offset = base_offset + position,
         .source = newest->source,
         .is_staged = newest->is_staged,
     };
@@ -531,7 +547,7 @@ int64_t tm_cost_of_events(const uint8_t *data, const tm_columns *columns, const 
     const tm_ledger *ledger) {
     int64_t cost = 0;
     for (int64_t i = first; i < last; i++) {
-        use event;
+        feature_use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
         if (!use_of(data, columns, i, 0, append_ns, slots, ledger, &event)) continue;
         if (event.account == account && event.feature == feature && event.cost > 0)
@@ -546,7 +562,7 @@ int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uin
     usage_indexes indexes = {0};
     int64_t i = first;
     for (; i < last; i++) {
-        use event;
+        feature_use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
         if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
         if (event.cost > 0 && ledger->features[event.feature].tracks_usage)

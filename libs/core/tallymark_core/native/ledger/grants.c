@@ -1,9 +1,8 @@
-/* The ledger's grants.
+/* Adds, finds and rolls back the ledger's grants.
  *
- * The grants of an account and a feature form a chain, which begins with the grant that the index has. Each
- * change of a grant is kept until its record is committed, so that a store that stops leading can take it
- * back.
- */
+ * The grants of one account and feature form a linked list, the **chain**. The hash index points to its first
+ * grant. An undo log keeps the previous state of each changed grant until the record is committed, so that a
+ * store that loses leadership can roll the change back. */
 #include "ledger/ledger.h"
 
 static uint64_t chain_hash(const tm_ledger *ledger, uint64_t account, uint64_t feature) {
@@ -32,7 +31,8 @@ void tm_allocate_side_row(const tm_ledger *ledger, int64_t row) {
     if (!ledger->side_row_index[row]) ledger->side_row_index[row] = (uint32_t)++ledger->counters->side_rows;
 }
 
-/* Write a row. An annex that stays as it is isn't written, so that its page needs no memory. */
+/* Write a grant and its side row. An unchanged side row isn't written, so its page may never need physical
+ * memory. */
 static void put_grant(const tm_ledger *ledger, int64_t row, const tm_whole_grant *whole) {
     ledger->grants[row] = whole->grant;
     if (memcmp(side_row_of(ledger, row), &whole->side_row, sizeof whole->side_row) == 0) return;
@@ -40,7 +40,7 @@ static void put_grant(const tm_ledger *ledger, int64_t row, const tm_whole_grant
     *side_row_of(ledger, row) = whole->side_row;
 }
 
-/* Put a grant into the chain of its account. */
+/* Link a grant into the chain of its account and feature. */
 static void link_grant(const tm_ledger *ledger, int64_t row) {
     tm_grant *grant = &ledger->grants[row];
     int64_t first = tm_first_grant(ledger, grant->account, grant->feature);
@@ -105,7 +105,8 @@ void tm_judge_grants(const uint8_t *data, const tm_columns *columns, const int64
             continue;
         }
         tm_grant grant = grant_of(data, columns, events[i], &patterns[pattern_of[i]].grant, ledger);
-        /* A grant that would be over before it begins is refused, unless the account has had it. */
+        /* A grant that expires before it starts is invalid, unless the loop below finds that its id exists
+         * already. */
         if (grant.expires_ns <= grant.starts_ns) verdicts[events[i]] = INVALID_GRANT;
         int64_t row = tm_first_grant(ledger, grant.account, grant.feature);
         for (; row >= 0; row = next_grant(ledger, row)) {
@@ -132,8 +133,8 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
         grant->offset = base_offset + events[done];
         if (grant->window_end < TIME_END && ledger->features[grant->feature].tracks_usage &&
             has_billing_day(ledger, grant->account)) {
-            grant->window_start = grant->window_end =
-                grant->starts_ns; /* its first use begins a window of the account's own */
+            /* Empty: the first use starts a window on the account's billing day. */
+            grant->window_start = grant->window_end = grant->starts_ns;
             made.side_row.past_ns = 0;
         }
         if (made.side_row.past_ns) made.side_row.past_amount = grant->amount;
@@ -188,7 +189,7 @@ uint64_t tm_digest_grants(const tm_grant *grants, int64_t count) {
     uint64_t total = 0;
     for (int64_t row = 0; row < count; row++) {
         tm_grant grant = grants[row];
-        grant.next = 0; /* the order of a chain means nothing */
+        grant.next = 0; /* the order within a chain isn't part of the state */
         total += hash_bytes((const uint8_t *)&grant, sizeof grant, TM_GOLDEN);
     }
     return total;

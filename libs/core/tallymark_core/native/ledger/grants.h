@@ -1,4 +1,4 @@
-/* What the row of a grant says of its terms and its window. */
+/* Accessors for the amount, the limit and the window of a grant row, which may be a default allowance. */
 #ifndef TM_GRANTS_H
 #define TM_GRANTS_H
 
@@ -9,17 +9,17 @@ static inline bool is_default(const tm_grant *grant) {
 }
 
 static inline bool replaces_default(const tm_grant *grant) {
-    return takes_place_of_default(grant->every);
+    return kind_replaces_default(grant->every);
 }
 
-static inline int64_t turns_of(const tm_ledger *ledger, const tm_grant *grant) {
+static inline int64_t terms_change_of(const tm_ledger *ledger, const tm_grant *grant) {
     int64_t turns = grant->every & EVERY_PLAN ? side_row_of(ledger, grant - ledger->grants)->turns_ns : 0;
     return turns ? turns : TIME_END;
 }
 
-/* Return from when on the row of a grant is out of date. */
+/* Return when a grant's row must be renewed: at the end of its window, or when its plan's terms change. */
 static inline int64_t renewal_of(const tm_ledger *ledger, const tm_grant *grant) {
-    return min_i64(grant->window_end, turns_of(ledger, grant));
+    return min_i64(grant->window_end, terms_change_of(ledger, grant));
 }
 
 static inline bool recurs(const tm_grant *grant) {
@@ -35,13 +35,14 @@ static inline int64_t overage_max_of(const tm_ledger *ledger, const tm_grant *gr
                              : side_row_of(ledger, grant - ledger->grants)->overage_max;
 }
 
-/* Whether the row of a default allowance has the window of an instant. */
-static inline bool is_running(const tm_grant *own, const tm_feature *feature, int64_t now) {
-    if (own->terms) return own->terms == feature->rule && now < own->window_end;
-    return own->window_start == feature->window.start && own->window_end == feature->window.end;
+/* Whether an account's default allowance row is still in the window that contains `now`. */
+static inline bool is_running(const tm_grant *grant, const tm_feature *feature, int64_t now) {
+    if (grant->terms) return grant->terms == feature->rule && now < grant->window_end;
+    return grant->window_start == feature->window.start && grant->window_end == feature->window.end;
 }
 
-/* Return the row that a default allowance would have in the feature's window, before its first use. */
+/* Return the row that an account's default allowance would have in the current window, before its first
+ * use. */
 static inline tm_grant unused_default(const tm_ledger *ledger, int64_t feature) {
     tm_grant unused = {.feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
     unused.window_start = ledger->features[feature].window.start;

@@ -1,5 +1,7 @@
-/* What the parts of the ledger share: `ledger.c` has the grants, `drawing.c` uses them up, `books.c` has
- * months and marks, `usage.c` what a recount replays, `intervals.c` the times that its rows cover. */
+/* Declarations that the ledger's source files share.
+ *
+ * `grants.c` stores the grants, `drawing.c` draws on them, `usage_tracking.c` has the months and the alerts,
+ * `usage_rows.c` the rows that a recount replays, and `intervals.c` the intervals that those rows cover. */
 #ifndef TM_LEDGER_H
 #define TM_LEDGER_H
 
@@ -8,45 +10,49 @@
 #include "common/hash_index.h"
 #include "fold/thresholds.h"
 
-#define ENDLESS ((wide)1 << 126) /* stands for UNLIMITED in sums */
+#define WIDE_UNLIMITED ((wide)1 << 126) /* UNLIMITED in 128-bit sums */
 
 typedef struct usage_indexes usage_indexes;
 
-/* An event's use of a feature. */
+/* What one event costs of a feature. */
 typedef struct {
-    int64_t offset; /* of the record */
+    int64_t offset; /* offset of the record */
     int64_t append_ns;
-    int64_t time; /* of the event; with books no later than `append_ns` */
+    int64_t time; /* event time; with usage tracking, at most `append_ns` */
     uint64_t account;
     int64_t feature;
     wide cost;
-    int64_t place;  /* the event's own offset */
-    int64_t source; /* as in `tm_draw`, like the next field */
+    union {
+        int64_t event_offset;
+        int64_t added_overage; /* for a check against caps: the overage that the event would add */
+    };
+    int64_t source; /* as in `tm_usage` */
     bool is_staged;
-    usage_indexes *indexes; /* that the events of one call share; NULL: there are none */
-} use;
+    usage_indexes *indexes; /* shared by the events of one call; may be NULL */
+} feature_use;
 
-/* What an account has of a feature at an instant. */
+/* An account's balance of a feature at one instant, summed over its grants in force. */
 typedef struct {
     bool is_granted; /* whether a grant or the default allowance is in force */
-    bool is_stale;   /* whether a window is over, so that the other fields say nothing */
+    bool is_stale;   /* whether a window has ended, which makes the other fields invalid */
     wide left;
     wide over;
     wide overage_max;
-    wide included;        /* by the recurring grants, as in the next fields */
-    wide used;            /* with their overage */
+    wide included;        /* this and the next three fields cover only recurring grants */
+    wide used;            /* including overage */
     tm_interval period;   /* the window that ends first */
-    int64_t period_start; /* of the window that began last */
-    int64_t resets;       /* when some amount is there anew */
-    int64_t turns;        /* when the next grant starts or expires */
+    int64_t period_start; /* the start of the window that started last */
+    int64_t resets;       /* the next time at which a grant resets */
+    int64_t next_change;  /* the next time at which a grant starts, expires or changes its terms */
 } feature_balance;
 
-/* Whether the entry at a hint, in a list of `count` changes, has a row as it was before the record at an
- * offset. */
+/* Whether the entry at index `hint` of an undo log with `count` entries already saves this row for this
+ * record. */
 #define IS_SAVED(changes, count, hint, record_offset, row_number) \
     ((hint) < (count) && (changes)[hint].row == (row_number) && (changes)[hint].offset == (record_offset))
 
-/* A one-time grant that doesn't begin its chain may share the empty annex, which is never written. */
+/* Return a grant's side row. A one-time grant that isn't first in its chain may get the shared empty side
+ * row, which must never be written. */
 static inline tm_side_row *side_row_of(const tm_ledger *ledger, int64_t row) {
     return &ledger->side_rows[ledger->side_row_index[row]];
 }
@@ -56,14 +62,14 @@ static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
 }
 
 static inline int64_t first_usage(const tm_ledger *ledger, int64_t first) {
-    return (int64_t)side_row_of(ledger, first)->history.usage - 1;
+    return (int64_t)side_row_of(ledger, first)->recount.usage - 1;
 }
 
 static inline int64_t next_usage(const tm_ledger *ledger, int64_t row) {
     return (int64_t)ledger->usages[row].next - 1;
 }
 
-static inline bool takes_place_of_default(int64_t every) {
+static inline bool kind_replaces_default(int64_t every) {
     return every != EVERY_ADDED && !(every & EVERY_ADD_ON);
 }
 
@@ -83,44 +89,48 @@ static inline bool has_billing_day(const tm_ledger *ledger, uint64_t account) {
     return ledger->billings && tm_find_billings(ledger->billings, account, NULL, 0) > 0;
 }
 
-/* There is room for the grant, and for two changes. */
+/* Add a grant, and return its row. The caller has reserved space for it and for two undo entries. */
 int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant *whole);
 
 feature_balance balance_of(
     const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
 
-/* Return the rate of events whose priced dimension has a value. */
+/* Return the rate for one value of the dimension on which a metric's rate depends. */
 int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger);
 
-/* Write how an event of a payload uses a feature. Return false if it uses none. */
+/* Fill `event` with the feature and the cost of a payload's event. Return false if the event draws on no
+ * feature. */
 bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset,
-    int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, use *event);
+    int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, feature_use *event);
 
-/* Return the row of the month that has an event's time; -1 if the caller has to add it (`counters->need`). */
-int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first);
+/* Return the row of the account's month that contains an event's time, adding it if possible. Return -1 if
+ * Python has to add it (`counters->need`). */
+int64_t month_of(const tm_ledger *ledger, const feature_use *event, int64_t first);
 
-/* Do the work of `tm_check_alerts` for a chain whose windows all have the append time. */
-void check_alerts(const tm_ledger *ledger, const use *event, int64_t first, bool arms);
+/* Check one chain's alert thresholds, as `tm_check_alerts` describes. Its windows are already renewed to the
+ * append time. */
+void check_alerts(const tm_ledger *ledger, const feature_use *event, int64_t first, bool arms);
 
-/* Write the interval that has an instant, for a chain whose windows all have the append time. Return false if
- * terms are lacking. */
+/* Set `found` to the interval around `time` in which none of a chain's grants, windows or months changes. The
+ * chain's windows are already renewed to the append time. Return false if Python has to supply boundary rules
+ * first. */
 bool interval_of(const tm_ledger *ledger, int64_t first, int64_t time, tm_interval *found);
 
-/* Drop the outline of a chain that gets its first usage row of a source, if that source has terms of its own.
- */
-void forget_outline(const tm_ledger *ledger, int64_t first, int64_t source);
+/* Invalidate a chain's boundary rules when it gets its first usage row from a partial load, which adds
+ * boundaries. */
+void forget_boundaries(const tm_ledger *ledger, int64_t first, int64_t source);
 
-/* Return the usage row that accepts an event, which may be new; -1 if the caller has to give terms
+/* Find or create the usage row for an event. Return -1 if Python has to supply boundary rules first
  * (`counters->need`). */
-int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first);
+int64_t usage_of(const tm_ledger *ledger, const feature_use *event, int64_t first);
 
-/* Return the usage row for an event of the running interval, which has begun at `since`. */
-int64_t running_usage(const tm_ledger *ledger, const use *event, int64_t first, int64_t since);
+/* Find or create the usage row of the running interval, which started at `since`. */
+int64_t running_usage(const tm_ledger *ledger, const feature_use *event, int64_t first, int64_t since);
 
-/* Add an event's cost, of which some is overage, to a usage row. */
-void add_to_usage(const tm_ledger *ledger, const use *event, int64_t row, wide over);
+/* Add an event's cost, of which `over` is overage, to a usage row. */
+void add_to_usage(const tm_ledger *ledger, const feature_use *event, int64_t row, wide over);
 
-/* There is room for a change. */
+/* Flag a chain as needing a recount. The caller has reserved space for one undo entry. */
 void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first);
 
 #endif

@@ -1,13 +1,13 @@
-/* Sorts the usage rows of long chains by time, for the events of one call of `tm_draw_events`.
+/* Builds temporary sorted indexes over long lists of usage rows, for the events of one call of
+ * `tm_draw_events`.
  *
- * An index finds the same rows as a walk along its chain. Without memory for an index, the chain is walked.
- */
+ * An index finds the same row as a linear walk of the list. If it can't be allocated, the list is walked. */
 #include "ledger/usage_index.h"
 
 #include <stdlib.h>
 
-#define SLOTS 4096    /* a power of two; half of them are used */
-#define LONG_WALKS 24 /* along a chain, before sorting it pays */
+#define SLOTS 4096    /* a power of two; at most half are used */
+#define LONG_WALKS 24 /* long walks of one list, after which sorting it pays off */
 
 static usage_index *slot_of(const usage_indexes *indexes, int64_t first) {
     uint64_t slot = mix64((uint64_t)first) % SLOTS;
@@ -44,7 +44,7 @@ int64_t entries_until(const usage_index *index, int64_t time) {
 }
 
 void insert_entry(usage_index *index, int64_t position, usage_entry entry) {
-    if (index->count == index->room) {
+    if (index->count == index->capacity) {
         drop_index(index);
         return;
     }
@@ -67,9 +67,9 @@ void note_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t fir
     indexes->count += !index->chain;
     index->chain = first + 1;
     if (index->entries || ++index->walks < LONG_WALKS) return;
-    int64_t room = LONG_WALKS, count = 0;
-    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) room += 2;
-    usage_entry *entries = malloc((size_t)room * sizeof *entries);
+    int64_t capacity = LONG_WALKS, count = 0;
+    for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) capacity += 2;
+    usage_entry *entries = malloc((size_t)capacity * sizeof *entries);
     if (!entries) return;
     for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
         const tm_usage *usage = &ledger->usages[row];
@@ -77,7 +77,7 @@ void note_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t fir
             entries[count++] = (usage_entry){usage->period, row};
     }
     qsort(entries, (size_t)count, sizeof *entries, compare_entries);
-    *index = (usage_index){first + 1, 0, source, entries, count, room, first_usage(ledger, first)};
-    for (int64_t i = 1; i < index->count; i++) /* where rows overlap, the order of the chain decides */
+    *index = (usage_index){first + 1, 0, source, entries, count, capacity, first_usage(ledger, first)};
+    for (int64_t i = 1; i < index->count; i++) /* with overlapping rows, only a walk finds the right row */
         if (index->entries[i - 1].period.end > index->entries[i].period.start) drop_index(index);
 }

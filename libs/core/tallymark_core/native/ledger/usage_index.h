@@ -1,43 +1,43 @@
-/* Indexes of the usage rows of long chains. */
+/* Temporary indexes that find a usage row by event time. See usage_index.c. */
 #ifndef TM_USAGE_INDEX_H
 #define TM_USAGE_INDEX_H
 
 #include "ledger/ledger.h"
 
-#define LONG_WALK 128 /* rows */
+#define LONG_WALK 128 /* rows visited, from which a walk counts as long */
 
 typedef struct {
     tm_interval period;
     int64_t row;
 } usage_entry;
 
-/* The rows of one chain and source that accept events. */
+/* The usage rows of one chain and source that have a non-empty interval, sorted by time. */
 typedef struct {
-    int64_t chain; /* its first grant, plus one; 0: the slot is empty */
-    int64_t walks; /* long ones, since the chain had an index */
+    int64_t chain; /* the chain's first grant, plus one; 0: the slot is empty */
+    int64_t walks; /* long walks since the index was last dropped */
     int64_t source;
-    usage_entry *entries; /* by time, without overlaps; NULL: the chain has no index */
+    usage_entry *entries; /* sorted by time, without overlaps; NULL: no index is built */
     int64_t count;
-    int64_t room;
-    int64_t free_row; /* no row before this one in the chain is free; -1: none is */
+    int64_t capacity;
+    int64_t free_row; /* where the search for a free row continues; -1: no row is free */
 } usage_index;
 
 struct usage_indexes {
-    usage_index *slots; /* NULL before the first long walk */
+    usage_index *slots; /* hash table by chain; NULL before the first long walk */
     int64_t count;
 };
 
-/* Return the index of the chain that a grant begins, or NULL. `indexes` may be NULL, as for the next
- * function. */
+/* Return the index of the chain whose first grant is `first`, or NULL. `indexes` may be NULL. */
 usage_index *index_of(const usage_indexes *indexes, int64_t first);
 
-/* Make an index for a chain that is walked often. */
+/* Count a long walk of a chain's usage rows, and build an index once such walks are frequent. `indexes` may
+ * be NULL. */
 void note_long_walk(usage_indexes *indexes, const tm_ledger *ledger, int64_t first, int64_t source);
 
-/* Return how many entries start at an instant or earlier. */
+/* Return the number of entries that start at or before `time`. */
 int64_t entries_until(const usage_index *index, int64_t time);
 
-/* A full index is dropped instead. */
+/* Insert an entry at a position. If the index is full, drop the index instead. */
 void insert_entry(usage_index *index, int64_t position, usage_entry entry);
 
 void drop_index(usage_index *index);

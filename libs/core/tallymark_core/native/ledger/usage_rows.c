@@ -1,5 +1,5 @@
-/* Usage rows: what an account's events have cost, by interval of event time. The leader replays them in a
- * recount (ADR 35). */
+/* Maintains usage rows: the cost of an account's events, summed by interval of event time. The leader replays
+ * these rows in a recount (ADR 35). */
 #include "ledger/usage_index.h"
 
 void tm_save_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
@@ -12,22 +12,22 @@ void tm_save_usage(const tm_ledger *ledger, int64_t offset, int64_t row) {
 
 int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first) {
     const tm_grant *head = &ledger->grants[first];
-    tm_recount_state *history = &side_row_of(ledger, first)->history;
+    tm_recount_state *recount = &side_row_of(ledger, first)->recount;
     int64_t row = ledger->counters->usages++;
     tm_save_grant(ledger, offset, first);
     ledger->usages[row] =
-        (tm_usage){.account = head->account, .last_ns = -1, .feature = head->feature, .next = history->usage};
-    history->usage = (uint32_t)(row + 1);
+        (tm_usage){.account = head->account, .last_ns = -1, .feature = head->feature, .next = recount->usage};
+    recount->usage = (uint32_t)(row + 1);
     ledger->usage_changes[ledger->counters->usage_changes++] =
         (tm_usage_change){.offset = offset, .row = ~row};
     return row;
 }
 
-/* Have the link to a row of a chain name another row, plus one. */
+/* Find the link that points to a usage row, and set it to `target`, a row number plus one. */
 static void relink_usage(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
     int64_t first = tm_first_grant(ledger, ledger->usages[row].account, ledger->usages[row].feature),
             before = -1;
-    uint32_t *link = &side_row_of(ledger, first)->history.usage;
+    uint32_t *link = &side_row_of(ledger, first)->recount.usage;
     for (; *link != row + 1; link = &ledger->usages[before].next) before = (int64_t)*link - 1;
     if (before < 0)
         tm_save_grant(ledger, offset, first);
@@ -52,7 +52,8 @@ static inline bool is_free(const tm_usage *usage) {
            !to_wide(usage->cost) && !to_wide(usage->over);
 }
 
-/* Return a source's first usage row within an interval; else the chain's first free row, or -1. */
+/* Return the first usage row of a source whose interval lies inside `within`. Failing that, return the
+ * chain's first free row, or -1. */
 static int64_t find_usage(const tm_ledger *ledger, int64_t first, int64_t source, tm_interval within) {
     int64_t free_row = -1;
     for (int64_t row = first_usage(ledger, first); row >= 0; row = next_usage(ledger, row)) {
@@ -66,8 +67,10 @@ static int64_t find_usage(const tm_ledger *ledger, int64_t first, int64_t source
     return free_row;
 }
 
-/* Write as much of an event's interval as has passed. Return false if the caller has to give terms. */
-static bool passed_interval(const tm_ledger *ledger, const use *event, int64_t first, tm_interval *interval) {
+/* Compute the interval of an event's usage row, cut off after the append time. Return false if Python has to
+ * supply boundary rules first. */
+static bool elapsed_interval(
+    const tm_ledger *ledger, const feature_use *event, int64_t first, tm_interval *interval) {
     if (interval_of(ledger, first, event->time, interval)) {
         interval->end = min_i64(interval->end, event->append_ns + 1);
         return true;
@@ -78,9 +81,9 @@ static bool passed_interval(const tm_ledger *ledger, const use *event, int64_t f
     return false;
 }
 
-/* Have the row that `find_usage` has found, or else a new one, accept an event's interval. */
+/* Set the interval and the source of a usage row, and return the row. If `row` is -1, add a row first. */
 static int64_t open_usage(
-    const tm_ledger *ledger, const use *event, int64_t first, int64_t row, tm_interval interval) {
+    const tm_ledger *ledger, const feature_use *event, int64_t first, int64_t row, tm_interval interval) {
     if (row < 0)
         row = tm_add_usage(ledger, event->offset, first);
     else
@@ -92,13 +95,14 @@ static int64_t open_usage(
     return row;
 }
 
-/* Do the work of `usage_of` with an index that has some row. */
-static int64_t indexed_usage(const tm_ledger *ledger, const use *event, int64_t first, usage_index *index) {
+/* Do what `usage_of` does, by binary search in a non-empty index. */
+static int64_t indexed_usage(
+    const tm_ledger *ledger, const feature_use *event, int64_t first, usage_index *index) {
     usage_entry *entries = index->entries;
     int64_t low = entries_until(index, event->time);
     if (low > 0 && event->time < entries[low - 1].period.end) return entries[low - 1].row;
     tm_interval interval;
-    if (!passed_interval(ledger, event, first, &interval)) return -1;
+    if (!elapsed_interval(ledger, event, first, &interval)) return -1;
     int64_t high = entries_until(index, interval.end - 1); /* the entries [low, high) overlap the interval */
     while (low > 0 && entries[low - 1].period.end > interval.start) low--;
     if (low == high) {
@@ -117,7 +121,7 @@ static int64_t indexed_usage(const tm_ledger *ledger, const use *event, int64_t 
     return open_usage(ledger, event, first, find_usage(ledger, first, event->source, interval), interval);
 }
 
-int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first) {
+int64_t usage_of(const tm_ledger *ledger, const feature_use *event, int64_t first) {
     usage_index *index = index_of(event->indexes, first);
     if (index && index->source == event->source && index->count)
         return indexed_usage(ledger, event, first, index);
@@ -132,17 +136,17 @@ int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first) {
     }
     if (row < 0) {
         tm_interval interval;
-        if (!passed_interval(ledger, event, first, &interval)) return -1;
-        if (!has_source) forget_outline(ledger, first, event->source);
+        if (!elapsed_interval(ledger, event, first, &interval)) return -1;
+        if (!has_source) forget_boundaries(ledger, first, event->source);
         row = open_usage(ledger, event, first, find_usage(ledger, first, event->source, interval), interval);
     }
     if (walked >= LONG_WALK) note_long_walk(event->indexes, ledger, first, event->source);
     return row;
 }
 
-int64_t running_usage(const tm_ledger *ledger, const use *event, int64_t first, int64_t since) {
+int64_t running_usage(const tm_ledger *ledger, const feature_use *event, int64_t first, int64_t since) {
     usage_index *index = index_of(event->indexes, first);
-    if (index) drop_index(index); /* the event may widen its row */
+    if (index) drop_index(index); /* the event may widen its row's interval */
     int64_t row = first_usage(ledger, first);
     for (; row >= 0; row = next_usage(ledger, row)) {
         const tm_usage *usage = &ledger->usages[row];
@@ -154,7 +158,7 @@ int64_t running_usage(const tm_ledger *ledger, const use *event, int64_t first, 
     return row;
 }
 
-void add_to_usage(const tm_ledger *ledger, const use *event, int64_t row, wide over) {
+void add_to_usage(const tm_ledger *ledger, const feature_use *event, int64_t row, wide over) {
     tm_usage *usage = &ledger->usages[row];
     tm_save_usage(ledger, event->offset, row);
     usage->period.start = min_i64(usage->period.start, event->time);
@@ -177,9 +181,9 @@ bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time) {
 }
 
 void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first) {
-    if (side_row_of(ledger, first)->history.is_stale) return;
+    if (side_row_of(ledger, first)->recount.is_stale) return;
     tm_save_grant(ledger, offset, first);
-    side_row_of(ledger, first)->history.is_stale = 1;
+    side_row_of(ledger, first)->recount.is_stale = 1;
     ledger->counters->has_stale = 1;
 }
 
@@ -188,7 +192,7 @@ bool tm_touches_stale_chain(
     for (int64_t i = 0; i < columns->events; i++) {
         int64_t feature = features[metric_of(data, columns, i)];
         int64_t first = feature < 0 ? -1 : tm_first_grant(ledger, account_of(data, columns, i), feature);
-        if (first >= 0 && side_row_of(ledger, first)->history.is_stale) return true;
+        if (first >= 0 && side_row_of(ledger, first)->recount.is_stale) return true;
     }
     return false;
 }
@@ -209,7 +213,7 @@ int64_t tm_earlier_usages(const tm_ledger *ledger, int64_t offset, tm_usage *usa
             count--;
         } else {
             usages[change->row] = change->before;
-            count = max_i64(count, change->row + 1); /* the row was dropped */
+            count = max_i64(count, change->row + 1); /* restores a deleted row */
         }
     }
     return count;

@@ -1,9 +1,7 @@
-/* The books of a feature: what each account has used in each of its months, and the marks at which it gets
- * alerts.
+/* Usage tracking: each account's usage of a feature by billing month, and the feature's alert thresholds.
  *
- * Overage and alerts become postings, which the leader stores as events behind the record that has caused
- * them.
- */
+ * Overage and alerts are queued as pending events. The leader writes them to the log after the record that
+ * caused them. */
 #include "ledger/ledger.h"
 
 /* ---------------------------------------------------------------- months */
@@ -28,7 +26,7 @@ int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int
     uint32_t *link = &side_row_of(ledger, first)->alerts.month;
     int64_t row = ledger->counters->months++, newest = (int64_t)*link - 1;
     if (newest >= 0 && ledger->months[newest].period.start >
-                           start) { /* the newest month stays first: most events are in it */
+                           start) { /* keep the newest month first in the list: most events fall into it */
         tm_save_month(ledger, offset, newest);
         link = &ledger->months[newest].next;
     } else {
@@ -42,7 +40,7 @@ int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int
     return row;
 }
 
-/* Have the link to a row of a chain name another row, plus one. */
+/* Find the link that points to a month row, and set it to `target`, a row number plus one. */
 static void relink_month(const tm_ledger *ledger, int64_t offset, int64_t row, uint32_t target) {
     int64_t first = tm_first_grant(ledger, ledger->months[row].account, ledger->months[row].feature),
             before = -1;
@@ -66,7 +64,7 @@ void tm_drop_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
     ledger->months[row] = ledger->months[last];
 }
 
-int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first) {
+int64_t month_of(const tm_ledger *ledger, const feature_use *event, int64_t first) {
     int64_t row = tm_find_month(ledger, first, event->time);
     if (row >= 0) return row;
     tm_interval month = ledger->features[event->feature].month;
@@ -86,13 +84,13 @@ int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *mon
             count--;
         } else {
             months[change->row] = change->before;
-            count = max_i64(count, change->row + 1); /* the row was dropped */
+            count = max_i64(count, change->row + 1); /* restores a deleted row */
         }
     }
     return count;
 }
 
-/* ---------------------------------------------------------------- postings */
+/* ---------------------------------------------------------------- pending events */
 
 void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature,
     int64_t time, int64_t value, int64_t withheld) {
@@ -114,13 +112,13 @@ void tm_queue_overage(const tm_ledger *ledger, int64_t offset, uint64_t account,
         .used = withheld};
 }
 
-static void queue_alert(
-    const tm_ledger *ledger, const use *event, const feature_balance *found, uint32_t kind, int64_t mark) {
+static void queue_alert(const tm_ledger *ledger, const feature_use *event, const feature_balance *found,
+    uint32_t kind, int64_t threshold) {
     ledger->pending_events[ledger->counters->pending_events++] = (tm_pending_event){
         .offset = event->offset,
         .account = event->account,
         .time = event->append_ns,
-        .value = mark,
+        .value = threshold,
         .feature = (uint32_t)event->feature,
         .kind = kind,
         .used = clamped(found->used),
@@ -130,40 +128,44 @@ static void queue_alert(
     };
 }
 
-/* ---------------------------------------------------------------- marks */
+/* ---------------------------------------------------------------- alert thresholds */
 
 static uint32_t percent_of(const feature_balance *found) {
-    if (found->included == 0 || found->included >= ENDLESS) return 0;
+    if (found->included == 0 || found->included >= WIDE_UNLIMITED) return 0;
     wide percent = found->used * 100 / found->included;
     return percent > UINT32_MAX ? UINT32_MAX : (uint32_t)percent;
 }
 
-/* Arm the marks again that a new window or a larger amount has put ahead of the account. */
-static void arm(tm_alert_state *alerts, const feature_balance *found, uint32_t percent, int64_t left) {
+/* Re-arm the alert thresholds that the account is no longer past, because of a new window or a larger
+ * amount. */
+static void rearm_thresholds(
+    tm_alert_state *alerts, const feature_balance *found, uint32_t percent, int64_t left) {
     bool is_new = found->period_start != alerts->period_start;
     if ((is_new || percent < alerts->percent) && percent < alerts->percent_high)
         alerts->percent_high = percent;
     if (is_new || left > alerts->left) alerts->left_low = max_i64(alerts->left_low, left);
 }
 
-/* Return the default allowance if it is back in a window that a grant has interrupted since the last review;
- * else NULL. */
-static const tm_grant *returned_default(const tm_ledger *ledger, int64_t first, int64_t now) {
-    const tm_grant *own = NULL;
+/* Return the default allowance if, since the last alert check, it has resumed a window that a grant had
+ * interrupted. Otherwise return NULL. */
+static const tm_grant *resumed_default(const tm_ledger *ledger, int64_t first, int64_t now) {
+    const tm_grant *default_grant = NULL;
     bool was_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         if (grant->every == EVERY_DEFAULT) {
-            own = grant;
-        } else if (takes_place_of_default(grant->every)) {
+            default_grant = grant;
+        } else if (kind_replaces_default(grant->every)) {
             if (is_in_force(grant, now)) return NULL;
             was_replaced |= grant->window_start == side_row_of(ledger, first)->alerts.period_start;
         }
     }
-    return was_replaced && own && now < own->window_end && now >= ledger->tranches_ns ? own : NULL;
+    return was_replaced && default_grant && now < default_grant->window_end && now >= ledger->tranches_ns
+               ? default_grant
+               : NULL;
 }
 
-void check_alerts(const tm_ledger *ledger, const use *event, int64_t first, bool arms) {
+void check_alerts(const tm_ledger *ledger, const feature_use *event, int64_t first, bool arms) {
     const tm_feature *feature = &ledger->features[event->feature];
     feature_balance found = balance_of(ledger, first, event->account, event->feature, event->append_ns);
     tm_alert_state alerts = side_row_of(ledger, first)->alerts;
@@ -173,14 +175,15 @@ void check_alerts(const tm_ledger *ledger, const use *event, int64_t first, bool
         alerts.percent_high = percent;
         alerts.left_low = left;
     } else if (arms) {
-        arm(&alerts, &found, percent, left);
+        rearm_thresholds(&alerts, &found, percent, left);
     }
-    wide earlier = 0; /* usage of a returning default allowance, whose marks have fired */
-    const tm_grant *own =
-        found.period_start < alerts.period_start ? returned_default(ledger, first, event->append_ns) : NULL;
-    if (own && feature->amount > 0) {
-        earlier = to_wide(own->present.used);
-        feature_balance alone = {.included = feature->amount, .used = earlier + to_wide(own->present.beyond)};
+    wide earlier = 0; /* usage of a resumed default allowance, whose alerts were already raised */
+    const tm_grant *default_grant =
+        found.period_start < alerts.period_start ? resumed_default(ledger, first, event->append_ns) : NULL;
+    if (default_grant && feature->amount > 0) {
+        earlier = to_wide(default_grant->present.used);
+        feature_balance alone = {
+            .included = feature->amount, .used = earlier + to_wide(default_grant->present.beyond)};
         alerts.percent_high = (uint32_t)max_i64(alerts.percent_high, min_i64(percent, percent_of(&alone)));
     }
     for (int k = 0; k < FEATURE_THRESHOLDS_MAX; k++)
@@ -195,8 +198,9 @@ void check_alerts(const tm_ledger *ledger, const use *event, int64_t first, bool
     alerts.left = left;
     alerts.period_start = found.period_start;
     alerts.thresholds_hash = (uint32_t)feature->thresholds_hash;
-    /* A new window reaches no mark. But it arms marks, which a later start or expiry may reach. */
-    alerts.due_ns = found.turns == TIME_END ? 0 : min_i64(found.turns, found.resets);
+    /* A reset crosses no threshold. But it re-arms thresholds, which a later start or expiry of a grant may
+     * cross. */
+    alerts.due_ns = found.next_change == TIME_END ? 0 : min_i64(found.next_change, found.resets);
     if (alerts.due_ns) ledger->counters->due_ns = min_i64(ledger->counters->due_ns, alerts.due_ns);
     if (memcmp(&alerts, &side_row_of(ledger, first)->alerts, sizeof alerts) == 0) return;
     tm_save_grant(ledger, event->offset, first);

@@ -1,5 +1,5 @@
-/* A metric's total from the statistics of its events, as `tallymark_protocol.arithmetic.aggregations` has it
- * in Python. */
+/* Computes a metric's total from the statistics of its events. `tallymark_protocol.arithmetic.aggregations`
+ * does the same in Python. */
 #ifndef TM_AGGREGATIONS_H
 #define TM_AGGREGATIONS_H
 
@@ -21,19 +21,19 @@ static inline bool is_over_time(int64_t aggregation) {
     return aggregation == AGGREGATION_TIME_SUM || aggregation == AGGREGATION_TIME_AVERAGE;
 }
 
-/* Divide by a number above 0, and round down. */
+/* Divide by a positive divisor, and round towards minus infinity. */
 static inline wide floor_divide(wide dividend, wide divisor) {
     return dividend / divisor - (dividend % divisor < 0);
 }
 
-/* Return an average times QUOTIENT_SCALE; a half is rounded to the even neighbour. */
+/* Return an average multiplied by QUOTIENT_SCALE, rounded half to even. */
 static inline wide scaled_average(wide sum, int64_t count) {
     wide whole = floor_divide(sum, count), rest = (sum - whole * count) * QUOTIENT_SCALE;
     wide scaled = whole * QUOTIENT_SCALE + rest / count;
     return scaled + (2 * (rest % count) + (scaled & 1) > count);
 }
 
-/* The statistics from which a total follows. */
+/* The statistics from which the total of any aggregation is computed. */
 typedef struct {
     int64_t count;
     tm_total sum;
@@ -41,12 +41,12 @@ typedef struct {
     int64_t max;
     int64_t latest;
     int64_t distinct;
-} stats;
+} event_stats;
 
-/* Return a total that thresholds are compared with. Totals over time need a clock, and are worked out
- * elsewhere. */
-static inline wide total_of(int64_t aggregation, stats of) {
-    switch ((enum tm_aggregation)aggregation) { /* the compiler names a missing case */
+/* Return the total that is compared with a metric's thresholds. Time-weighted totals depend on the clock, so
+ * the leader computes them instead (fold/reached_totals.c). */
+static inline wide total_of(int64_t aggregation, event_stats of) {
+    switch ((enum tm_aggregation)aggregation) { /* the cast makes the compiler warn of a missing case */
         case AGGREGATION_COUNT: return of.count;
         case AGGREGATION_SUM: return to_wide(of.sum);
         case AGGREGATION_MAX: return of.max;
@@ -60,8 +60,8 @@ static inline wide total_of(int64_t aggregation, stats of) {
     __builtin_unreachable();
 }
 
-/* Return the number by which accounts are ranked. */
-static inline wide rank_of(int64_t aggregation, stats of) {
+/* Return the sort key by which accounts are ranked: the total, but with more precision for an average. */
+static inline wide rank_of(int64_t aggregation, event_stats of) {
     if (aggregation == AGGREGATION_AVERAGE && of.count > 0) return scaled_average(to_wide(of.sum), of.count);
     return total_of(aggregation, of);
 }

@@ -1,5 +1,5 @@
-/* The billing days of accounts, and their months. `periods/account_months.py` and `periods/anchors.py` have
- * the same rules for Python. */
+/* Looks up the billing days of accounts, and computes their billing months. `periods/account_months.py` and
+ * `periods/anchors.py` implement the same rules in Python. */
 #include "common/hash_index.h"
 #include "metrics/billings.h"
 
@@ -13,12 +13,12 @@ static uint64_t billing_hash(const tm_billings *billings, uint64_t account) {
     return fold_multiply(account ^ billings->seed, TM_GOLDEN ^ (billings->seed | 1));
 }
 
-int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room) {
+int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t capacity) {
     int64_t count = 0;
     index_search search = begin_search(&billings->index, billing_hash(billings, account));
     for (int64_t row; (row = next_match(&search)) >= 0;) {
         if (billings->rows[row].account != account) continue;
-        if (count < room) rows[count] = row;
+        if (count < capacity) rows[count] = row;
         count++;
     }
     return count;
@@ -35,16 +35,16 @@ void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end) 
         unindex_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
 }
 
-/* ---------------------------------------------------------------- the calendar */
+/* ---------------------------------------------------------------- calendar arithmetic */
 
 typedef struct {
     int64_t count;
     const int64_t *instants;
-    const int64_t *offsets; /* one more */
+    const int64_t *offsets; /* UTC offsets in seconds: before the first transition, and after each one */
 } zone_table;
 
-/* Return the number of clock changes up to a second. */
-static int64_t changes_until(zone_table zone, int64_t seconds) {
+/* Return the number of a time zone's transitions up to and including a Unix time in seconds. */
+static int64_t transitions_until(zone_table zone, int64_t seconds) {
     int64_t low = 0;
     for (int64_t high = zone.count; low < high;) {
         int64_t middle = low + (high - low) / 2;
@@ -64,65 +64,67 @@ static int64_t floor_divide(int64_t number, int64_t divisor) {
     return number / divisor - (number % divisor < 0);
 }
 
-/* Return what the clock reads at a second, in seconds from 1970-01-01 00:00. */
-static int64_t reading_at(zone_table zone, int64_t seconds) {
-    return seconds + zone.offsets[changes_until(zone, seconds)];
+/* Convert a Unix time to local wall-clock time, both in seconds since 1970-01-01 00:00. */
+static int64_t local_time_at(zone_table zone, int64_t seconds) {
+    return seconds + zone.offsets[transitions_until(zone, seconds)];
 }
 
-/* Return the first second at which the clock has a reading, or a later one. */
-static int64_t shown_from(zone_table zone, int64_t reading) {
-    for (int64_t index = changes_until(zone, reading - OFFSET_S_MAX);; index++) {
-        int64_t start = reading - zone.offsets[index];
+/* Return the first Unix time at which the local wall clock shows `local` or later. This handles skipped and
+ * repeated hours. */
+static int64_t first_time_showing(zone_table zone, int64_t local) {
+    for (int64_t index = transitions_until(zone, local - OFFSET_S_MAX);; index++) {
+        int64_t start = local - zone.offsets[index];
         if (index > 0) start = max_i64(start, zone.instants[index - 1]);
         if (index == zone.count || start < zone.instants[index]) return start;
     }
 }
 
-/* Return the first second of a day. Days count from 1970-01-01. */
+/* Return the Unix time at which a local day starts. Days count from 1970-01-01. */
 static int64_t day_start(zone_table zone, int64_t day) {
-    return shown_from(zone, day * DAY_S);
+    return first_time_showing(zone, day * DAY_S);
 }
 
-/* Return an instant, or the end of time if that is earlier. */
+/* Convert seconds and nanoseconds to nanoseconds, saturating at TIME_END. */
 static int64_t instant_of(int64_t seconds, int64_t rest_ns) {
     return seconds > (TIME_END - rest_ns) / SECOND_NS ? TIME_END : seconds * SECOND_NS + rest_ns;
 }
 
 tm_interval local_days(const int64_t *table, int64_t time, bool is_week) {
     zone_table zone = zone_of(table);
-    int64_t seconds = time / SECOND_NS, day = floor_divide(reading_at(zone, seconds), DAY_S);
+    int64_t seconds = time / SECOND_NS, day = floor_divide(local_time_at(zone, seconds), DAY_S);
     while (day_start(zone, day + 1) <= seconds) day++; /* the clocks were set back across midnight */
     if (is_week) day -= (day + 3) % 7;                 /* day 0 is a Thursday */
     return (tm_interval){
         day_start(zone, day) * SECOND_NS, day_start(zone, day + (is_week ? 7 : 1)) * SECOND_NS};
 }
 
-/* Return the first day of a month, which counts from the year 0. */
+/* Return the first day of a month. Months count from January of the year 0, and days from 1970-01-01. */
 static int64_t first_day(int64_t month) {
     int64_t year = (month - 2) / 12, from_march = (month - 2) % 12;
     return 365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 - 719468;
 }
 
-/* Return the month that has a day. */
+/* Return the month that contains a day, both numbered as for `first_day`. */
 static int64_t month_with(int64_t day) {
     int64_t month = (int64_t)1970 * 12 + day * DAY_S / MEAN_MONTH_S + 2;
     while (first_day(month) > day) month--;
     return month;
 }
 
-/* Return a day of a month, from 1 on; the last day of a shorter month. */
+/* Return the day number of the `day`-th day of a month, or of the month's last day if the month is
+ * shorter. */
 static int64_t day_in(int64_t month, int64_t day) {
     return min_i64(first_day(month) + day, first_day(month + 1)) - 1;
 }
 
-/* Return the instant at which the clock first shows a day of a month, and a time of day. */
+/* Return the first instant at which the local clock shows a given day of a month and a time of day. */
 static int64_t start_in(zone_table zone, int64_t month, int64_t day, int64_t clock_ns) {
     return instant_of(
-        shown_from(zone, day_in(month, day) * DAY_S + clock_ns / SECOND_NS), clock_ns % SECOND_NS);
+        first_time_showing(zone, day_in(month, day) * DAY_S + clock_ns / SECOND_NS), clock_ns % SECOND_NS);
 }
 
-/* Return the period of `length` months from a day and a time of day on that has an instant. Years begin in
- * January. */
+/* Return the period of `length` months that contains `time`, where periods start on a given day of the month
+ * at a given time of day. Periods of 12 months start in January. */
 static tm_interval months_from(zone_table zone, int64_t day, int64_t clock_ns, int64_t length, int64_t time) {
     int64_t month = ((int64_t)1970 * 12 + floor_divide(time, SECOND_NS) / MEAN_MONTH_S + 1) / length * length;
     time = min_i64(time, TIME_END - 1);
@@ -135,22 +137,23 @@ tm_interval local_months(const int64_t *table, int64_t time, bool is_year) {
     return months_from(zone_of(table), 1, 0, is_year ? 12 : 1, time);
 }
 
-/* Return the month of a billing that has an instant. */
-static tm_interval cycle_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
+/* Return the full billing month that contains `time`, according to one billing day row. */
+static tm_interval billing_month_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
     zone_table zone = zone_of(billings->zones + billings->zone_starts[billing->zone]);
     return months_from(zone, billing->day, billing->clock_ns, 1, time);
 }
 
-/* Return when a window begins, of windows that count from 0 at an anchor. */
+/* Return the start of the window `number` of a recurring grant. Window 0 starts at the anchor. */
 static int64_t window_start(zone_table zone, int64_t anchor_ns, int64_t every, int64_t number) {
     if (number == 0) return anchor_ns;
-    int64_t seconds = floor_divide(anchor_ns, SECOND_NS), reading = reading_at(zone, seconds);
-    int64_t day = floor_divide(reading, DAY_S), begins = day + number;
+    int64_t seconds = floor_divide(anchor_ns, SECOND_NS), local = local_time_at(zone, seconds);
+    int64_t day = floor_divide(local, DAY_S), begins = day + number;
     if (every != EVERY_DAY) {
         int64_t month = month_with(day);
         begins = day_in(month + number * (every == EVERY_YEAR ? 12 : 1), day - first_day(month) + 1);
     }
-    return instant_of(shown_from(zone, reading + (begins - day) * DAY_S), anchor_ns - seconds * SECOND_NS);
+    return instant_of(
+        first_time_showing(zone, local + (begins - day) * DAY_S), anchor_ns - seconds * SECOND_NS);
 }
 
 tm_interval anchored_window(const int64_t *table, int64_t anchor_ns, int64_t every, int64_t time) {
@@ -163,10 +166,10 @@ tm_interval anchored_window(const int64_t *table, int64_t anchor_ns, int64_t eve
         window_start(zone, anchor_ns, every, number), window_start(zone, anchor_ns, every, number + 1)};
 }
 
-/* ---------------------------------------------------------------- an account's months */
+/* ---------------------------------------------------------------- an account's billing months */
 
-/* Return the row that holds at an instant, of the rows below `end`; -1 if there is none. `next` becomes when
- * the next one begins. */
+/* Return the account's billing day row that applies at `time`, considering only rows below `end`; -1 if none
+ * applies. Set `next` to the instant at which the next row takes over. */
 static int64_t row_at(
     const tm_billings *billings, uint64_t account, int64_t time, int64_t end, int64_t *next) {
     int64_t found = -1;
@@ -181,7 +184,7 @@ static int64_t row_at(
     if (!has_later) return found;
     search = begin_search(&billings->index, billing_hash(billings, account));
     for (int64_t row;
-        (row = next_match(&search)) >= 0;) /* a record replaces earlier ones that would begin after it */
+        (row = next_match(&search)) >= 0;) /* a later row overrides earlier rows that would start after it */
         if (billings->rows[row].account == account && found < row && row < end)
             *next = min_i64(*next, billings->rows[row].from_ns);
     return found;
@@ -189,16 +192,16 @@ static int64_t row_at(
 
 static tm_interval month_of_row(const tm_billings *billings, int64_t row, int64_t time) {
     const tm_billing *billing = &billings->rows[row];
-    tm_interval month = cycle_of(billings, billing, time),
-                first = cycle_of(billings, billing, billing->from_ns);
+    tm_interval month = billing_month_of(billings, billing, time),
+                first = billing_month_of(billings, billing, billing->from_ns);
     int64_t next, before = row_at(billings, billing->account, billing->from_ns - 1, row, &next);
-    /* The hours until the same day begins in another zone, or until a time of day, are no month of their own.
-     */
+    /* When only the time zone or the time of day changes, the few hours until the new start of the month are
+     * merged into the next month. */
     int64_t joined_ns = billing->clock_ns ? DAY_S * SECOND_NS : 0;
     if (before >= 0 && billings->rows[before].day == billing->day) joined_ns = MARGIN_NS;
     if (before >= 0 && first.end - billing->from_ns < joined_ns && month.start <= first.end &&
         first.end < TIME_END)
-        return (tm_interval){billing->from_ns, cycle_of(billings, billing, first.end).end};
+        return (tm_interval){billing->from_ns, billing_month_of(billings, billing, first.end).end};
     return (tm_interval){max_i64(month.start, billing->from_ns), month.end};
 }
 

@@ -1,8 +1,7 @@
-/* Billing periods and days: the interval that holds an instant.
+/* Finds a metric's billing period or day that contains an instant.
  *
- * Each metric remembers the last interval it was asked for, because most events fall where the one before
- * did.
- */
+ * The last result is cached for each metric, because most events fall into the same interval as the previous
+ * event. */
 #ifndef TM_CALENDAR_H
 #define TM_CALENDAR_H
 

@@ -1,13 +1,13 @@
-/* The order of two events by time, for LATEST, `last_event_at` and the operations of COUNT_UNIQUE.
+/* Orders two events by time, for LATEST, `last_event_at` and the operations of COUNT_UNIQUE.
  *
- * An event can't have happened after it was stored. So cells, sets and scans keep the event's **order time**
- * beside its offset: the earlier of event time and append time. Periods, days and ranges go by the event
+ * An event can't have happened after it was stored. Cells, sets and scans therefore keep the event's **order
+ * time** with its offset: the earlier of event time and append time. Periods, days and ranges use the event
  * time.
  *
- * Below `from`, the first offset of version 2 of the log's rules, the order time is the event time, whatever
- * the host's clock said. `since` is the append time of the record that raised the version; no earlier event
- * was appended after it. The module `tallymark_store.fold.tables.event_order` describes the order in full.
- */
+ * `from` is the first offset under version 2 of the log's rules. Below it, the order time is the event time,
+ * however wrong the host's clock was. `since` is the append time of the record that raised the version; no
+ * earlier event has a later append time. `tallymark_store.fold.tables.event_order` describes the order in
+ * full. */
 #ifndef TM_EVENT_ORDER_H
 #define TM_EVENT_ORDER_H
 
@@ -18,14 +18,14 @@ typedef struct {
     int64_t since;
 } event_order;
 
-/* The latest order time that events of a batch can have. */
+/* Return the upper bound of the order times of a record's events. */
 static inline int64_t time_bound(int64_t base_offset, int64_t append_ns, event_order order) {
     return base_offset >= order.from ? append_ns : INT64_MAX;
 }
 
-/* Whether the event that is being folded is later than another event that was folded before. Both times are
- * order times. While the fold is below `from`, `since` is above every time. */
-static inline bool is_next(int64_t time, int64_t last_time, int64_t last_offset, event_order order) {
+/* Whether the event being folded is later than an event that was folded before. Both times are order times.
+ * While the fold is below the offset `from`, `since` is greater than every time. */
+static inline bool is_new_latest(int64_t time, int64_t last_time, int64_t last_offset, event_order order) {
     return time >= last_time || (time >= order.since && last_offset < order.from);
 }
 

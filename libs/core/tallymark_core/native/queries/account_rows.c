@@ -1,25 +1,25 @@
-/* What many accounts have of a feature, for the list of customers and for alerts on the pace (ADR 57).
- * Nothing is changed.
+/* Reads the balances of many accounts, for the list of customers and for pace alerts (ADR 57). It changes no
+ * state.
  *
- * Windows follow the calendar, which Python knows. Where an account's window is over, its row says so.
- */
+ * Only Python can renew windows. If an account's window has ended, the `known` field of its row says which
+ * figures are still valid. */
 #include "api/queries.h"
 #include "ledger/grants.h"
 
-enum { BALANCES_MAX = 256 }; /* of an account; Python reads an account that has more */
+enum { BALANCES_MAX = 256 }; /* for one account; Python reads an account with more grants itself */
 
 typedef struct {
     tm_balance all[BALANCES_MAX];
     int64_t count;
-    int64_t changes_ns;     /* when a grant starts, or the default allowance may return */
-    int64_t plan_resets_ns; /* when the first window of a plan ends */
+    int64_t changes_ns;     /* the next time at which a grant starts, or the default allowance may resume */
+    int64_t plan_resets_ns; /* the earliest end of a plan grant's window */
     bool has_long_window;   /* whether a grant recurs monthly or yearly */
 } balances;
 
-int64_t tm_list_accounts(
-    const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end, uint64_t *accounts, int64_t room) {
+int64_t tm_list_accounts(const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end,
+    uint64_t *accounts, int64_t capacity) {
     int64_t count = 0;
-    for (; *row < min_i64(end, ledger->counters->grants) && count < room; ++*row) {
+    for (; *row < min_i64(end, ledger->counters->grants) && count < capacity; ++*row) {
         const tm_grant *grant = &ledger->grants[*row];
         if (grant->feature == feature && tm_first_grant(ledger, grant->account, feature) == *row)
             accounts[count++] = grant->account;
@@ -45,8 +45,8 @@ static int64_t every_of(const tm_ledger *ledger, const tm_grant *grant) {
     return every <= EVERY_YEAR ? every : 0;
 }
 
-/* Keep the window in which the account gets one alert. A daily allowance beside a longer one mustn't repeat
- * the alert. */
+/* Choose the window within which the account gets at most one pace alert. Monthly and yearly windows are
+ * preferred, so that a daily allowance doesn't repeat the alert every day. */
 static void add_window(const tm_grant *grant, int64_t every, tm_account_row *found, balances *list) {
     bool is_long = every > EVERY_DAY;
     if (!every || (list->has_long_window && !is_long)) return;
@@ -73,8 +73,8 @@ static void add_running(
             .expires_ns = grant->expires_ns,
             .every = every_of(ledger, grant),
             .kind = grant->every,
-            .was_used_up =
-                used && was_used_up(ledger, grant), /* an unused default allowance may have no row */
+            /* An unused default allowance may have no row. */
+            .was_used_up = used && was_used_up(ledger, grant),
         });
     found->overage = clamped((wide)found->overage + to_wide(grant->present.beyond));
     add_window(grant, every_of(ledger, grant), found, list);
@@ -82,20 +82,20 @@ static void add_running(
     if (grant->every & EVERY_PLAN) list->plan_resets_ns = min_i64(list->plan_resets_ns, grant->window_end);
 }
 
-/* Return whether a grant's row is out of date only by windows that no event has used. */
+/* Whether the current window of an out-of-date grant row is known to have no usage. */
 static bool is_unused(const tm_ledger *ledger, int64_t first, const tm_grant *grant, int64_t now) {
     if (grant->window_start < grant->window_end) return now >= grant->window_end;
-    /* A plan's first window may take over what other grants have covered. */
+    /* A plan's first window may inherit usage that other grants have covered. */
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row))
         if (ledger->grants[row].window_start < ledger->grants[row].window_end) return false;
     return true;
 }
 
-static void add_default(const tm_ledger *ledger, const tm_grant *own, int64_t feature, int64_t now,
+static void add_default(const tm_ledger *ledger, const tm_grant *default_grant, int64_t feature, int64_t now,
     tm_account_row *found, balances *list) {
     const tm_feature *allowance = &ledger->features[feature];
-    if (own && is_running(own, allowance, now)) {
-        add_running(ledger, own, found, list);
+    if (default_grant && is_running(default_grant, allowance, now)) {
+        add_running(ledger, default_grant, found, list);
     } else if (allowance->tracks_usage && has_billing_day(ledger, found->account)) {
         found->known = min_i64(found->known, KNOWN_USAGE);
     } else {
@@ -111,12 +111,12 @@ static void read_account(
     list->count = 0;
     list->changes_ns = list->plan_resets_ns = TIME_END;
     list->has_long_window = false;
-    const tm_grant *own = NULL;
+    const tm_grant *default_grant = NULL;
     bool is_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
         const tm_grant *grant = &ledger->grants[row];
         if (is_default(grant)) {
-            own = grant;
+            default_grant = grant;
             continue;
         }
         if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns)
@@ -133,8 +133,8 @@ static void read_account(
                 min_i64(found->known, is_unused(ledger, first, grant, now) ? KNOWN_USAGE : KNOWN_NOTHING);
     }
     if (!is_replaced && ledger->features[feature].amount != NOTHING)
-        add_default(ledger, own, feature, now, found, list);
-    if (first >= 0 && ledger->features[feature].is_recounted && side_row_of(ledger, first)->history.is_stale)
+        add_default(ledger, default_grant, feature, now, found, list);
+    if (first >= 0 && ledger->features[feature].is_recounted && side_row_of(ledger, first)->recount.is_stale)
         found->known = KNOWN_NOTHING;
     for (int64_t row = first < 0 ? -1 : (int64_t)side_row_of(ledger, first)->alerts.month - 1; row >= 0;) {
         const tm_month *month = &ledger->months[row];
@@ -145,8 +145,8 @@ static void read_account(
     }
     if (found->known != KNOWN_ALL) return;
     feature_balance all = balance_of(ledger, first, found->account, feature, now);
-    found->left = all.left >= ENDLESS ? UNLIMITED : clamped(all.left);
-    found->has_room = all.left > 0 || all.overage_max > all.over;
+    found->left = all.left >= WIDE_UNLIMITED ? UNLIMITED : clamped(all.left);
+    found->allows_take = all.left > 0 || all.overage_max > all.over;
     found->recurring_amount = clamped(all.included);
     found->recurring_used = clamped(all.used);
 }

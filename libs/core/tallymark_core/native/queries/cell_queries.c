@@ -1,4 +1,4 @@
-/* Queries over cells: an account's days, days merged by group, and the largest accounts. */
+/* Answers queries from cells: an account's totals, its days merged by group, and the top accounts. */
 #include "api/queries.h"
 #include "fold/cell_groups.h"
 #include "fold/dimensions.h"
@@ -19,15 +19,15 @@ bool tm_running_total(const tm_fold *fold, const tm_schemas *schemas, int64_t me
     return true;
 }
 
-/* Return an account's period cell, in memory or in a file; NULL if there is none, or if `is_damaged` is set.
- */
+/* Return an account's period cell from memory or from a file, or NULL. Set `is_damaged` if a damaged file
+ * prevents the answer. */
 static const tm_cell *period_cell(
     const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, bool *is_damaged) {
     int64_t key = cell_key(metric, PERIOD);
     int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
     if (row >= 0) return &fold->cells[row];
     if (fold->file_count == 0 || start == LEVEL_START) return NULL;
-    int64_t file = find_filed_group(fold, (tm_group_name){metric << 1 | 1, account, start}, &row);
+    int64_t file = find_group_in_files(fold, (tm_group_name){metric << 1 | 1, account, start}, &row);
     *is_damaged |= file == DAMAGED;
     return file < 0 ? NULL : record_of(&fold->files[file], row);
 }
@@ -48,7 +48,7 @@ bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t m
     int64_t count = 0;
     int64_t from = fold->counters->changes_from, until = carries_over ? period.start : 0, sign = 1;
     if (has_levels(fold, &schemas->metrics[metric]) &&
-        from < until) { /* all changes, less those from this period on */
+        from < until) { /* start from the sum of all changes, and subtract those from this period on */
         int64_t key = cell_key(metric, PERIOD);
         int64_t row =
             find_cell(fold, cell_hash(account, LEVEL_START, key, fold->seed), account, LEVEL_START, key);
@@ -103,7 +103,7 @@ static bool has_same_codes(
     return true;
 }
 
-/* What `tm_merge_days` is asked, and has so far. */
+/* The arguments and the partial result of `tm_merge_days`. */
 typedef struct {
     const tm_dimensions *dimensions;
     const tm_filter_code *choices;
@@ -115,15 +115,15 @@ typedef struct {
     event_order order;
     int64_t *groups;
     tm_merged *merged;
-    int64_t room;
-    int64_t count; /* above `room` once a row has found none */
+    int64_t capacity;
+    int64_t count; /* rows used; exceeds `capacity` once a row didn't fit */
 } merging;
 
 static void add_to_group(merging *m, const tm_cell *cell) {
     const tm_combination *combination = &m->dimensions->combinations[cell->combination];
-    if (m->count > m->room || cell->count == 0 || !is_selected(combination, m->choices, m->choice_count))
+    if (m->count > m->capacity || cell->count == 0 || !is_selected(combination, m->choices, m->choice_count))
         return;
-    int64_t day = m->per_day ? cell->start : 0, mask = 2 * m->room - 1;
+    int64_t day = m->per_day ? cell->start : 0, mask = 2 * m->capacity - 1;
     uint64_t hash = mix64((uint64_t)day);
     for (int64_t d = 0; d < m->by_count; d++)
         hash = mix64(hash ^ (uint64_t)(int64_t)combination->codes[m->by[d]]) + TM_GOLDEN;
@@ -135,23 +135,24 @@ static void add_to_group(merging *m, const tm_cell *cell) {
         merge_cell(group, cell, m->are_changes, m->order);
         return;
     }
-    if (m->count++ == m->room) return;
+    if (m->count++ == m->capacity) return;
     tm_merged *group = &m->merged[m->groups[at] = m->count - 1];
     *group = (tm_merged){.combination = cell->combination, .day = day};
     memcpy((uint8_t *)group + offsetof(tm_merged, count), content_of(cell), STATISTICS_BYTES);
 }
 
-/* Return whether a day has overflowed. Such a day gets a row of its own. */
+/* If a day had too many combinations, add a row that reports this, and return true. */
 static bool add_overflow(merging *m, const tm_cell *head) {
     if (!(head->aux & CELL_OVERFLOW)) return false;
-    if (m->count++ < m->room) m->merged[m->count - 1] = (tm_merged){.combination = -1, .day = head->start};
+    if (m->count++ < m->capacity)
+        m->merged[m->count - 1] = (tm_merged){.combination = -1, .day = head->start};
     return true;
 }
 
-/* Add a day from the newest file that has it. Return false for damage. */
-static bool add_filed_day(merging *m, const tm_fold *fold, tm_group_name group) {
+/* Merge a day's cells from the newest file that contains them. Return false if a file is damaged. */
+static bool add_day_from_file(merging *m, const tm_fold *fold, tm_group_name group) {
     int64_t first;
-    int64_t number = find_filed_group(fold, group, &first);
+    int64_t number = find_group_in_files(fold, group, &first);
     if (number < 0) return number != DAMAGED;
     const tm_cell_file_view *file = &fold->files[number];
     int64_t length = group_length(file, first);
@@ -164,7 +165,7 @@ static bool add_filed_day(merging *m, const tm_fold *fold, tm_group_name group) 
     return true;
 }
 
-/* Add a day from memory. Return false if it isn't there. */
+/* Merge a day's cells from memory. Return false if the day isn't in memory. */
 static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, tm_group_name group) {
     int64_t row = find_group_in_memory(fold, schemas, group);
     if (row < 0) return false;
@@ -176,14 +177,14 @@ static bool add_day(merging *m, const tm_fold *fold, const tm_schemas *schemas, 
 int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_dimensions *dimensions,
     uint64_t account, int64_t metric, int64_t first, int64_t end, const tm_filter_code *choices,
     int64_t choice_count, const int64_t *by, int64_t by_count, bool per_day, int64_t *groups,
-    tm_merged *merged, int64_t room) {
+    tm_merged *merged, int64_t capacity) {
     merging m = {dimensions, choices, choice_count, by, by_count, per_day,
-        is_over_time(schemas->metrics[metric].aggregation), order_of(fold), groups, merged, room, 0};
-    memset(groups, 0xFF, 2 * (size_t)room * sizeof *groups);
+        is_over_time(schemas->metrics[metric].aggregation), order_of(fold), groups, merged, capacity, 0};
+    memset(groups, 0xFF, 2 * (size_t)capacity * sizeof *groups);
     if (first == LEVEL_START) add_day(&m, fold, schemas, (tm_group_name){metric << 1, account, LEVEL_START});
-    for (int64_t day = first; day < end && m.count <= room; day = day_of(schemas, metric, day).end) {
+    for (int64_t day = first; day < end && m.count <= capacity; day = day_of(schemas, metric, day).end) {
         tm_group_name group = {metric << 1, account, day};
-        if (!add_day(&m, fold, schemas, group) && fold->file_count > 0 && !add_filed_day(&m, fold, group))
+        if (!add_day(&m, fold, schemas, group) && fold->file_count > 0 && !add_day_from_file(&m, fold, group))
             return -1;
     }
     return m.count;
@@ -191,22 +192,22 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_schemas *schemas, const tm_d
 
 /* ---------------------------------------------------------------- all accounts */
 
-/* Whether cell a has the larger number, or an equal number and the lower account id. */
+/* Whether cell `a` ranks before cell `b`: it has a larger total, or an equal total and a lower account id. */
 static bool ranks_before(const tm_fold *fold, int64_t a, int64_t b, int64_t rank_by) {
-    wide number_a = rank_of(rank_by, figures_of(&fold->cells[a]));
-    wide number_b = rank_of(rank_by, figures_of(&fold->cells[b]));
+    wide number_a = rank_of(rank_by, stats_of(&fold->cells[a]));
+    wide number_b = rank_of(rank_by, stats_of(&fold->cells[b]));
     return number_a != number_b ? number_a > number_b : fold->cells[a].account < fold->cells[b].account;
 }
 
 int64_t tm_rank_period(
-    const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t room) {
+    const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t capacity) {
     int64_t key = cell_key(metric, PERIOD), n = 0;
-    /* The heap's root ranks last, so most cells cost one comparison. */
+    /* The heap's root is the worst cell kept so far, so most cells need only one comparison. */
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         if (fold->cells[row].key != key || fold->cells[row].start != start || fold->cells[row].count == 0)
             continue;
         int64_t at = 0;
-        if (n < room) {
+        if (n < capacity) {
             for (at = n++; at > 0 && ranks_before(fold, heap[(at - 1) >> 1], row, rank_by);
                 at = (at - 1) >> 1)
                 heap[at] = heap[(at - 1) >> 1];
@@ -226,14 +227,15 @@ int64_t tm_rank_period(
 }
 
 int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const int64_t *firsts, int64_t start,
-    int64_t end, uint64_t lowest, uint64_t *found, int64_t room) {
+    int64_t end, uint64_t lowest, uint64_t *found, int64_t capacity) {
     int64_t n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->combination != PERIOD || cell->key == FREE_CELL || cell->account < lowest) continue;
         int64_t first = firsts[cell->metric];
         if (first == TIME_END || cell->start < first || cell->count == 0) continue;
-        /* An event's order time may lie before its event time. Sets don't know either. */
+        /* `last_time` is an order time, which may be before the event time. The cells of sets have no such
+         * time. */
         bool is_recent = cell->last_time >= start - TIME_FUTURE_NS_MAX ||
                          schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE;
         if (cell->start == LEVEL_START) {
@@ -242,26 +244,26 @@ int64_t tm_scan_accounts(const tm_fold *fold, const tm_schemas *schemas, const i
                    (!is_recent && !is_over_time(schemas->metrics[cell->metric].aggregation))) {
             continue;
         }
-        if (n < room) found[n] = cell->account;
+        if (n < capacity) found[n] = cell->account;
         n++;
     }
     return n;
 }
 
 int64_t tm_scan_periods(
-    const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t room) {
+    const tm_fold *fold, int64_t metric, int64_t first, int64_t end, int64_t *found, int64_t capacity) {
     int64_t key = cell_key(metric, PERIOD), n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];
         if (cell->key != key || cell->start < first || cell->start >= end || cell->count == 0) continue;
-        if (n < room) found[n] = row;
+        if (n < capacity) found[n] = row;
         n++;
     }
     return n;
 }
 
 int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, int64_t metric, int64_t first,
-    int64_t end, const tm_filter_code *choices, int64_t choice_count, int64_t *found, int64_t room) {
+    int64_t end, const tm_filter_code *choices, int64_t choice_count, int64_t *found, int64_t capacity) {
     int64_t n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];
@@ -269,11 +271,11 @@ int64_t tm_scan_days(const tm_fold *fold, const tm_combination *combinations, in
             cell->start >= end)
             continue;
         if ((cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW)) {
-            if (n < room) found[n] = -1 - row;
+            if (n < capacity) found[n] = -1 - row;
             n++;
         }
         if (!is_selected(&combinations[cell->combination], choices, choice_count)) continue;
-        if (n < room) found[n] = row;
+        if (n < capacity) found[n] = row;
         n++;
     }
     return n;

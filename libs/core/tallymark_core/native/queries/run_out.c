@@ -1,8 +1,7 @@
-/* Draws an account's pace from its balances, forward in time (ADR 57).
+/* Simulates future usage at an account's pace, to find when its balances run out (ADR 57).
  *
- * Each step lasts until the next reset, expiry or start of a grant. The steps don't depend on the month's
- * end, so the list of customers, which asks for no month, finds the same date as an entitlement.
- */
+ * Each step lasts until the next reset, expiry or start of a grant. The steps don't depend on the end of the
+ * month, so the list of customers, which passes no month, gets the same date as an entitlement. */
 #include "metrics/billings.h"
 #include "queries/run_out.h"
 
@@ -13,36 +12,35 @@ enum {
 
 static const int64_t WINDOW_DAYS_MAX[] = {[EVERY_DAY] = 1, [EVERY_MONTH] = 31, [EVERY_YEAR] = 366};
 
-/* What the balances offer during one step. */
+/* One step of the simulation: an interval in which no grant starts, resets or expires. */
 typedef struct {
     int64_t start;
     int64_t end;
     bool is_replaced;
-    wide left;             /* ENDLESS */
-    wide overage_capacity; /* ENDLESS */
-    int64_t windows_end;   /* of the longest running window */
-    bool has_credits;      /* a one-time grant has something left */
-    bool is_covered;       /* one allowance alone covers the pace, in this window and in all later ones */
+    wide left;             /* may be WIDE_UNLIMITED */
+    wide overage_capacity; /* may be WIDE_UNLIMITED */
+    int64_t windows_end;   /* the latest end of a running window */
+    bool has_credits;      /* whether a one-time grant has something left */
+    bool is_covered;       /* whether one allowance alone covers the pace, in this and all later windows */
 } step;
 
 bool is_default_replaced(const tm_balance *balances, int64_t count, int64_t time) {
     for (const tm_balance *one = balances; one < balances + count; one++)
-        if (one->kind != EVERY_DEFAULT && takes_place_of_default(one->kind) && is_usable(one, time, false))
+        if (one->kind != EVERY_DEFAULT && kind_replaces_default(one->kind) && is_usable(one, time, false))
             return true;
     return false;
 }
 
-/* Return whether an amount lasts through the longest window of a recurring balance. */
-static bool lasts(const tm_balance *one, int64_t amount, const tm_forecast *pace) {
+/* Whether an amount covers the pace for the longest possible window of a recurring balance. */
+static bool covers_window(const tm_balance *one, int64_t amount, const tm_forecast *pace) {
     return amount == UNLIMITED || (wide)amount * pace->days >= (wide)pace->cost * WINDOW_DAYS_MAX[one->every];
 }
 
-/* Give a balance its next window. No zone is known here, so a day has 24 hours. */
+/* Advance a balance to its next window. The time zone is unknown here, so a day is taken as 24 hours. */
 static void reset(tm_balance *one) {
     static const int64_t utc[] = {0, 0};
     int64_t length = ONE_DAY_NS;
-    if (one->every !=
-        EVERY_DAY) { /* east of Greenwich, a month begins up to 14 hours before the month of UTC */
+    if (one->every != EVERY_DAY) { /* a local month starts up to 14 hours before the UTC month */
         tm_interval like =
             local_months(utc, one->ends_ns + ONE_SECOND_NS * 14 * 3600, one->every == EVERY_YEAR);
         length = max_i64(like.end - like.start, length);
@@ -56,11 +54,12 @@ static void reset(tm_balance *one) {
 
 static step begin_step(tm_balance *balances, int64_t count, int64_t time, const tm_forecast *pace) {
     step found = {.start = time, .end = TIME_END, .is_replaced = is_default_replaced(balances, count, time)};
-    bool is_unlimited = false, has_endless_overage = false, default_covers = false, will_be_replaced = false;
+    bool is_unlimited = false, has_unlimited_overage = false, default_covers = false,
+         will_be_replaced = false;
     for (tm_balance *one = balances; one < balances + count; one++) {
         if (one->starts_ns > time) {
             found.end = min_i64(found.end, one->starts_ns);
-            will_be_replaced |= takes_place_of_default(one->kind);
+            will_be_replaced |= kind_replaces_default(one->kind);
         }
         if (!is_usable(one, time, found.is_replaced)) continue;
         bool is_new = one->ends_ns <= time;
@@ -69,22 +68,22 @@ static step begin_step(tm_balance *balances, int64_t count, int64_t time, const 
         found.left += one->left;
         found.overage_capacity += (wide)one->overage_max - one->overage;
         is_unlimited |= one->left == UNLIMITED;
-        has_endless_overage |= one->overage_max == UNLIMITED;
+        has_unlimited_overage |= one->overage_max == UNLIMITED;
         if (one->every || one->kind & EVERY_PLAN)
             found.windows_end = max_i64(found.windows_end, one->ends_ns);
         else
             found.has_credits |= one->left != 0;
-        bool covers = is_new && one->expires_ns == TIME_END && lasts(one, one->next_amount, pace);
+        bool covers = is_new && one->expires_ns == TIME_END && covers_window(one, one->next_amount, pace);
         default_covers |= covers && one->kind == EVERY_DEFAULT;
         found.is_covered |= covers && one->kind != EVERY_DEFAULT;
     }
     found.is_covered |= default_covers && !will_be_replaced;
-    if (is_unlimited) found.left = ENDLESS;
-    if (has_endless_overage) found.overage_capacity = ENDLESS;
+    if (is_unlimited) found.left = WIDE_UNLIMITED;
+    if (has_unlimited_overage) found.overage_capacity = WIDE_UNLIMITED;
     return found;
 }
 
-/* Draw a step's usage: first on what ends first, and then as overage of the soft limits. */
+/* Draw a step's usage from the balances that end first, and any rest as overage under the soft limits. */
 static void draw(tm_balance *balances, int64_t count, const step *during, wide usage) {
     for (int64_t done_ns = during->start; usage > 0 && done_ns < TIME_END;) {
         int64_t ends_ns = TIME_END;
@@ -106,14 +105,14 @@ static void draw(tm_balance *balances, int64_t count, const step *during, wide u
     }
 }
 
-/* Usage comes in bursts, so the hour of the day says nothing about a daily allowance that covers a whole
- * day's usage. */
+/* Return the earliest run-out time to report. Usage is bursty, so a daily allowance that covers a whole day's
+ * pace isn't expected to run out before the day ends. */
 static int64_t earliest_date(
     const tm_balance *balances, int64_t count, int64_t now, const tm_forecast *pace) {
     bool is_replaced = is_default_replaced(balances, count, now);
     for (const tm_balance *one = balances; one < balances + count; one++)
         if (one->every == EVERY_DAY && one->left > 0 && is_usable(one, now, is_replaced) &&
-            lasts(one, one->amount, pace))
+            covers_window(one, one->amount, pace))
             return one->ends_ns;
     return now;
 }
@@ -124,7 +123,7 @@ void draw_pace(tm_balance *balances, int64_t count, int64_t now, int64_t month_e
     int64_t origin = now - now % ONE_SECOND_NS, span_ns = found->days * ONE_DAY_NS;
     int64_t horizon = origin + min_i64(DAYS_AHEAD_MAX * ONE_DAY_NS, TIME_END - ONE_DAY_NS - origin);
     int64_t time = now, windows_end = 0;
-    wide wanted = 0, refused = 0; /* from `origin` until `time`; of the month */
+    wide wanted = 0, refused = 0; /* usage from `origin` until `time`; refused usage in the month */
     wide in_month =
         month_end_ns > now ? ((wide)found->cost * (month_end_ns - origin) + span_ns / 2) / span_ns : 0;
     for (bool had_credits = false; found->steps < STEPS_MAX && time < horizon; found->steps++) {
@@ -142,12 +141,12 @@ void draw_pace(tm_balance *balances, int64_t count, int64_t now, int64_t month_e
             wants_date = empty_ns >= end;
             if (!wants_date) found->runs_out_ns = empty_ns;
         }
-        if (time < month_end_ns && next.left < ENDLESS && next.overage_capacity < ENDLESS) {
-            wide room = next.left + (next.overage_capacity > 0 ? next.overage_capacity : 0);
+        if (time < month_end_ns && next.left < WIDE_UNLIMITED && next.overage_capacity < WIDE_UNLIMITED) {
+            wide available = next.left + (next.overage_capacity > 0 ? next.overage_capacity : 0);
             wide asked = end < month_end_ns ? usage : in_month - wanted;
-            if (asked > room) refused += asked - room;
+            if (asked > available) refused += asked - available;
         }
-        if (next.left < ENDLESS) draw(balances, count, &next, usage);
+        if (next.left < WIDE_UNLIMITED) draw(balances, count, &next, usage);
         had_credits = next.has_credits;
         wanted += usage;
         time = end;

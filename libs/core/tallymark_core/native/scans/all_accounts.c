@@ -1,8 +1,8 @@
-/* Adding up the cells of all accounts. */
+/* Adds the cells of all accounts to the rows of a scan. */
 #include "fold/cells.h"
 #include "scans/scan_rows.h"
 
-/* Return the range that holds a day; -1 if none does. `last` is tried first. */
+/* Return the index of the range that contains a day, or -1. The range `last` is tried first. */
 static int64_t range_of(const tm_day_ranges *ranges, int64_t day, int64_t last) {
     if (ranges->starts[last] <= day && day < ranges->ends[last]) return last;
     int64_t low = 0, high = ranges->count;
@@ -22,8 +22,8 @@ static bool is_listed(const int64_t *days, int64_t count, int64_t day) {
     return false;
 }
 
-/* Add a cell to the row of its account, or subtract it. Nobody knows the least, greatest or last event of
- * what is left then. */
+/* Add a cell to a scan row, or subtract it. After a subtraction the row's minimum, maximum and last event are
+ * unknown. */
 static void add_cell(const tm_scan *scan, tm_scan_row *row, const tm_cell *cell, int64_t sign) {
     if (sign < 0) {
         add_to_sum(row, ~cell->lo + 1, ~cell->hi + (cell->lo == 0));

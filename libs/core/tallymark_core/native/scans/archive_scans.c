@@ -1,15 +1,15 @@
-/* Scans over columns of archived events. They fill the same rows as scans over the log, by the same rules.
+/* Scans the columns of archived events. These scans fill the same rows as scans of the log, by the same
+ * rules.
  *
- * Property sets and texts first get the form that they have in the log, so that all later steps are shared.
- * Malformed texts are reported, and never read beyond their bounds.
- */
+ * Property sets and text values are first converted to their binary form in the log, so both kinds of scan
+ * share all later steps. Malformed text is reported, and never read beyond its bounds. */
 #include "chunks/columns.h"
 #include "scans/scan_rows.h"
 
 enum {
     KEY_BYTES = 255,
     VALUE_BYTES = 65535
-}; /* a set's key has a length of one byte, its value one of two */
+}; /* a property set stores a key's length in one byte, and a value's in two */
 
 static inline int64_t number_at(tm_int64_column column, int64_t i) {
     return column.values[i * column.step];
@@ -19,27 +19,28 @@ static inline int64_t byte_at(tm_int8_column column, int64_t i) {
     return column.values[i * column.step];
 }
 
-/* Return the account's first row at or after row i; the number of rows if there is none. */
+/* Return the account's first row at or after row `i`, or the number of rows if there is none. */
 static int64_t next_of_account(const tm_archived_events *events, int64_t i, uint64_t account) {
     if (events->account.step == 1)
         return next_equal((const uint8_t *)events->account.values, i, events->count, account);
     return i < events->count && (uint64_t)events->account.values[0] == account ? i : events->count;
 }
 
-/* Return the group of a row's property set, GROUP_REFUSED if a filter refuses it, or what is full. */
+/* Return the group of a row's property set, or GROUP_REFUSED, GROUPS_FULL or VALUES_FULL. */
 static int64_t group_of(
     const tm_scan *scan, const tm_archived_events *events, int64_t i, int64_t offset, int64_t *memo) {
     int64_t set = events->set_of.values[i * events->set_of.step];
-    int64_t epoch = 0,
-            high = events->since_count; /* an epoch: how many declarations came at or before the offset */
-    while (epoch < high) {
-        int64_t middle = (epoch + high) >> 1;
+    int64_t declared = 0,
+            /* The number of dimension value declarations at or before the offset. */
+        high = events->since_count;
+    while (declared < high) {
+        int64_t middle = (declared + high) >> 1;
         if (events->sinces[middle] <= offset)
-            epoch = middle + 1;
+            declared = middle + 1;
         else
             high = middle;
     }
-    int64_t *group = &memo[set * (events->since_count + 1) + epoch];
+    int64_t *group = &memo[set * (events->since_count + 1) + declared];
     if (*group != GROUP_UNKNOWN) return *group;
     span bounds = {events->set_bounds[set].start, events->set_bounds[set].end};
     int64_t found = resolve_group(scan, events->sets, bounds, offset);
@@ -55,7 +56,7 @@ static tm_key value_in_set(const tm_archived_events *events, int64_t i, uint64_t
     return blake2b_128(0, uid, events->texts + text.start, text.end - text.start);
 }
 
-/* Add a row of the archive, if it is wanted. Return the scan's status. */
+/* Add an archived event to the scan's rows, if it matches the request. Return a SCAN_ status. */
 static int64_t add_archived(
     const tm_scan *scan, const tm_archived_events *events, int64_t i, int64_t *memo, int64_t *interval) {
     const tm_scan_request *request = scan->request;
@@ -112,21 +113,21 @@ int64_t tm_select_archived(
     return count;
 }
 
-/* ---------------------------------------------------------------- texts, back in the form of the log */
+/* ---------------------------------------------------------------- converting text to the log's binary form
+ */
 
-/* A text that is read and one that is written, and how far each has got. `at` is -1 once the text is none of
- * ours. */
+/* The cursors of a conversion: it reads `data[at:end]`, and writes `out[to:capacity]`. */
 typedef struct {
     const uint8_t *data;
     int64_t at;
     int64_t end;
     uint8_t *out;
     int64_t to;
-    int64_t room;
-} copying;
+    int64_t capacity;
+} converter;
 
-/* Return the character that the four hexadecimal digits at `text` stand for; -1 if it isn't written like
- * that. */
+/* Decode the four lower-case hexadecimal digits of a JSON escape. Return -1 unless they are a control
+ * character. */
 static int64_t control_character(const uint8_t *text) {
     int64_t character = 0;
     for (int k = 0; k < 4; k++) {
@@ -137,16 +138,16 @@ static int64_t control_character(const uint8_t *text) {
     return character < 32 ? character : -1;
 }
 
-/* Pass over a character. Return false if another one, or none, is there. */
-static bool pass_over(copying *text, uint8_t character) {
+/* Consume the next character if it is the expected one. Return whether it was. */
+static bool consume(converter *text, uint8_t character) {
     if (text->at >= text->end || text->data[text->at] != character) return false;
     text->at++;
     return true;
 }
 
-/* Copy a JSON string without its quotes. Return false if there is none, or no room. */
-static bool copy_string(copying *text) {
-    if (!pass_over(text, '"')) return false;
+/* Copy a JSON string, unescaped and without its quotes. Return false if it is malformed or doesn't fit. */
+static bool copy_string(converter *text) {
+    if (!consume(text, '"')) return false;
     while (text->at < text->end) {
         int64_t c = text->data[text->at++];
         if (c == '"') return true;
@@ -162,21 +163,21 @@ static bool copy_string(copying *text) {
                 return false;
             }
         }
-        if (text->to >= text->room) return false;
+        if (text->to >= text->capacity) return false;
         text->out[text->to++] = (uint8_t)c;
     }
     return false;
 }
 
-/* Copy a set, from a JSON object to the log's form. Return whether it is one. */
-static bool copy_set(copying *text) {
+/* Convert a JSON object to a binary property set. Return false if it is malformed or doesn't fit. */
+static bool copy_set(converter *text) {
     uint8_t opening = '{';
-    while (pass_over(text, opening)) {
-        int64_t key = ++text->to; /* behind its length */
+    while (consume(text, opening)) {
+        int64_t key = ++text->to; /* skips the byte for the key's length */
         if (!copy_string(text) || text->to - key > KEY_BYTES) return false;
-        if (!pass_over(text, ':')) return false;
+        if (!consume(text, ':')) return false;
         int64_t key_end = text->to, value = text->to += 2;
-        if (!copy_string(text) || text->to - value > VALUE_BYTES || text->to > text->room) return false;
+        if (!copy_string(text) || text->to - value > VALUE_BYTES || text->to > text->capacity) return false;
         text->out[key - 1] = (uint8_t)(key_end - key);
         put_u16(text->out + key_end, (uint16_t)(text->to - value));
         opening = ',';
@@ -184,15 +185,15 @@ static bool copy_set(copying *text) {
     return opening == ',' && text->at == text->end - 1 && text->data[text->at] == '}';
 }
 
-int64_t tm_parse_sets(const uint8_t *data, const int32_t *ends, int64_t count, uint8_t *out, int64_t room,
+int64_t tm_parse_sets(const uint8_t *data, const int32_t *ends, int64_t count, uint8_t *out, int64_t capacity,
     tm_interval *bounds) {
-    copying text = {.data = data, .out = out, .room = room};
+    converter text = {.data = data, .out = out, .capacity = capacity};
     bounds[0] = (tm_interval){0, 0};
     for (int64_t k = 0; k < count; k++) {
         text.at = ends[k];
         text.end = ends[k + 1];
         bounds[k + 1].start = text.to;
-        /* An empty text stands among the words for rows that have none. */
+        /* The empty string is the dictionary entry of rows without properties. */
         if (text.at < text.end && !copy_set(&text)) return -1;
         bounds[k + 1].end = text.to;
     }

@@ -1,15 +1,15 @@
-/* Scans over the raw events of many records at once.
+/* Scans the raw events of many log records at once.
  *
- * A call covers a run of event batches in one buffer, so that Python costs time for each run, not for each
- * event. A scan reads a record's header, its metric table and its account column; and only for the remaining
- * events their verdicts, times, properties and values. It resolves each property set of a record once.
- */
+ * One call covers a run of records in one buffer, so Python's overhead is paid for each run, not for each
+ * event. A scan reads a record's header, metric table and account column. It reads verdicts, times,
+ * properties and values only for the events that match so far. Each property set is resolved once for each
+ * record. */
 #include "chunks/record_batches.h"
 #include "metrics/calendar.h"
 #include "scans/scan_rows.h"
 
-/* Mark which entries of the metric table are `code`; an empty code is every metric. The table may name a code
- * twice. */
+/* `match_metrics` flags the entries of a metric table that equal `code`, and returns how many do. An empty
+ * code matches every metric. A table may contain a code twice. */
 typedef enum { MATCHES_NONE, MATCHES_SOME, MATCHES_ALL } matches;
 
 static matches match_metrics(const uint8_t *data, const tm_columns *columns, const uint8_t *code,
@@ -24,7 +24,7 @@ static matches match_metrics(const uint8_t *data, const tm_columns *columns, con
     return found == 0 ? MATCHES_NONE : found == entries ? MATCHES_ALL : MATCHES_SOME;
 }
 
-/* Return the account's first event at or after event i; the event count if there is none. */
+/* Return the account's first event at or after event `i`, or the number of events if there is none. */
 static int64_t next_of_account(const uint8_t *data, const tm_columns *columns, int64_t i, uint64_t account) {
     const uint8_t *accounts = data + columns->at[COLUMN_ACCOUNT];
     if (columns->encoding[COLUMN_ACCOUNT] == PLAIN) return next_equal(accounts, i, columns->events, account);
@@ -35,7 +35,7 @@ static inline uint8_t verdict_at(const uint8_t *data, int64_t verdicts, int64_t 
     return verdicts < 0 ? ACCEPTED : data[verdicts + i];
 }
 
-/* Return whether a scan counts an event: an accepted one of a metric in `match`. */
+/* Whether a scan counts an event: it is accepted, and its metric is flagged in `match`. */
 static inline bool is_counted(const uint8_t *data, const tm_columns *columns, int64_t verdicts, matches found,
     const uint8_t *match, int64_t i) {
     if (found == MATCHES_SOME && !match[metric_of(data, columns, i)]) return false;
@@ -44,7 +44,8 @@ static inline bool is_counted(const uint8_t *data, const tm_columns *columns, in
 
 /* ---------------------------------------------------------------- totals */
 
-/* Return the scan's status after the `i`-th event of a record was added; its group is looked up in `memo`. */
+/* Add a record's `i`-th event to the scan's rows, and return a SCAN_ status. `memo` caches the group of each
+ * property set. */
 static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_columns *columns,
     const tm_record *record, int64_t i, int64_t *memo, int64_t *interval) {
     int64_t time = time_of(data, columns, i, record->append_ns);
@@ -113,7 +114,7 @@ int64_t tm_scan_totals(const tm_scan *scan, const uint8_t *data, int64_t size, c
 
 int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *records, int64_t record_count,
     const tm_event_filter *choice, const uint8_t *code, int64_t code_length, uint8_t *match, tm_hit *hits,
-    int64_t room, tm_scan_state *state) {
+    int64_t capacity, tm_scan_state *state) {
     for (int64_t r = state->record; r < record_count; r++) {
         int64_t i = max_i64(state->event, choice->first_offset - records[r].base_offset);
         state->record = r;
@@ -131,7 +132,7 @@ int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *rec
             if (choice->only_refused && verdict_at(data, verdicts, i) == ACCEPTED) continue;
             int64_t time = time_of(data, &columns, i, records[r].append_ns);
             if (time < choice->start || time >= choice->end) continue;
-            if (state->hits == room) {
+            if (state->hits == capacity) {
                 state->event = i;
                 return SCAN_FULL;
             }
@@ -146,7 +147,7 @@ int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *rec
 void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *records, const tm_hit *hits,
     int64_t count, tm_event_parts *events) {
     tm_columns columns = {0};
-    int64_t opened = -1; /* a hit's record is sound: the scan that found the hit has opened it */
+    int64_t opened = -1; /* the record is valid: the scan that found the hit has parsed it */
     int64_t verdicts = ALL_ACCEPTED;
     for (int64_t h = 0; h < count; h++) {
         const tm_record *record = &records[hits[h].record];
@@ -172,7 +173,7 @@ void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *reco
     }
 }
 
-/* Return the position of a text among ascending ones, plus one; 0 if it isn't among them. */
+/* Return the index, plus one, of a string in a sorted list; 0 if it isn't in the list. */
 static int64_t position_of(
     const uint8_t *text, int64_t length, const uint8_t *texts, const tm_interval *values, int64_t count) {
     for (int64_t low = 0, high = count; low < high;) {
@@ -191,7 +192,8 @@ static int64_t position_of(
 void tm_choose_values(const uint8_t *data, const tm_interval *sets, int64_t count, const uint8_t *key,
     int64_t key_length, const uint8_t *texts, const tm_interval *values, int64_t value_count,
     int64_t *found) {
-    enum { REMEMBERED = 256 }; /* most events share their set with an earlier one */
+    /* Size of a cache: most events have the same property set as an earlier event. */
+    enum { REMEMBERED = 256 };
     int64_t earlier[REMEMBERED] = {0};
     for (int64_t i = 0; i < count; i++) {
         int64_t *known = &earlier[mix64((uint64_t)sets[i].start) % REMEMBERED];
@@ -231,7 +233,7 @@ int64_t tm_count_refused(const uint8_t *data, int64_t size, const tm_record *rec
     return -1;
 }
 
-/* ---------------------------------------------------------------- how a bucket is answered */
+/* ---------------------------------------------------------------- planning buckets */
 
 static void plan_bucket(const tm_schemas *schemas, int64_t metric, tm_interval bucket, tm_interval events,
     bool use_period, bool use_days, tm_bucket_plan *plan) {

@@ -1,4 +1,4 @@
-/* Finding and updating the rows of a scan: see scan_rows.h. */
+/* Finds and updates the rows of a scan. See scan_rows.h. */
 #include "metrics/aggregations.h"
 #include "scans/scan_rows.h"
 
@@ -6,8 +6,8 @@
 
 enum { SEARCH_BLOCK = 256 };
 
-/* Whether a number may be among some numbers. Halves are compared, since processors without AVX2 compare
- * whole numbers slowly. */
+/* Whether an array of 64-bit numbers may contain `number`. Only the low halves are compared, because 64-bit
+ * vector comparisons are slow without AVX2. */
 static bool may_have(const uint8_t *numbers, int64_t count, uint64_t number) {
     uint32_t hits = 0, low = (uint32_t)number;
     for (int64_t i = 0; i < count; i++) hits += get_u32(numbers + 8 * i) == low;
@@ -16,8 +16,8 @@ static bool may_have(const uint8_t *numbers, int64_t count, uint64_t number) {
 
 int64_t next_equal(const uint8_t *numbers, int64_t i, int64_t count, uint64_t number) {
     while (i < count) {
-        /* A loop without exits is vectorised; which of the block's numbers it was is asked where there may be
-         * one. Blocks begin at multiples so that a resumed scan reads a block's rest and no more. */
+        /* `may_have` has no early exit, so the compiler vectorizes it; the exact search runs only in blocks
+         * with a possible match. Blocks are aligned, so a resumed search reads only the rest of its block. */
         int64_t stop = min_i64(count, (i / SEARCH_BLOCK + 1) * SEARCH_BLOCK);
         if (may_have(numbers + 8 * i, stop - i, number)) {
             while (i < stop && get_u64(numbers + 8 * i) != number) i++;
@@ -36,7 +36,7 @@ static uint64_t group_hash(const int64_t *codes, int64_t width) {
     return mix64(hash);
 }
 
-/* Return the number of the group with these codes, which gets one if it is new. */
+/* Return the number of the group with these dimension codes, adding it if it is new; or GROUPS_FULL. */
 static int64_t find_group(const tm_scan *scan, const int64_t *codes, int64_t width) {
     int64_t mask = scan->group_index_size - 1;
     int64_t slot = (int64_t)(group_hash(codes, width) & (uint64_t)mask);
@@ -56,7 +56,8 @@ static uint64_t value_hash(const uint8_t *text, int64_t length, int64_t dimensio
     return hash_bytes(text, length, (uint64_t)dimension);
 }
 
-/* Return the slot of the index at which the search for a value of a dimension ends. */
+/* Return the slot of the value index that holds a dimension value, or the empty slot in which to insert
+ * it. */
 static int64_t value_slot(const tm_scan *scan, int64_t dimension, const uint8_t *text, int64_t length) {
     int64_t mask = scan->value_index_size - 1;
     int64_t slot = (int64_t)(value_hash(text, length, dimension) & (uint64_t)mask);
@@ -69,7 +70,7 @@ static int64_t value_slot(const tm_scan *scan, int64_t dimension, const uint8_t 
     return slot;
 }
 
-/* Return the code of a value that an event has, GROUP_REFUSED or VALUES_FULL. */
+/* Return the code of an event's dimension value, or GROUP_REFUSED or VALUES_FULL. */
 static int64_t code_of(const tm_scan *scan, int64_t d, const uint8_t *text, int64_t length, int64_t offset) {
     const tm_scan_dimension *dimension = &scan->dimensions[d];
     int64_t slot = value_slot(scan, d, text, length);
@@ -79,7 +80,8 @@ static int64_t code_of(const tm_scan *scan, int64_t d, const uint8_t *text, int6
         return CODE_VALUES + number;
     }
     if (dimension->is_filtered) return GROUP_REFUSED;
-    if (!dimension->any || dimension->group < 0) return CODE_OTHER; /* nobody asks which value it is */
+    /* Undeclared, or the scan doesn't group by this dimension. */
+    if (!dimension->any || dimension->group < 0) return CODE_OTHER;
     tm_scan_state *state = scan->state;
     if (state->values == scan->value_capacity || state->pool + length > scan->pool_size) return VALUES_FULL;
     copy_bytes(scan->pool + state->pool, text, length);
@@ -91,7 +93,7 @@ static int64_t code_of(const tm_scan *scan, int64_t d, const uint8_t *text, int6
 
 int64_t resolve_group(const tm_scan *scan, const uint8_t *data, span set, int64_t offset) {
     int64_t codes[DIMENSIONS_MAX];
-    int64_t width = 0, unmet = 0; /* filtered dimensions that the set hasn't shown yet */
+    int64_t width = 0, unmet = 0; /* `unmet` counts the filtered dimensions not yet found in the set */
     for (int64_t d = 0; d < scan->dimension_count; d++) {
         if (scan->dimensions[d].group >= 0) {
             codes[scan->dimensions[d].group] = CODE_MISSING;
@@ -183,10 +185,10 @@ void add_unique(
     row->uniques += (after == UNIQUE_MEMBER) - (before == UNIQUE_MEMBER);
 }
 
-/* ---------------------------------------------------------------- making room */
+/* ---------------------------------------------------------------- growing tables */
 
-/* Put a number into the first free slot of an index, from a hash's place on. */
-static void place_number(int32_t *index, int64_t size, uint64_t hash, int64_t number) {
+/* Insert a number into a hash index, by linear probing. */
+static void insert_number(int32_t *index, int64_t size, uint64_t hash, int64_t number) {
     int64_t slot = (int64_t)(hash & (uint64_t)(size - 1));
     while (index[slot] >= 0) slot = (slot + 1) & (size - 1);
     index[slot] = (int32_t)number;
@@ -194,13 +196,13 @@ static void place_number(int32_t *index, int64_t size, uint64_t hash, int64_t nu
 
 void tm_index_scan_rows(const tm_scan_row *rows, int64_t count, int32_t *index, int64_t size) {
     for (int64_t i = 0; i < count; i++)
-        place_number(index, size, row_hash(rows[i].bucket, rows[i].account, rows[i].group), i);
+        insert_number(index, size, row_hash(rows[i].bucket, rows[i].account, rows[i].group), i);
 }
 
 void tm_index_scan_groups(
     const int64_t *groups, int64_t count, int64_t row_width, int64_t width, int32_t *index, int64_t size) {
     for (int64_t i = 0; i < count; i++)
-        place_number(index, size, group_hash(groups + i * row_width, width), i);
+        insert_number(index, size, group_hash(groups + i * row_width, width), i);
 }
 
 void tm_index_scan_values(
@@ -208,16 +210,16 @@ void tm_index_scan_values(
     for (int64_t i = 0; i < count; i++) {
         const tm_scan_value *value = &values[i];
         uint64_t hash = value_hash(pool + value->start, value->end - value->start, value->dimension);
-        place_number(index, size, hash, i);
+        insert_number(index, size, hash, i);
     }
 }
 
 void tm_move_scan_uniques(
-    const tm_scan_unique *old, int64_t old_capacity, tm_scan_unique *uniques, int64_t room) {
+    const tm_scan_unique *old, int64_t old_capacity, tm_scan_unique *uniques, int64_t capacity) {
     for (int64_t i = 0; i < old_capacity; i++) {
         if (old[i].state == UNIQUE_FREE) continue;
-        int64_t slot = (int64_t)(unique_hash(old[i].row, old[i].lo, old[i].hi) & (uint64_t)(room - 1));
-        while (uniques[slot].state != UNIQUE_FREE) slot = (slot + 1) & (room - 1);
+        int64_t slot = (int64_t)(unique_hash(old[i].row, old[i].lo, old[i].hi) & (uint64_t)(capacity - 1));
+        while (uniques[slot].state != UNIQUE_FREE) slot = (slot + 1) & (capacity - 1);
         uniques[slot] = old[i];
     }
 }
@@ -226,10 +228,10 @@ void tm_move_scan_uniques(
 
 static wide total_of_row(const tm_scan_row *row, int64_t aggregation) {
     return rank_of(aggregation,
-        (stats){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
+        (event_stats){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
 }
 
-/* Whether row a ranks before row b: a larger total, or the lower account id. */
+/* Whether row `a` ranks before row `b`: it has a larger total, or an equal total and a lower account id. */
 static bool is_ahead(const tm_scan_row *a, const tm_scan_row *b, int64_t rank_by) {
     wide number_a = total_of_row(a, rank_by), number_b = total_of_row(b, rank_by);
     return number_a != number_b ? number_a > number_b : (uint64_t)a->account < (uint64_t)b->account;
@@ -249,9 +251,10 @@ static void sift_down(const tm_scan_row *rows, int64_t *heap, int64_t count, int
     }
 }
 
-int64_t tm_rank_rows(const tm_scan_row *rows, int64_t used, int64_t rank_by, int64_t *heap, int64_t room) {
-    int64_t count = min_i64(used, room);
-    /* The root of the heap is the worst of the best rows so far. */
+int64_t tm_rank_rows(
+    const tm_scan_row *rows, int64_t used, int64_t rank_by, int64_t *heap, int64_t capacity) {
+    int64_t count = min_i64(used, capacity);
+    /* The heap's root is the worst row kept so far. */
     for (int64_t row = 0; row < count; row++) heap[row] = row;
     for (int64_t at = count / 2 - 1; at >= 0; at--) sift_down(rows, heap, count, at, rank_by);
     for (int64_t row = count; row < used && count > 0; row++) {

@@ -1,10 +1,9 @@
-/* The rows that a scan over raw events adds up: one for each (bucket, account, group).
+/* The result rows of a scan over raw events: one row for each (bucket, account, group).
  *
- * A group has one code for each grouped dimension: CODE_MISSING, CODE_OTHER, or CODE_VALUES plus the number
- * of a value. A COUNT_UNIQUE metric has a second table, from (row, value) to the operation that counts. Where
- * a table is full, a scan returns a SCAN_NEEDS_ status and has changed nothing for the event at hand;
- * `tm_scan_state` says where to go on once the caller has made room.
- */
+ * A **group** is one code for each group-by dimension: CODE_MISSING, CODE_OTHER, or CODE_VALUES plus the
+ * number of a value. A COUNT_UNIQUE metric has a second table, which maps (row, value) to the latest
+ * operation. When a table is full, the scan returns a SCAN_NEEDS_ status without applying the current event.
+ * The caller grows the table, and the scan resumes at the position in `tm_scan_state`. */
 #ifndef TM_SCAN_ROWS_H
 #define TM_SCAN_ROWS_H
 
@@ -17,14 +16,14 @@ enum {
     GROUP_UNKNOWN = -2,
     GROUPS_FULL = -3,
     VALUES_FULL = -4
-}; /* stand in place of a group */
+}; /* returned instead of a group number */
 
 static inline event_order scan_order(const tm_scan *scan) {
     return (event_order){scan->request->ordered_from, scan->request->ordered_since};
 }
 
-/* Return which of the scan's intervals, sorted and disjoint, holds an instant; -1 if none does. `last` is
- * tried first. */
+/* Return the index of the scan's interval that contains `time`, or -1. The intervals are sorted and disjoint,
+ * and `last` is tried first. */
 static inline int64_t interval_with(const tm_scan *scan, int64_t time, int64_t last) {
     if (last < scan->interval_count && scan->starts[last] <= time && time < scan->ends[last]) return last;
     int64_t low = 0, high = scan->interval_count;
@@ -38,7 +37,7 @@ static inline int64_t interval_with(const tm_scan *scan, int64_t time, int64_t l
     return low < scan->interval_count && scan->starts[low] <= time ? low : -1;
 }
 
-/* Return the bucket of the span that holds an event; -1 if none does. */
+/* Return the bucket of the account's time span that contains an event, or -1. */
 static inline int64_t bucket_in_spans(const tm_scan *scan, uint64_t account, int64_t time, int64_t offset) {
     const tm_scan_span *spans = scan->spans;
     int64_t low = 0, high = scan->span_count - 1;
@@ -56,7 +55,7 @@ static inline int64_t bucket_in_spans(const tm_scan *scan, uint64_t account, int
     return holds && offset < found->end_offset ? found->bucket : -1;
 }
 
-/* Return the bucket that an event counts for, or -1. `interval` is tried first, and becomes the event's. */
+/* Return the bucket of an event, or -1. `interval` caches the interval of the previous event. */
 static inline int64_t find_bucket(
     const tm_scan *scan, uint64_t account, int64_t time, int64_t offset, int64_t *interval) {
     if (scan->span_count > 0) return bucket_in_spans(scan, account, time, offset);
@@ -66,7 +65,7 @@ static inline int64_t find_bucket(
     return scan->buckets[found];
 }
 
-/* Whether a correction has taken out the event at an offset. */
+/* Whether a correction has excluded the event at an offset. */
 static inline bool is_skipped(const tm_scan *scan, int64_t offset) {
     int64_t low = 0, high = scan->skipped_count;
     while (low < high) {
@@ -85,16 +84,17 @@ static inline bool needs_uniques(const tm_scan *scan) {
            4 * (scan->state->uniques + 1) > 3 * scan->unique_capacity;
 }
 
-/* Return the group of a property set, GROUP_REFUSED if a filter refuses it, or what is full. */
+/* Return the group of a property set, GROUP_REFUSED if a filter excludes it, or GROUPS_FULL or
+ * VALUES_FULL. */
 int64_t resolve_group(const tm_scan *scan, const uint8_t *data, span set, int64_t offset);
 
-/* Return the row of a key, made empty if it is new; NULL if there is no room for it. */
+/* Find or create the row of a bucket, account and group. Return NULL if the table is full. */
 tm_scan_row *find_scan_row(const tm_scan *scan, int64_t bucket, int64_t account, int64_t group);
 
-/* Return the place of the first equal number at or after place i; the count of numbers if there is none. */
+/* Return the first index from `i` on at which an array of 64-bit numbers equals `number`, or `count`. */
 int64_t next_equal(const uint8_t *numbers, int64_t i, int64_t count, uint64_t number);
 
-#define ROW_REDUCED (-2) /* the last offset of a row from which something was subtracted */
+#define ROW_REDUCED (-2) /* `last_offset` of a row from which a cell was subtracted */
 
 /* Add a number of 128 bits to a row's sum. */
 static inline void add_to_sum(tm_scan_row *row, uint64_t lo, int64_t hi) {
@@ -102,12 +102,13 @@ static inline void add_to_sum(tm_scan_row *row, uint64_t lo, int64_t hi) {
     row->hi += hi + (row->lo < lo);
 }
 
-/* Whether an event is later than all those of a row. `time` is its order time. */
+/* Whether an event is later than all events of a row. `time` is its order time. */
 static inline bool is_last_of_row(const tm_scan_row *row, int64_t time, int64_t offset, event_order order) {
     return row->last_offset < 0 || is_later(time, offset, row->last_time, row->last_offset, order);
 }
 
-/* Return the time by which rows know an event: its order time, but the event time of a change. */
+/* Return the time that scan rows store for an event: its order time, or its event time for a time-weighted
+ * metric. */
 static inline int64_t time_in_rows(const tm_scan *scan, int64_t time, int64_t offset, int64_t append_ns) {
     if (scan->request->aggregation == SCAN_CHANGES) return time;
     return min_i64(time, time_bound(offset, append_ns, scan_order(scan)));
@@ -116,8 +117,8 @@ static inline int64_t time_in_rows(const tm_scan *scan, int64_t time, int64_t of
 /* Add an event to a row; `time` comes from `time_in_rows`. */
 void add_to_row(const tm_scan *scan, tm_scan_row *row, int64_t value, int64_t time, int64_t offset);
 
-/* Add an operation on a set's value, unless it is another pass's turn or a later operation has taken effect.
- */
+/* Apply an add or remove operation to a row's set, unless the value belongs to another pass or a later
+ * operation is already recorded. */
 void add_unique(
     const tm_scan *scan, tm_scan_row *row, tm_key value, int64_t time, int64_t offset, int64_t operation);
 

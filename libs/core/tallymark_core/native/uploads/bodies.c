@@ -1,5 +1,4 @@
-/* The number of values in the body of an HTTP request, counted before a decoder allocates memory for each of
- * them. */
+/* Counts the values in the body of an HTTP request, before a decoder allocates memory for each of them. */
 #include "api/uploads.h"
 
 enum { WIRE_VARINT = 0, WIRE_FIXED64 = 1, WIRE_LENGTH = 2, WIRE_FIXED32 = 5, DEPTH_MAX = 100 };
@@ -16,7 +15,8 @@ int64_t tm_json_values(const uint8_t *text, int64_t length) {
     return values;
 }
 
-/* Read a varint that ends before `end`, and move `at` behind it. Return whether there is one. */
+/* Read a protobuf varint, and advance `at` past it. Return false if it is too long or doesn't end before
+ * `end`. */
 static bool read_varint(const uint8_t *data, int64_t *at, int64_t end, uint64_t *value) {
     *value = 0;
     for (int shift = 0; shift < 64 && *at < end; shift += 7) {

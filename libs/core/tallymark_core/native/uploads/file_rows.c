@@ -1,5 +1,5 @@
-/* Events of usage files: keys by which equal events are known, and the number of an event among its equals.
- */
+/* Hashes the rows of uploaded usage files, and numbers identical rows 1, 2, 3, so that each can get a
+ * distinct event id. */
 #include "api/uploads.h"
 
 void tm_text_keys(const uint8_t *pool, const int32_t *ends, int64_t count, uint64_t *keys) {
@@ -19,8 +19,8 @@ void tm_row_keys(const uint64_t *words, int64_t count, int64_t width, uint64_t *
     }
 }
 
-/* An entry of the table: a key's low half, and the top 32 bits of its high half above its count. 0: an empty
- * entry. */
+/* A table entry is two words: the key's low half, then the top 32 bits of its high half with the count in the
+ * low 32 bits. The second word is 0 in an empty entry. */
 enum { COUNT_BITS = 32 };
 static const uint64_t COUNT_MASK = (1ull << COUNT_BITS) - 1;
 
@@ -32,13 +32,13 @@ static inline int64_t find_entry(const uint64_t *table, int64_t capacity, uint64
     return position;
 }
 
-int64_t tm_number_keys(
-    const uint64_t *keys, int64_t count, uint64_t *table, int64_t capacity, int64_t room, uint32_t *numbers) {
+int64_t tm_number_keys(const uint64_t *keys, int64_t count, uint64_t *table, int64_t capacity,
+    int64_t free_entries, uint32_t *numbers) {
     for (int64_t i = 0; i < count; i++) {
         uint64_t lo = keys[2 * i], tag = keys[2 * i + 1] & ~COUNT_MASK;
         uint64_t *entry = table + 2 * find_entry(table, capacity, lo, tag);
         if (entry[1] == 0) {
-            if (room-- == 0) return i;
+            if (free_entries-- == 0) return i;
             entry[0] = lo;
             entry[1] = tag;
         }
