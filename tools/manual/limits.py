@@ -14,13 +14,21 @@ from tallymark_documents import json_size
 from tallymark_protocol import limits
 from tallymark_protocol.rules import joins
 from tallymark_runtime.admission import connections
+from tallymark_runtime.http import limits as server
 
 _BYTES: Final = ((2**20, "MiB"), (2**10, "KiB"), (1, "byte"))
 _SECONDS: Final = ((86_400, "day"), (3_600, "hour"), (60, "minute"), (1, "second"))
 _ADMISSION: Final = SimpleNamespace(
     **vars(connections), CONNECTIONS_OF_4096=connections.connection_limit(4_096)
 )
-_MODULES: Final = {"": limits, "http.": http, "json.": json_size, "admission.": _ADMISSION, "joins.": joins}
+_MODULES: Final = {
+    "": limits,
+    "http.": http,
+    "json.": json_size,
+    "admission.": _ADMISSION,
+    "joins.": joins,
+    "server.": server,
+}
 
 
 def _shown(found: re.Match[str]) -> str:
