@@ -1,4 +1,4 @@
-"""The ledger: how much the accounts of a partition may still use of each feature, and how much they have used.
+"""The ledger: how much of each feature the accounts of a partition have used, and may still use.
 
 The **ledger** has one row per grant. Every accepted event of a metric that draws on a feature consumes its
 account's grants, in log order. The rows are therefore a function of the log, and identical on every replica.

@@ -1,4 +1,4 @@
-"""The ledger as the store uses it: applies each kind of log record, rolls records back, and reads balances."""
+"""The ledger as the store uses it: applies log records, rolls them back, and reads balances."""
 
 from __future__ import annotations
 
@@ -277,7 +277,7 @@ class Ledger(LedgerState):
     # ------------------------------------------------------------ balances
 
     def balance(self, account: int, feature_index: int, append_ns: int, time_ns: int) -> FeatureBalance:
-        """Return what an account has left of a feature for an event at `time_ns` that is stored at `append_ns`."""
+        """Return an account's balance of a feature for an event at `time_ns`, stored at `append_ns`."""
         self.feature_rows.move_to(append_ns)
         core.read_balance(self.tables.native, account, feature_index, append_ns, self._balance_buffer)
         left, resets_ns, over, overage_max = self._balance_buffer.tolist()
@@ -339,7 +339,7 @@ class Ledger(LedgerState):
         return found
 
     def grant_balances(self, account: int, feature_index: int, now_ns: int) -> list[Balance]:
-        """Return the balance of each of an account's grants at `now_ns`, which is not before the last record."""
+        """Return the balance of each of an account's grants. `now_ns` is not before the last record."""
         return grant_balances_of(
             map(self.tables.grant, self.tables.chain(account, feature_index)),
             renewable_windows(self, account, feature_index),

@@ -71,7 +71,7 @@ class Settled(_Note, frozen=True, tag="settled"):
     """A reservation was settled after the end of a window that it had reserved from (`reserved_usage`)."""
 
     made_ns: int  # when the reservation was made
-    used_ns: int  # the event time of its usage
+    used_ns: int  # the event time of the usage that settled it
     amount: int  # the smaller of the reserved amount and the cost of the usage
 
 
@@ -123,7 +123,7 @@ class Notes:
     def __init__(self, encoded: bytes = b"") -> None:
         """Start empty, or from the output of `encode`. Raises msgspec.DecodeError for other bytes."""
         self._all: list[Note] = []  # in log order; dropped notes stay until `commit` removes them
-        # by the `id()` of a dropped note, the offset of the record that dropped it
+        # By the `id()` of a dropped note, the offset of the record that dropped it.
         self._dropped: dict[int, int] = {}
         # The undo log of drops: offset, chain, the chain's notes before the drop, and the dropped notes.
         self._drops: deque[tuple[int, tuple[int, int], list[Note], list[Note]]] = deque()
@@ -141,7 +141,7 @@ class Notes:
         return [note for note in self._all if id(note) not in self._dropped]
 
     def add(self, note: Note) -> None:
-        """Add a note of the log's last record."""
+        """Add a note for the record that is being applied."""
         self._all.append(note)
         if isinstance(note, KeptWindow):
             self.kept_accounts.append(note.account)
@@ -152,7 +152,7 @@ class Notes:
         return [note for note in self._by_chain.get((account, feature_index), ()) if isinstance(note, kind)]
 
     def drop_before(self, offset: int, account: int, feature_index: int, time_ns: int) -> None:
-        """Drop a chain's notes about months before `time_ns`, and all but the latest `Rollover` of each grant."""
+        """Drop a chain's notes about months before `time_ns`, and each grant's outdated `Rollover` notes."""
         notes = self._by_chain.get((account, feature_index), [])
         latest = {note.grant: note for note in notes if isinstance(note, Rollover)}
         dropped: list[Note] = [
@@ -186,7 +186,7 @@ class Notes:
         return next((one.carried for one in notes if isinstance(one, Rollover) and one.grant == grant), ())
 
     def former_terms(self, account: int, feature_index: int) -> list[FormerTerms]:
-        """Return the former terms of an account's grants, as revised, the oldest first."""
+        """Return the `FormerTerms` of an account's grants with all revisions applied, the oldest first."""
         found = self.of(account, feature_index, FormerTerms)
         for note in self.of(account, feature_index, Revised):
             found = [

@@ -220,7 +220,7 @@ class LedgerState:
         return bool(self.features)
 
     def usage_slots(self, schemas: SchemaTable, feature_index: int | None = None) -> dict[int, UsageSlot]:
-        """Return by slot the metrics and loads that have ever drawn on a recounted feature, by default any."""
+        """Return by slot the metrics and loads that have ever drawn on a recounted feature. None: on any."""
         found = {}
         for uid, rates in self.versions.rates.items():
             if (
@@ -232,7 +232,7 @@ class LedgerState:
         return found
 
     def lacks_feature(self, schemas: SchemaTable, slots: Ints) -> bool:
-        """Return whether a payload has a metric that neither draws on a known feature nor holds its grants."""
+        """Return whether a payload has a metric that neither draws on a known feature nor holds grants."""
         return not self.features or not self.payload_effects(schemas, slots).is_complete
 
     def drawing(self, slot: int) -> MetricDraw | None:
@@ -240,7 +240,7 @@ class LedgerState:
         return self.metrics.drawing.get(slot)
 
     def drawing_at(self, slot: int, time_ns: int) -> MetricDraw:
-        """Return `drawing` with the rate that applied at `time_ns`, if the metric drew on the same feature then."""
+        """Return `drawing` with the rate of `time_ns`, if the metric drew on the same feature then."""
         present = self.metrics.drawing[slot]
         _, feature_index, draw = next(
             rate for rate in reversed(self.metrics.draws[slot].rates) if rate[0] <= max(time_ns, 0)
@@ -414,7 +414,7 @@ class LedgerState:
         )
 
     def first_grant_offset(self, account: int) -> int | None:
-        """Return the offset of the first event that created a grant for an account, of any feature; or None."""
+        """Return the offset of the event that created an account's first grant of any feature, or None."""
         rows = [
             row
             for feature_index in range(len(self.features))

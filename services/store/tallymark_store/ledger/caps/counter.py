@@ -118,7 +118,7 @@ class Caps:
     def release(
         self, change: SetCaps, former: list[OwnCap], feature_index: int, offset: int, now_ns: int
     ) -> None:
-        """Free what an account's replaced caps used: their rules, and counts that only a customer's cap had."""
+        """Free the rules of an account's replaced caps, and the counts that only a customer's cap used."""
         replaced = [one for one in former if one not in change.caps]
         self._replaced_bytes += len(msgspec.msgpack.encode(replaced)) + RULE_BYTES * len(former)
         if self._replaced_bytes > max(_REPLACED_BYTES_MIN, self._rules.size // 2):

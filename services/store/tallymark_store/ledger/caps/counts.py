@@ -47,12 +47,12 @@ def compacted(counts: Rows, texts: Bytes, rows: Ints) -> tuple[Rows, Bytes]:
 
 
 def to_checkpoint(counts: Rows) -> Rows:
-    """Return counts in their form for a checkpoint, which a replica of an earlier release may have to read."""
+    """Return counts as a checkpoint stores them, which a replica of an earlier release may have to read."""
     return counts if counts["lo"].any() or counts["hi"].any() else with_fields(counts, _LEGACY_COUNT)
 
 
 def from_checkpoint(counts: Rows, texts: Bytes) -> Rows:
-    """Return the counts of a checkpoint. Raises ValueError."""
+    """Validate the counts of a checkpoint, and return them as COUNT rows. Raises ValueError."""
     if counts.dtype not in {COUNT, _LEGACY_COUNT}:
         raise ValueError("the counts have other fields")
     starts = counts["text"][counts["text"] < TEXT_SHARED].astype(np.int64)
@@ -64,7 +64,7 @@ def from_checkpoint(counts: Rows, texts: Bytes) -> Rows:
 
 
 def has_shape(counts: Rows, shape: Shape) -> npt.NDArray[np.bool_]:
-    """Return which counts belong to a shape."""
+    """Return a mask of the counts that belong to a shape."""
     found: npt.NDArray[np.bool_] = (
         (counts["shape"] == shape.checksum) & (counts["lo"] == shape.lo) & (counts["hi"] == shape.hi)
     )
@@ -118,7 +118,7 @@ class Counts:
 
     @property
     def memory_bytes(self) -> int:
-        """The memory of the counts, their values and their index."""
+        """The memory use of the counts, their dimension values and their index."""
         return self.rows.nbytes + self.texts.nbytes + self._index.memory_bytes
 
     def value_of(self, row: int) -> str | None:
@@ -174,7 +174,7 @@ class Counts:
             self._undo_log = np.concatenate([self._undo_log, np.zeros_like(self._undo_log)])
 
     def end(self, rows: Ints, offset: int) -> None:
-        """End the windows of some counts, by the record at an offset."""
+        """Reset some counts by ending their windows, for the record at `offset`."""
         first = self.state[CapState.CHANGES]
         if first + len(rows) > len(self._undo_log):
             self._undo_log = np.concatenate(

@@ -51,7 +51,7 @@ class AlertLabel(msgspec.Struct, frozen=True, array_like=True, gc=False):
 # One account's labels for its customer's caps, the most recently used last. Never changed in place.
 CustomerLabels = Mapping[int, AlertLabel]
 _NO_LABELS: Final[CustomerLabels] = {}
-_CUSTOMER_BIT: Final = 1 << 62  # this bit marks the number of a customer's label
+_CUSTOMER_BIT: Final = 1 << 62  # set in the number of a label that belongs to a customer's cap
 _LEGACY_PARTS: Final = 2  # the fields of `_Stored` that releases before rules version 13 know
 _EVICTED_CAP_CODE: Final = "(customer)"  # replaces the code of a customer's cap whose label was evicted
 
@@ -79,7 +79,7 @@ class ReplacedPhases(msgspec.Struct, frozen=True, tag="phases", array_like=True,
     phases: list[Phase]  # those that began at `from_ns` or later
 
 
-CapHistory = tuple[ReplacedCaps | ReplacedPhases, ...]  # of one account, by offset
+CapHistory = tuple[ReplacedCaps | ReplacedPhases, ...]  # one account's history, in log order
 WINDOW_NS_MAX: Final = 32 * DAY_NS  # an upper bound on the length of a cap's window
 # The most `ReplacedCaps` that are kept for a feature, by `by_customer`. An event that is older than all of
 # them is corrected by the oldest entry.

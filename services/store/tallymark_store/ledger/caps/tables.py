@@ -20,12 +20,13 @@ from tallymark_store.fold.tables.growing_arrays import Arena
 from tallymark_store.ledger.caps.sources import EffectiveCap
 from tallymark_store.ledger.rules.cap_months import PlanMonth
 
-_WINDOWS: Final = ("clock", "day", "week", "month", "first_use", "plan_month")  # in the order of the core
+# The kinds of windows, in the order of the core's enum.
+_WINDOWS: Final = ("clock", "day", "week", "month", "first_use", "plan_month")
 RULE_BYTES: Final = 8 * layouts.Cap.WORDS
 
 
 class Shape(NamedTuple):
-    """A cap's shape as the core has it: `tm_shape`."""
+    """A cap's shape as the core's `tm_shape`: a checksum, and the two halves of a 128-bit digest."""
 
     checksum: int
     lo: int = 0
@@ -103,7 +104,7 @@ class CapRules:
 
     @property
     def arrays(self) -> dict[str, Any]:
-        """The arrays of `tm_caps` in the core, by their names there."""
+        """The arrays for the core's `tm_caps`, by their field names."""
         tables = {
             "rules": self._rules,
             "amounts": self._amounts,

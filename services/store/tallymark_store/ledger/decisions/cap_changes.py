@@ -77,7 +77,7 @@ def _check_removal(call: CapSet, others: list[EffectiveCap]) -> None:
 def _check_customer(
     ledger: LedgerState, account: int, uid: int, old: list[OwnCap], new: list[OwnCap]
 ) -> None:
-    """Refuse a change that leaves a customer's caps, over all features, above a limit and larger than before."""
+    """Refuse a change that makes a customer's caps, over all features, grow beyond a limit."""
     by_feature = ledger.account_caps.by_account.get(account, {})
     others = [one for feature, caps in by_feature.items() if feature != uid for one in caps]
     before, after = ([one.cap for one in (*others, *own) if one.by_customer] for own in (old, new))

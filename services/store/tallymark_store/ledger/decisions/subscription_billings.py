@@ -150,6 +150,6 @@ def _months_with(months: AccountMonths, change: SetBilling, zone: ZoneTable) -> 
 
 
 def _instant_of(anchor: Anchor) -> int:
-    """Return an instant with an anchor's day and time, in its month or, if that is too short, the one before."""
+    """Return an instant with an anchor's day and time, in the anchor's month or, if too short, one earlier."""
     found = anchor.start_in(anchor.month)
     return found if Anchor.at(found, anchor.zone).day == anchor.day else anchor.start_in(anchor.month - 1)

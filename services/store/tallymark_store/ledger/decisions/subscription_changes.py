@@ -238,7 +238,7 @@ class Schedule:
         return {group: [kind(*self._head(group, due, call.plan))] for group in groups}
 
     def migrate(self, step: MigrationStep, group: str) -> tuple[int, list[TimelineChange]] | None:
-        """Return the account's former plan version and the changes that migrate it; None if nothing changes."""
+        """Return the account's former plan version and the changes that migrate it; None if none do."""
         migration = Migration(0, 0, 0, step.plan, step.version, step.from_version)
         covered = (
             one for one in self._current_and_scheduled(group) if migration.covers(one.plan, one.version)
@@ -253,7 +253,7 @@ class Schedule:
         return (first.version, changes) if changes else None
 
     def anchorings(self, anchor_ns: int, time_ns: int, *, but: str) -> NewFacts:
-        """Return the facts that anchor the unanchored subscriptions at `time_ns`, except in the group `but`."""
+        """Return the facts that give each subscription without an anchor one, except in the group `but`."""
         return {
             group: [Anchoring(*self._head(group, time_ns, ""), anchor_ns)]
             for group, timeline in self._timelines.items()
@@ -291,7 +291,7 @@ class Schedule:
         return self.now_ns if when == "now" else when
 
     def _head(self, group: str, due: Due, plan: str) -> _CommonFields:
-        """Return the fields that all facts of a new call share: call number, announcement, due time and plan."""
+        """Return the common fields of a new call's facts: call number, announcement, due time and plan."""
         facts = self._ledger.subscriptions.facts_of(self._account, group)
         call = facts[-1].call + 1 if facts else len(self.timeline(group)) + 1
         return call, min(due, self.now_ns) if isinstance(due, int) else self.now_ns, due, plan
@@ -448,7 +448,7 @@ class Schedule:
         return [replace(one, call=0) for one in subscriptions.facts_of(self._account, ALL_GROUPS)]
 
     def _default_at(self, others: list[Timeline], uid: int, time_ns: int) -> Included | None:
-        """Return the default allowance at `time_ns`; None if there is none, or another group's plan replaces it."""
+        """Return the default allowance at `time_ns`, if any, unless another group's plan replaces it."""
         feature_index = self._ledger.feature_index_of(uid)
         is_replaced = any(
             replaces_default(phase_at(one, time_ns - 1) or NO_PLAN, self._plans, uid) for one in others

@@ -40,7 +40,7 @@ class Loads(NamedTuple):
     partial: Mapping[int, tuple[Part, MetricRecord]] = {}
 
     def spans_for(self, source: int, months: AccountMonths) -> list[int]:
-        """Return the ranges of event time in which a load counts for an account, in the form of `Part.spans`."""
+        """Return the ranges of event time in which a load counts for an account, as in `Part.spans`."""
         if source not in self.partial:
             return [0, TIME_END_NS] if source in self.applied else []
         part, record = self.partial[source]

@@ -188,7 +188,7 @@ class Versions:
         return found
 
     def bounds(self, metric_uid: int) -> tuple[list[int], list[int]]:
-        """Return the sorted event times and offsets at which the result of `charge_of` may change for a metric."""
+        """Return the sorted event times and offsets at which `charge_of` may change for a metric."""
         return sorted(rate.since_ns for rate in self.rates.get(metric_uid, ())), [
             offset for offset, _ in self._log
         ]
@@ -198,7 +198,7 @@ class Versions:
         return self._records[feature_index]
 
     def with_default(self, feature_index: int, since_ns: int, record: FeatureRecord) -> Versions:
-        """Return a copy in which a feature has existed, with `record`'s default allowance, since `since_ns`."""
+        """Return a copy in which a feature has existed with `record`'s default allowance since `since_ns`."""
         found, earlier = copy.copy(self), [one for one in self._records[feature_index] if one[0] < since_ns]
         found._records = {**self._records, feature_index: [*earlier, (since_ns, record)]}
         if (
@@ -221,7 +221,7 @@ class Versions:
         time_ns = max(min(usage.time_ns, usage.stored_ns), 0)
         earlier = self._legacy_charge(usage, time_ns)
         if earlier is not None:
-            # before rules version 12, loads drew on no feature
+            # Before rules version 12, loads drew on no feature.
             return earlier if usage.source == OWN_EVENTS else None
         _, feature_index, draw = self.rate_at(usage.metric_uid, time_ns)
         cost = 0 if draw is None else event_cost(draw, usage.value, usage.properties, counts=False)

@@ -23,7 +23,7 @@ def same_rows(before: Sequence[PlanGrant], after: Sequence[PlanGrant]) -> bool:
 
 
 def keeps_row(before: PlanGrant, after: PlanGrant) -> bool:
-    """Return whether a changed grant keeps its row, and so its usage, until the recount."""
+    """Return whether a changed plan grant keeps its row. If not, it shows no usage until the recount."""
     return _row_identity(before) == _row_identity(after)
 
 

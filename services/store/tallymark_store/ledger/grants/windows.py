@@ -147,7 +147,7 @@ class GrantWindows:
         self._periods: dict[int, Periods] = {}  # by the key of each plan grant that `has_own_windows`
 
     def default_window(self, time_ns: int) -> Period:
-        """Return the default allowance's window that contains `time_ns`, for accounts without a billing day."""
+        """Return the default allowance's window at `time_ns`, for accounts without a billing day."""
         every = self.default.every
         return ALL_TIME if every is None else period_of(time_ns, _PERIODS[every], 1, self._zone)
 
@@ -249,7 +249,7 @@ class GrantWindows:
         return _period_of(grant) == self.default_window(now_ns)
 
     def has_same_rule(self, grant: Row) -> bool:
-        """Return False for a default allowance's row that was written when the allowance reset differently."""
+        """Return False for a default allowance's row from a time when the allowance reset differently."""
         return bool(grant["every"] != EVERY_DEFAULT or grant["terms"] in {0, self.default.rule})
 
     def stored(self, grant: Row) -> Windows:
@@ -262,7 +262,7 @@ class GrantWindows:
         )
 
     def renewed(self, grant: Row, now_ns: int) -> Windows:
-        """Return a grant's windows at `now_ns`, when the grant is in force, and not before the row's window."""
+        """Return the windows of a grant in force at `now_ns`, which is not before the row's window."""
         if grant["every"] & EVERY_PLAN:
             return self._renewed_plan_grant(grant, now_ns)
         known, past = self.stored(grant)

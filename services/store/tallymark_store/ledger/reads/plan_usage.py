@@ -87,7 +87,7 @@ class PlanUsage:
     # ------------------------------------------------------------ one plan at a time
 
     def _has_only_plans(self, feature_index: int, month: FeatureLine) -> bool:
-        """Return whether a month's usage can't involve an opening balance, a reservation, or a non-plan grant."""
+        """Return whether a month involves no opening balance, no reservation, and only plan grants."""
         ledger = self._ledger
         if self._is_in_opening_balance(feature_index, month):
             return False
@@ -127,7 +127,7 @@ class PlanUsage:
     def _figures_from_rows(
         self, plans: list[PlanLine], feature_index: int, month: FeatureLine
     ) -> list[_Figures] | None:
-        """Return the usage of consecutive base plans from the usage rows alone; None if a replay is needed."""
+        """Return the usage of consecutive base plans from the usage rows; None if a replay is needed."""
         ledger, found = self._ledger, [[0, 0, 0] for _ in plans]
         if any(one.end_ns > later.start_ns for one, later in pairwise(plans)) or not all(
             self._is_base(line, feature_index) for line in plans

@@ -309,7 +309,7 @@ class AccountGrants:
         )
 
     def has_rule_at(self, grant: ReplayGrant, time_ns: int) -> bool:
-        """Return False if the default allowance reset differently at `time_ns` than its current counters do."""
+        """Return False if the default allowance reset differently at `time_ns` than its counters do."""
         return grant.offset != DEFAULT_OFFSET or grant.rule == self._windows_at(grant, time_ns).default.rule
 
     def load_spans(self, load: int) -> list[int]:
@@ -384,7 +384,7 @@ class AccountGrants:
         self._suspended_unopened = [one for one in self._suspended_unopened if one.offset not in saved]
 
     def fits(self, point: StartingPoint) -> bool:
-        """Return whether a starting point is still valid: nothing before it has been changed retroactively."""
+        """Return whether a starting point is still valid: nothing before it was changed retroactively."""
         return point.terms == self.digest_before(point.time_ns)
 
     def digest_before(self, time_ns: int) -> bytes:

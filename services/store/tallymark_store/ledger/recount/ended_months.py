@@ -113,7 +113,7 @@ def record_month(end_ns: int) -> int:
 
 
 def as_sealed(month: Month, notes: Iterable[object]) -> Month:
-    """Return a month's usage as it was when the month was sealed; the month itself if no note says otherwise."""
+    """Return a month's usage as it was when the month was sealed, which is `month` unless a note has it."""
     for note in notes:
         if isinstance(note, SealedMonth) and note.start_ns == month.start_ns:
             return Month(
@@ -149,7 +149,7 @@ class EndedMonths(NamedTuple):
         *,
         count: int | None = None,
     ) -> None:
-        """Load the ledger's month records of some months and accounts into memory, with `MonthRecords.load`."""
+        """Load the ledger's month records of some months and accounts into memory."""
         await self.records.load(offload, _KIND, months, first_account, last_account, count=count)
 
     def record(self, account: int, feature_index: int, month: int) -> EndedMonth | None:
@@ -164,7 +164,7 @@ class EndedMonths(NamedTuple):
         return None if latest is None or latest.start is None else latest
 
     def accounts(self, months: Iterable[int], after: int) -> Iterator[int]:
-        """Yield, ascending, the accounts above `after` with a month record of any feature in some UTC months."""
+        """Yield in order the accounts above `after` with a month record of any feature in some months."""
         months = list(months)
         sources: list[Iterable[int]] = [
             (account for account, _ in self.records.scan(_KIND, month, after)) for month in months
@@ -188,7 +188,7 @@ class EndedMonths(NamedTuple):
         return self.record(account, feature_index, month) or EndedMonth(feature_index)
 
     def month_at(self, account: int, feature_index: int, time_ns: int) -> tuple[Month, Month] | None:
-        """Return the current and the sealed usage of the billing month at `time_ns`; None if it has no usage."""
+        """Return the current and the sealed usage of the billing month at `time_ns`; None without usage."""
         if (record := self._record_at(account, feature_index, time_ns)) is not None:
             month = next((one for one in record.months if one.start_ns <= time_ns < one.end_ns), None)
             return None if month is None else (month, as_sealed(month, record.notes))

@@ -281,7 +281,7 @@ class _Recounter(Replayer):
     def _recounted_months(
         self, stored: dict[int, Month], sealed_ns: int
     ) -> tuple[list[Month], list[RecountedMonth]]:
-        """Return two lists: the months that are shed before or after the recount, and the months that change."""
+        """Return the months that are shed before or after the recount, and the months that change."""
         noted = {note.start_ns for note in self._notes if isinstance(note, SealedMonth)}
         shed_ns = max(self._point.time_ns, self.grants.shed.point.time_ns)
         months, changed = [], []

@@ -213,7 +213,7 @@ class Replayer:
         return settled
 
     def _rows_before_feature(self) -> list[UsageRow]:
-        """Return a placeholder row for events from before the feature, if a backdated grant now covers them."""
+        """Return a placeholder row for events older than the feature, if a backdated grant covers them."""
         applies_ns = self.grants.applies_ns
         until_ns = min(self._ledger.unmeasured_ns(self._feature_index), self._measured_ns or TIME_END_NS)
         if max(applies_ns, 1) >= until_ns:
@@ -264,7 +264,7 @@ class Replayer:
         while self._scheduled_points and self._scheduled_points[-1][0] <= time_ns:
             cut_ns, month = self._scheduled_points.pop()
             settled.draw_until(cut_ns - 1)
-            # Rows that have yet to be measured stay in the tables, and so do all later ones.
+            # A row that has yet to be measured can't be shed, and neither can any later row.
             is_usable = not self._unmeasured and not settled.has_drawn_across(cut_ns)
             digest = grants.digest_before(cut_ns) if is_usable else None
             point = StartingPoint(cut_ns, month, digest, grants.all[-1].rule, grants.saved(cut_ns))

@@ -66,7 +66,7 @@ class ReservedUsage:
         notes = [*notes, *pending]
         self._instants = [note.used_ns for note in notes]
         self._amounts = [note.amount for note in notes]  # by note, the amount that no window has covered yet
-        # by the event time of the usage, the cost that no window has covered yet
+        # By the event time of the usage, the cost that no window has covered yet.
         self._costs: Sums[int] = Sums()
         for note in pending:
             self._costs[note.used_ns] += note.amount

@@ -64,7 +64,7 @@ def chains_to_shed(ledger: LedgerState, last_month: int) -> list[tuple[int, int]
     tables, end_ns, found = ledger.tables, month_bounds(last_month).end_ns, []
     ends, lasts = tables.months["end_ns"], tables.usages["last_ns"]
     months = tables.months[(ends > 0) & (ends <= end_ns)]
-    # Rows that count in no month, such as those of a staged load.
+    # Old usage rows that belong to no month row, such as those of a staged load.
     usages = tables.usages[(lasts >= 0) & (lasts < end_ns - MONTH_NS_MAX)]
     for feature_index in sorted(ledger.versions.recount_starts):
         accounts = sorted_distinct(

@@ -27,7 +27,7 @@ class PlanMonth(NamedTuple):
 
 
 def plan_month(timeline: Timeline, calendar: Calendar, now_ns: int) -> PlanMonth | None:
-    """Return the subscription's month that contains `now_ns`; None if the billing month can be used instead."""
+    """Return the subscription's month that contains `now_ns`; None if the billing month will do."""
     phases = phases_before(timeline, now_ns + 1)
     if not any(phase.anchor_ns or phase.trial_starts_ns or phase.is_contract_end for phase in timeline):
         return None

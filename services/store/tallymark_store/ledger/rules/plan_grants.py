@@ -209,7 +209,8 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
             position = found.index(suspended)
             suspended = found[position] = _following_anchor(suspended, phase.paid)
         if suspended is not None and (phase.paid is None or phase.paid is phase):
-            position = found.index(suspended)  # if a grant resumes it, `_with_later_windows` corrects this
+            # If another grant resumes it, `_with_later_windows` replaces `lost_ns` again.
+            position = found.index(suspended)
             found[position], suspended = _lost_by(suspended, phase, terms_ns), None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
@@ -269,7 +270,7 @@ def _new_grant(
 
 
 def _grants_of_same_trial(before: list[PlanGrant], trial_starts_ns: int) -> Iterator[PlanGrant]:
-    """Yield the grants of the trial that began at `trial_starts_ns`, or for 0 the paid grants; latest first."""
+    """Yield the grants of the trial that began at `trial_starts_ns`, latest first. 0: the paid grants."""
     recent = takewhile(lambda one: one.starts_ns >= trial_starts_ns, reversed(before))
     return (one for one in recent if one.trial_starts_ns == trial_starts_ns)
 

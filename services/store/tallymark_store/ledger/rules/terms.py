@@ -53,7 +53,7 @@ class Calendar(NamedTuple):
         return time_ns in starts and self.months.is_restart(time_ns)
 
     def zone_at(self, time_ns: int) -> ZoneTable:
-        """Return the account's time zone at `time_ns`; before its first billing day, that billing day's zone."""
+        """Return the account's time zone at `time_ns`. Its first billing day's zone also applies earlier."""
         billings = self.months.billings
         return (self.months.billing_at(time_ns) or billings[0]).zone if billings else self.zone
 
@@ -144,7 +144,7 @@ class Periods:
         return not self.cycles[number].anchor_ns and self._calendar.is_restart(end_ns)
 
     def paid_until(self, time_ns: int) -> int:
-        """Return the end of the period that contains `time_ns`, or of its successor if a restart cut it short."""
+        """Return the end of the period at `time_ns`, or of its successor if a restart cut it short."""
         end_ns = self.at(time_ns).end_ns
         while self.is_cut_short(end_ns):
             end_ns = self.at(end_ns).end_ns

@@ -91,7 +91,8 @@ class Derivation:
         self._periods: dict[int, Periods] = {}  # of the paid subscription, by length
         # The effects of the facts at the current instant:
         self._first_month: FirstMonth = "whole"
-        self._restarts = False  # a prorating fact at the same instant prorates the new term
+        # True: a new term begins, which a prorating fact at the same instant prorates.
+        self._restarts = False
         self._has_ended_contract = False
 
     def run_until(self, end_ns: int) -> None:
@@ -252,7 +253,7 @@ class Derivation:
         self._restarts = fact.first_month == "new" or (self._restarts and fact.first_month == "prorated")
 
     def _schedule_continuation(self, trial: _Subscription, latest_ns: int) -> None:
-        """Schedule the paid subscription that was to follow a trial, when another plan's trial replaces it."""
+        """Schedule the paid subscription that was to follow a trial which another plan's trial replaces."""
         is_cancelled = any(
             isinstance(one.fact, Cancellation) and _is_about(one.fact, trial) for one in self._scheduled
         )
@@ -289,7 +290,8 @@ class Derivation:
             found.quantity = former[0].quantity
             found.anchor_ns = former[0].anchor_ns
             found.is_utc = former[0].is_utc
-            found.term = "year" if former[0].term == "year" else None  # the year is paid for
+            # A change of plan keeps yearly terms, because the running year is paid for.
+            found.term = "year" if former[0].term == "year" else None
             found.years_ns = former[-1].years_ns if self._is_yearly(former[-1]) else 0
         if fact.first_month == "new":
             found.years_ns = 0

@@ -19,7 +19,7 @@ _SWEEP_RESERVATIONS_MIN: Final = 1_024  # with fewer reservations, `commit` does
 
 
 class Reservation(NamedTuple):
-    """A reservation."""
+    """An amount of a feature that is held for an account."""
 
     amount: int
     expires_ns: int

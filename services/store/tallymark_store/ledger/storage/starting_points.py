@@ -44,7 +44,7 @@ class StartingPoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counters: list[tuple[int, list[SavedCounter]]] = []  # pairs of a grant's offset and its counters
 
 
-ORIGIN: Final = StartingPoint(0, -1, b"")  # before all usage, or at the opening balance
+ORIGIN: Final = StartingPoint(0, -1, b"")  # the start of a chain without shed months
 
 
 class ShedLoad(msgspec.Struct, frozen=True, array_like=True, gc=False):

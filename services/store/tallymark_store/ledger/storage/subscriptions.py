@@ -20,7 +20,7 @@ from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Ti
 _NONE: Final[Timelines] = {}
 _DECODED_ACCOUNTS_MAX: Final = 2_048  # accounts whose timelines are kept decoded
 _ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
-_ENDED_ENTRY_BYTES: Final = 80  # of an entry of `Subscriptions._ended_ns`
+_ENDED_ENTRY_BYTES: Final = 80  # the memory use of one entry of `Subscriptions._ended_ns`
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_timelines: Final = msgspec.msgpack.Decoder(dict[str, list[Phase]]).decode
@@ -126,7 +126,7 @@ class Subscriptions:
         )
 
     def endings(self, account: int, time_ns: int, *, has_facts: bool) -> list[TimelineChange]:
-        """Return the changes that end all of an account's subscriptions at `time_ns`, scheduled ones included."""
+        """Return the changes that end an account's subscriptions at `time_ns`, including scheduled ones."""
         facts: list[Fact] = [Cancellation(0, time_ns, time_ns, "")] if has_facts else []
         return [
             TimelineChange(account, group, time_ns, [Phase(number, time_ns, is_derived=has_facts)], facts)

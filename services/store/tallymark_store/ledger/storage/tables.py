@@ -119,8 +119,8 @@ def grant_offset(grant: Row) -> int:
     return DEFAULT_OFFSET if grant["every"] == EVERY_DEFAULT else int(grant["offset"])
 
 
-class Grant:
-    """The row of a grant and its annex, whose fields are read and written by name."""
+class GrantView:
+    """A view of a grant's row and its side row, whose fields are read and written by name."""
 
     __slots__ = ("_grant", "_row", "_tables")
 
@@ -178,7 +178,7 @@ class Tables:
         self._months = Arena(MONTH, reserve_rows=_ROWS_RESERVED)
         self._usages = Arena(USAGE, reserve_rows=_ROWS_RESERVED)
         self._index = Index()
-        # the undo logs and the pending events, by the counter of their length
+        # The undo logs and the pending events, each by the counter that has its length.
         self._list_arenas = {
             LedgerCounters.CHANGES: Arena(_undo_entry_dtype(WHOLE_GRANT), reserve_rows=_LIST_ROWS_RESERVED),
             LedgerCounters.MONTH_CHANGES: Arena(_undo_entry_dtype(MONTH), reserve_rows=_LIST_ROWS_RESERVED),
@@ -202,26 +202,26 @@ class Tables:
         return self._side_rows.array[self._side_row_index.array.item(row)]
 
     def side_row_field(self, name: str) -> Rows:
-        """Return a copy of one field of the annexes, by grant."""
+        """Return a copy of one field of the side rows, with one element for each grant."""
         found: Rows = self._side_rows.array[name][self._side_row_index.array[: len(self.grants)]]
         return found
 
     def side_rows_of(self, rows: npt.NDArray[Any]) -> Rows:
-        """Return a copy of the annexes of some grants."""
+        """Return a copy of the side rows of some grants."""
         found: Rows = self._side_rows.array.take(self._side_row_index.array[rows])
         return found
 
     def write_side_row(self, row: int, name: str, value: Any) -> None:
-        """Write a field of a grant's annex."""
+        """Write a field of a grant's side row, which is allocated when it first gets a nonzero value."""
         if not self._side_row_index.array.item(row):
             if value in {0, (0, 0)}:
                 return
             core.allocate_side_row(self.native, row)
         self.side_row(row)[name] = value
 
-    def grant(self, row: int) -> Grant:
-        """Return a grant with its annex."""
-        return Grant(self, row, self._grants.array[row])
+    def grant(self, row: int) -> GrantView:
+        """Return a view of a grant's row and its side row."""
+        return GrantView(self, row, self._grants.array[row])
 
     @property
     def months(self) -> Rows:
@@ -352,7 +352,7 @@ class Tables:
         arena.ensure(capacity)
         self._lists[counter], self._native = arena.array[:capacity], None
 
-    def save_grant(self, offset: int, row: int) -> Grant:
+    def save_grant(self, offset: int, row: int) -> GrantView:
         """Save a grant in the undo log, and return it for the record at `offset` to change."""
         core.save_grant(self.with_capacity(), offset, row)
         if self.tranches.rows:
@@ -383,7 +383,7 @@ class Tables:
             core.drop_usage(self.with_capacity(), offset, row)
 
     def made_stale(self, offset: int) -> Rows:
-        """Return the first grant of each stale chain that the uncommitted records from `offset` on changed."""
+        """Return the first grant of each stale chain that uncommitted records from `offset` on changed."""
         rows = self._entries(LedgerCounters.CHANGES)[self._count_below(LedgerCounters.CHANGES, offset) :][
             "row"
         ]

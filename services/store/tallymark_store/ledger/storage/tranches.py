@@ -31,7 +31,7 @@ class Tranches:
         self.rows: dict[int, list[int]] = {}
         self._tranches: Ints = np.zeros((0, Fields.WORDS), np.int64)
         self._count = 0  # rows of `_tranches` that are filled, including forgotten ones
-        # by the row of a grant, the index of its first tranche plus one
+        # By the row of a grant, the index of its first tranche plus one.
         self._starts: Ints = np.zeros(0, np.int64)
 
     @property

@@ -43,7 +43,7 @@ def correct_counts(ledger: LedgerState, changes: Iterable[CostChange], offset: i
     known: list[EffectiveCap] | None = None
     rule, feature_index = 0, -1
     for change in changes:
-        # before rules version 13, the current caps decide which counts change
+        # Before rules version 13, the current caps decide which counts change.
         if caps.has_v13_rules:
             held = _caps_when_stored(ledger, change)
             if not any(one.month for one in held):

@@ -72,7 +72,7 @@ def add_cost(ledger: LedgerState, account: int, charge: Charge, offset: int, app
 
 
 def complete(ledger: LedgerState, step: Callable[[], bool], offset: int, append_ns: int) -> None:
-    """Call `step`, a function of the core, until it succeeds, serving the core's request after each failure."""
+    """Call `step`, a function of the core, until it succeeds, and serve the core's requests meanwhile."""
     try:
         while not step():
             _serve_need(ledger, offset, append_ns)

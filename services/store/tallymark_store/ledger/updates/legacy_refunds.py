@@ -209,7 +209,7 @@ def is_forgotten(
 
 
 def _in_force(grants: Rows, rows: list[int], offset: int, time_ns: int) -> list[int]:
-    """Return the rows of the grants that the event at `offset` may have drawn on, which were created before it."""
+    """Return the rows of the grants that existed at `offset`, and were in force at `time_ns`."""
     granted = [
         row
         for row in rows
@@ -262,7 +262,7 @@ class _RefundWindows:
         return sum(window.beyond for window in self._found.values())
 
     def lower_overage(self, amount: int) -> None:
-        """Lower the overage in the windows."""
+        """Refund `amount` from the overage of the windows, in draw order."""
         for row, window in self._found.items():
             part = min(amount, window.beyond)
             self._found[row] = window._replace(beyond=window.beyond - part)
@@ -283,7 +283,7 @@ class _RefundWindows:
         return prepaid
 
     def write(self, offset: int) -> None:
-        """Write the windows into their rows, as a change by the record at an offset."""
+        """Write the changed windows back into their rows, for the record at `offset`."""
         for row, window in self._found.items():
             present, past = self._known[row]
             changed = Windows(window, past) if window.period == present.period else Windows(present, window)

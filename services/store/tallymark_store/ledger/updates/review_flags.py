@@ -1,4 +1,4 @@
-"""Folds a LEDGER record: flags the accounts whose closed bills it may change, and stores its month records."""
+"""Folds a LEDGER record: flags accounts whose closed bills it may change, and stores its month records."""
 
 from __future__ import annotations
 
