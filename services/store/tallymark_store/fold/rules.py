@@ -13,8 +13,8 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 3: the log may contain NAMES records (`partition.account_names`).
 - Version 4: the log may contain FEATURE records (`ledger`).
 - Version 5: SCHEMA records may have parts (`fold.metrics.parts`).
-- Version 6: voided events refund what they used of a feature (`ledger.given_back`), and a one-time grant adds
-  to the feature's default allowance.
+- Version 6: voided events refund what they used of a feature (`ledger.updates.legacy_refunds`), and a
+  one-time grant adds to the feature's default allowance.
 - Version 7: overage that a grant has retained since it ended is refunded before other grants are, and a grant
   ends no earlier than the change that ends it.
 - Version 8: a FEATURE record may have rates that depend on a dimension.
@@ -25,11 +25,12 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records
   (`fold.alerts.reached_totals`), and a correction may give a sealed value to an event that it covers
   (`corrections.plans`).
-- Version 12: features with monthly tracking are recounted (`ledger.versions`), the billing months of accounts
-  have cells (`fold.metrics.billing_days`), and accounts may subscribe to plans and have caps (`ledger`).
+- Version 12: features with monthly tracking are recounted (`ledger.features.versions`), the billing months of
+  accounts have cells (`fold.metrics.billing_days`), and accounts may subscribe to plans and have caps
+  (`ledger`).
 - Version 13: a new count of a cap belongs to its shape's digest, not to its checksum, no two labels share
   a number, and the counts, alerts and labels of customers' caps have limits (`ledger.caps`). Voids,
-  corrections and reverted loads change the counts that have their events (`ledger.cap_corrections`).
+  corrections and reverted loads change the counts that have their events (`ledger.updates.cap_corrections`).
   Subscriptions have facts and terms (ADR 47). Amounts over time have level cells (`fold.level_cells`). The
   audit log's entries of grants are in no cell (ADR 53).
 

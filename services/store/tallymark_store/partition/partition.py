@@ -25,7 +25,7 @@ from tallymark_store.fold.alerts.reached_totals import ReachedTotals, decode_rea
 from tallymark_store.fold.billing.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.ledger.records import LedgerChange, decode_ledger_change
-from tallymark_store.ledger.updates.review_flags import mark_ledger_change
+from tallymark_store.ledger.updates.review_flags import fold_ledger_change
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
 from tallymark_store.partition.judged_state import JudgedState
@@ -209,7 +209,7 @@ class Partition:
         elif isinstance(change, ReachedTotals):
             self.fold.put_reached(change, offset, append_ns)
         elif isinstance(change, LedgerChange):
-            mark_ledger_change(self.fold, change, offset)
+            fold_ledger_change(self.fold, change, offset)
         elif isinstance(change, NamesChange) and change.erased:
             erased_values.erase(self.fold, change.erased, offset, append_ns, may_wait=check is None)
 

@@ -33,14 +33,14 @@ class Use:
 
 
 class Charged:
-    """Columns of a table of changes to the usage of recounted features (`ledger.versions.Charge`)."""
+    """Columns of a table of changes to the usage of recounted features (the ledger's `Charge`)."""
 
     ACCOUNT, FEATURE, SOURCE, TIME, PRECEDES_FEATURE, COST = range(6)
     WORDS = 6
 
 
 class Capped:
-    """Columns of a table of changes to the counts of caps (`ledger.cap_corrections`)."""
+    """Columns of a table of changes to the counts of caps (`ledger.updates.cap_corrections`)."""
 
     ACCOUNT, FEATURE, SOURCE, COST, TIME, STORED, OFFSET, PROPERTIES = range(8)
     WORDS = 8
@@ -87,7 +87,7 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     charged: bytes = b""  # rows of `Charged`
     capped: bytes = b""  # rows of `Capped`
     cap_properties: list[dict[str, str]] = []  # indexed by the column `Capped.PROPERTIES`
-    # Changes to the grants of features that aren't recounted: see `ledger.corrected_uses`.
+    # Changes to the grants of features that aren't recounted: see `ledger.updates.legacy_corrections`.
     given_back: bytes = b""  # rows of `Use` to refund
     used_again: bytes = b""  # rows of `Use` to charge again
     refunded: Charges = []  # the entries of `Corrections.refunded` for this step's accounts

@@ -25,9 +25,9 @@ from tallymark_store.ledger.storage.pending_events import CAP
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 from tallymark_store.ledger.storage.tables import Tables
 
-# The results of the core's cap functions. `_REASONS` and `_pack_request` mirror the core as well.
+# The results of the core's cap functions. `_REFUSAL_REASONS` and `_pack_request` mirror the core as well.
 _NEED_RULES, _NEED_CAPACITY, _REFUSED = 1, 2, 3
-_REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing", "late", "values")
+_REFUSAL_REASONS: Final[tuple[CapRefusalReason, ...]] = ("full", "too_large", "missing", "late", "values")
 _pack_request: Final = struct.Struct("<Q7q").pack
 _NO_ACCOUNT: Final = -1
 LOAD_OFFSET: Final = -1  # stands for the offset of an event that came in a load
@@ -113,7 +113,7 @@ class Caps:
     def forget(self, account: int, feature_indexes: Iterable[int]) -> None:
         """Invalidate an account's rules for some features, so that the core asks for them again."""
         for feature_index in feature_indexes:
-            self._assign(account, feature_index, 0, 0)
+            self._assign_rules(account, feature_index, 0, 0)
 
     def release(
         self, change: SetCaps, former: list[OwnCap], feature_index: int, offset: int, now_ns: int
@@ -150,7 +150,7 @@ class Caps:
         held, until_ns = self._caps_of(account, feature_index, now_ns)
         return self.first_rule_of(feature_index, held), until_ns
 
-    def _assign(self, account: int, feature_index: int, rule: int, until_ns: int) -> None:
+    def _assign_rules(self, account: int, feature_index: int, rule: int, until_ns: int) -> None:
         while not core.assign_caps(self.counts.native, account, feature_index, rule, until_ns):
             self.counts.ensure_capacity()
 
@@ -167,7 +167,7 @@ class Caps:
             )
             self._rebuild_rules()
         account, feature_index = state[CapState.ACCOUNT] & limits.ACCOUNT_ID_MAX, state[CapState.FEATURE]
-        self._assign(account, feature_index, *self._first_rule(account, feature_index, now_ns))
+        self._assign_rules(account, feature_index, *self._first_rule(account, feature_index, now_ns))
         self._assigned_ns = now_ns
 
     # ------------------------------------------------------------ takes
@@ -212,7 +212,7 @@ class Caps:
                 cap = held.cap
                 return CapRefusal(
                     cap.code,
-                    _REASONS[state[CapState.REASON] - 1],
+                    _REFUSAL_REASONS[state[CapState.REASON] - 1],
                     state[CapState.RETRY_NS],
                     [*filter(None, [cap.per]), *cap.where],
                     None if state[CapState.LEFT] < 0 else state[CapState.LEFT],

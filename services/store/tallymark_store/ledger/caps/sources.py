@@ -24,7 +24,7 @@ from tallymark_store.ledger.rules.terms import Calendar
 from tallymark_store.ledger.storage.subscriptions import Subscriptions
 
 OwnCaps = Mapping[int, list[OwnCap]]  # one account's own caps by feature uid; never changed in place
-_NONE: Final[OwnCaps] = {}
+_NO_CAPS: Final[OwnCaps] = {}
 
 
 class EffectiveCap(NamedTuple):
@@ -83,7 +83,7 @@ CapHistory = tuple[ReplacedCaps | ReplacedPhases, ...]  # one account's history,
 WINDOW_NS_MAX: Final = 32 * DAY_NS  # an upper bound on the length of a cap's window
 # The most `ReplacedCaps` that are kept for a feature, by `by_customer`. An event that is older than all of
 # them is corrected by the oldest entry.
-_HISTORY_MAX: Final = {False: 32, True: 4}
+_REPLACED_CAPS_MAX: Final = {False: 32, True: 4}
 _REPLACED_PHASES_MAX: Final = 32  # in one account's history
 
 
@@ -135,7 +135,7 @@ class AccountCaps:
 
     def of(self, account: int, uid: int) -> list[OwnCap]:
         """Return an account's own caps of a feature, including expired ones."""
-        return self.by_account.get(account, _NONE).get(uid, [])
+        return self.by_account.get(account, _NO_CAPS).get(uid, [])
 
     def at(self, account: int, uid: int, offset: int) -> list[OwnCap]:
         """Return an account's own caps of a feature as of an earlier offset. Don't rely on their amounts.
@@ -165,7 +165,9 @@ class AccountCaps:
     def all_of(self, account: int) -> list[Cap]:
         """Return an account's own caps of all features, including recently replaced ones."""
         former = (one.caps for one in self._replaced_caps(account))
-        return [one.cap for caps in (*self.by_account.get(account, _NONE).values(), *former) for one in caps]
+        return [
+            one.cap for caps in (*self.by_account.get(account, _NO_CAPS).values(), *former) for one in caps
+        ]
 
     def _replaced_caps(self, account: int) -> list[ReplacedCaps]:
         return [one for one in self._histories.get(account, ()) if isinstance(one, ReplacedCaps)]
@@ -176,7 +178,7 @@ class AccountCaps:
         Names and alert thresholds are ignored as well.
         """
         account, uid = change.account, change.feature
-        for by_customer, most in _HISTORY_MAX.items():
+        for by_customer, most in _REPLACED_CAPS_MAX.items():
             old, new = (
                 [_without_amounts(one) for one in caps if one.by_customer == by_customer]
                 for caps in (self.of(account, uid), change.caps)
@@ -208,16 +210,16 @@ class AccountCaps:
     def _save_for_undo(self, account: int, offset: int, labels: dict[int, AlertLabel] | None = None) -> None:
         """Save an account's state in the undo log, before the record at `offset` changes it."""
         if labels or not self._undo_log or self._undo_log[-1][:2] != (offset, account):
-            own = self.by_account.get(account, _NONE)
+            own = self.by_account.get(account, _NO_CAPS)
             customer = self._customer_labels.get(account, _NO_LABELS)
             self._undo_log.append(
                 _UndoEntry(offset, account, own, customer, labels or {}, self._histories.get(account, ()))
             )
 
     def put(self, account: int, uid: int, caps: list[OwnCap], offset: int) -> None:
-        """Replace an account's own caps of a feature, by the record at an offset."""
+        """Replace an account's own caps of a feature, for the record at `offset`."""
         self._save_for_undo(account, offset)
-        former = self.by_account.pop(account, _NONE)
+        former = self.by_account.pop(account, _NO_CAPS)
         if own := {key: one for key, one in {**former, uid: caps}.items() if one}:
             self.by_account[account] = own
 

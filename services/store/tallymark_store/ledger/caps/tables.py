@@ -21,7 +21,7 @@ from tallymark_store.ledger.caps.sources import EffectiveCap
 from tallymark_store.ledger.rules.cap_months import PlanMonth
 
 # The kinds of windows, in the order of the core's enum.
-_WINDOWS: Final = ("clock", "day", "week", "month", "first_use", "plan_month")
+_WINDOW_KINDS: Final = ("clock", "day", "week", "month", "first_use", "plan_month")
 RULE_BYTES: Final = 8 * layouts.Cap.WORDS
 
 
@@ -36,10 +36,10 @@ class Shape(NamedTuple):
 def digest_shape(cap: Cap, feature_uid: int, month: PlanMonth | None = None) -> Shape:
     """Return a cap's shape with its digest."""
     halves = struct.unpack("<2q", shape_of(cap, feature_uid).to_bytes(16))
-    return _in_month(Shape(shape_checksum(cap, feature_uid), *halves), month)
+    return _shape_in_month(Shape(shape_checksum(cap, feature_uid), *halves), month)
 
 
-def _in_month(shape: Shape, month: PlanMonth | None) -> Shape:
+def _shape_in_month(shape: Shape, month: PlanMonth | None) -> Shape:
     """Return a cap's shape for a subscription's month that needs counts of its own, else the shape itself."""
     if month is None or not month.key:
         return shape
@@ -47,10 +47,10 @@ def _in_month(shape: Shape, month: PlanMonth | None) -> Shape:
     return Shape(zlib.crc32(digest) or 1, *struct.unpack("<2q", digest))
 
 
-class _Encoded(NamedTuple):
+class _EncodedCap(NamedTuple):
     cap: Cap
     shape: Shape
-    window: int  # the kind of window: an index into `_WINDOWS`
+    window: int  # the kind of window: an index into `_WINDOW_KINDS`
     fields: list[int]  # the fields of the cap's `tm_cap`, from `amount` on
 
 
@@ -94,7 +94,7 @@ class CapRules:
         self._has_v13_rules = has_v13_rules
         # By feature uid and serialised cap, the index in `_encoded`.
         self._numbers: dict[tuple[int, bytes], int] = {}
-        self._encoded: list[_Encoded] = []
+        self._encoded: list[_EncodedCap] = []
         self._sets: dict[tuple[_Rule, ...], int] = {}  # the first rule of each set
         self._zones_of: dict[int, int] = {}
         self._rules = _Table(np.int64, layouts.Cap.WORDS)
@@ -132,14 +132,14 @@ class CapRules:
         return self._sets[key]
 
     def _shape_of(self, rule: _Rule) -> Shape:
-        return _in_month(self._encoded[rule.number].shape, rule.month)
+        return _shape_in_month(self._encoded[rule.number].shape, rule.month)
 
     def _row_of(self, rule: _Rule, *, is_shared: bool) -> list[int]:
         encoded = self._encoded[rule.number]
         window = (
             (encoded.window, 0, 0)
             if rule.month is None
-            else (_WINDOWS.index("plan_month"), rule.month.period.start_ns, rule.month.period.end_ns)
+            else (_WINDOW_KINDS.index("plan_month"), rule.month.period.start_ns, rule.month.period.end_ns)
         )
         bounds = self._limits(is_customers=rule.is_customers, is_shared=is_shared)
         return [*self._shape_of(rule), *bounds, *window, *encoded.fields]
@@ -160,10 +160,10 @@ class CapRules:
             shape = digest_shape(cap, record.uid)
             self._numbers[key] = len(self._encoded)
             self._encoded.append(
-                _Encoded(
+                _EncodedCap(
                     cap,
                     shape if self._has_v13_rules else Shape(shape.checksum),
-                    _WINDOWS.index(window_of_cap(cap).kind),
+                    _WINDOW_KINDS.index(window_of_cap(cap).kind),
                     self._fields_of(record, cap),
                 )
             )
@@ -182,7 +182,7 @@ class CapRules:
         window, (key, value) = window_of_cap(cap), next(iter(cap.where.items()), ("", ""))
         named = sorted(cap.amounts, key=lambda text: (len(text.encode()), text.encode()))
         return [
-            _amount(cap.amount),
+            _encoded_amount(cap.amount),
             window.length_ns,
             self._zones_of[record.uid],
             cap.counts == "overage",
@@ -190,11 +190,13 @@ class CapRules:
             *self._add_text(cap.per),
             *self._add_text(key),
             *self._add_text(value),
-            *self._amounts.add([(*self._add_text(text), _amount(cap.amounts[text])) for text in named]),
+            *self._amounts.add(
+                [(*self._add_text(text), _encoded_amount(cap.amounts[text])) for text in named]
+            ),
             *sorted(cap.alert_at_percent),
             *[0] * (limits.FEATURE_THRESHOLDS_MAX - len(cap.alert_at_percent)),
         ]
 
 
-def _amount(amount: int | None) -> int:
+def _encoded_amount(amount: int | None) -> int:
     return UNLIMITED if amount is None else amount

@@ -105,7 +105,7 @@ def subscribed(
         )
     if billing is not None and not billings and not anchor_ns and billing.from_ns > start_ns:
         schedule.check_has_terms()
-        anchor_ns = _instant_of(wanted)
+        anchor_ns = _anchor_instant(wanted)
     if billing is None and anchor_ns == start.anchor_ns:
         return Subscribed(changes)
     new = {group: [replace(one, anchor_ns=anchor_ns) if one is start else one for one in facts]}
@@ -117,7 +117,9 @@ def subscribed(
         former = schedule.calendar.months.billing_at(anchored_ns) or billings[0]
         kept = Anchor(wanted.month, former.day, former.clock_ns, former.zone)
         new = (
-            schedule.scheduled_groups() | new | schedule.anchorings(_instant_of(kept), anchored_ns, but=group)
+            schedule.scheduled_groups()
+            | new
+            | schedule.anchorings(_anchor_instant(kept), anchored_ns, but=group)
         )
     return Subscribed(schedule.changes(new, _months_with(schedule.calendar.months, billing, zone)), billing)
 
@@ -149,7 +151,10 @@ def _months_with(months: AccountMonths, change: SetBilling, zone: ZoneTable) -> 
     return AccountMonths([*earlier, Billing(change.from_ns, change.day, zone, clock_ns=change.clock_ns)])
 
 
-def _instant_of(anchor: Anchor) -> int:
-    """Return an instant with an anchor's day and time, in the anchor's month or, if too short, one earlier."""
+def _anchor_instant(anchor: Anchor) -> int:
+    """Return an instant with an anchor's day and time.
+
+    The instant lies in the anchor's month or, if that month is too short for the day, in the month before.
+    """
     found = anchor.start_in(anchor.month)
     return found if Anchor.at(found, anchor.zone).day == anchor.day else anchor.start_in(anchor.month - 1)

@@ -67,8 +67,8 @@ from tallymark_store.ledger.storage.subscriptions import version_of
 
 # A pseudo-group with the dated facts about all plans. A group that the account joins later starts with them.
 ALL_GROUPS: Final = "*"
-_CHANGES: Final[tuple[Kind, ...]] = get_args(ChangeKind)
-_WITHDRAWN_BY_DEFAULT: Final = tuple(kind for kind in _CHANGES if kind != "end")
+_CHANGE_KINDS: Final[tuple[Kind, ...]] = get_args(ChangeKind)
+_WITHDRAWN_BY_DEFAULT: Final = tuple(kind for kind in _CHANGE_KINDS if kind != "end")
 _FACTS_PER_CALL_MAX: Final = 5  # the most facts that one call states
 
 NewFacts = dict[str, list[Fact]]  # by group
@@ -113,7 +113,7 @@ class Schedule:
     ) -> list[Fact]:
         """Return the facts that put the account on a plan. `overrides` are those of the call, by uid."""
         group = group_of(record.plan)
-        current = self._current(group)
+        current = self._current_subscription(group)
         same = self._subscription_to(call.plan, group) or Phase(0, 0, call.plan, record.plan.version)
         wanted = replace(
             same,
@@ -124,7 +124,7 @@ class Schedule:
         wanted = replace(wanted, years_ns=current.years_ns if self._keeps_years(call, current, wanted) else 0)
         has_trial = call.trial_days is not None or call.trial_ends_ns is not None
         may_wait = call.first_month == "whole" and not has_trial and not current.trial_ends_ns
-        due = self._due(call.when, waits=may_wait and self._is_downgrade(current, wanted))
+        due = self._due_of(call.when, waits=may_wait and self._is_downgrade(current, wanted))
         head = self._head(group, due, call.plan)
         start = Start(
             *head,
@@ -145,7 +145,7 @@ class Schedule:
             start = replace(start, trial_ends_ns=self._trial_end(call, group, start_ns))
         # A trial that won't continue leaves the changes in place that are scheduled for other plans.
         named = call.plan if start.trial_ends_ns and not start.continues else ""
-        kinds: tuple[Kind, ...] = _CHANGES if call.version is None else (*_CHANGES, "migration")
+        kinds: tuple[Kind, ...] = _CHANGE_KINDS if call.version is None else (*_CHANGE_KINDS, "migration")
         facts = [Withdrawal(*head[:3], named, kinds), start, *_option_facts(head, call.quantity, overrides)]
         if call.ends_ns is not None:
             if call.ends_ns <= start_ns:
@@ -201,7 +201,7 @@ class Schedule:
                 overrides=current.overrides if overrides is None else overrides,
             )
             waits = self._is_downgrade(current, wanted)
-        head = self._head(group, self._due(when, waits=waits), call.plan)
+        head = self._head(group, self._due_of(when, waits=waits), call.plan)
         facts = _option_facts(head, call.quantity, overrides, prorates=call.first_month == "prorated")
         kinds = tuple(fact.kind for fact in facts if fact.kind is not None)
         return [Withdrawal(*head[:3], "", kinds, only_waiting=True), *facts]
@@ -209,11 +209,13 @@ class Schedule:
     def cancel(self, call: SubscriptionCancel, record: PlanRecord | None) -> NewFacts:
         """Return the facts that end the subscription to a plan, or all subscriptions."""
         found: NewFacts = {}
-        for group in self._groups(call.plan, record, is_dated=isinstance(call.when, int)):
+        for group in self._affected_groups(call.plan, record, is_dated=isinstance(call.when, int)):
             if isinstance(call.when, int) or self._subscription_to(call.plan, group):
-                found[group] = [Cancellation(*self._head(group, self._due(call.when, waits=True), call.plan))]
+                found[group] = [
+                    Cancellation(*self._head(group, self._due_of(call.when, waits=True), call.plan))
+                ]
             else:  # the plan is only scheduled
-                found[group] = [Withdrawal(*self._head(group, self.now_ns, call.plan), _CHANGES)]
+                found[group] = [Withdrawal(*self._head(group, self.now_ns, call.plan), _CHANGE_KINDS)]
         return found
 
     def withdraw(self, call: SubscriptionWithdraw) -> NewFacts:
@@ -221,15 +223,15 @@ class Schedule:
         kinds = _WITHDRAWN_BY_DEFAULT if call.kind is None else (call.kind,)
         return {
             group: [Withdrawal(*self._head(group, self.now_ns, ""), kinds)]
-            for group in self._groups(call.plan, None, is_dated=False)
+            for group in self._affected_groups(call.plan, None, is_dated=False)
         }
 
     def pause(self, call: SubscriptionPause | SubscriptionResume, record: PlanRecord | None) -> NewFacts:
         """Return the facts that pause or resume the subscription to a plan, or all subscriptions."""
         self.check_has_terms()
         kind = Pause if isinstance(call, SubscriptionPause) else Resumption
-        due = self._due(call.when, waits=False)
-        groups = self._groups(call.plan, record, is_dated=isinstance(call.when, int))
+        due = self._due_of(call.when, waits=False)
+        groups = self._affected_groups(call.plan, record, is_dated=isinstance(call.when, int))
         if not groups:
             raise InvalidRequestError(
                 f"the account has no subscription{f' to {call.plan!r}' if call.plan else ''}: subscribe it "
@@ -248,7 +250,7 @@ class Schedule:
         if self._plans[step.plan, step.version].record.plan.term != "month":
             self.check_has_terms()
         waits = step.when is None and self._is_downgrade(first, replace(first, version=step.version))
-        head = self._head(group, self._due(step.when, waits=waits), step.plan)
+        head = self._head(group, self._due_of(step.when, waits=waits), step.plan)
         changes = self.changes({group: [Migration(*head, step.version, step.from_version)]})
         return (first.version, changes) if changes else None
 
@@ -267,7 +269,7 @@ class Schedule:
 
     def is_anchored(self, group: str) -> bool:
         """Return whether the account's subscription in a group has an anchor."""
-        return bool(self._current(group).anchor_ns)
+        return bool(self._current_subscription(group).anchor_ns)
 
     def has_other_product(self, group: str) -> bool:
         """Return whether the account has or will have a base plan in another group."""
@@ -285,7 +287,7 @@ class Schedule:
         timeline = self.timeline(group)
         return term_end(timeline, self.calendar, self.now_ns, of_month=due == "month_end")
 
-    def _due(self, when: When, *, waits: bool) -> Due:
+    def _due_of(self, when: When, *, waits: bool) -> Due:
         if when is None:
             return "term_end" if waits else self.now_ns
         return self.now_ns if when == "now" else when
@@ -296,7 +298,7 @@ class Schedule:
         call = facts[-1].call + 1 if facts else len(self.timeline(group)) + 1
         return call, min(due, self.now_ns) if isinstance(due, int) else self.now_ns, due, plan
 
-    def _groups(self, plan: str, record: PlanRecord | None, *, is_dated: bool) -> list[str]:
+    def _affected_groups(self, plan: str, record: PlanRecord | None, *, is_dated: bool) -> list[str]:
         """Return the groups that a call affects.
 
         A dated call may affect a subscription whose own call hasn't arrived yet.
@@ -327,7 +329,7 @@ class Schedule:
             return [current, *suspended_by(current, timeline)]
         return current.subscriptions()
 
-    def _current(self, group: str) -> Phase:
+    def _current_subscription(self, group: str) -> Phase:
         return next(iter(self._subscriptions(group)), NO_PLAN)
 
     def _subscription_to(self, plan: str, group: str) -> Phase | None:
@@ -352,13 +354,13 @@ class Schedule:
         `months` are the account's new billing months, if the call changes its billing day.
         """
         calendar = self.calendar if months is None else self.calendar._replace(months=months)
-        found = self._changes(new, calendar, self._timelines, {})
+        found = self._group_changes(new, calendar, self._timelines, {})
         timelines = {
             **self._timelines,
             **{one.group: one.applied_to(self.timeline(one.group)) for one in found},
         }
         if found and (prorated := prorated_after(timelines, min(one.from_ns for one in found))):
-            found = self._changes(
+            found = self._group_changes(
                 new | {one: new.get(one, []) for one in prorated}, calendar, timelines, prorated
             )
         if len({*self._timelines, *(one.group for one in found)} - {ALL_GROUPS}) > limits.SUBSCRIPTIONS_MAX:
@@ -376,7 +378,7 @@ class Schedule:
         timelines = self._timelines.items()
         return {group: [] for group, phases in timelines if phases and phases[-1].start_ns > self.now_ns}
 
-    def _changes(
+    def _group_changes(
         self, new: NewFacts, calendar: Calendar, timelines: Timelines, derived_ns: Mapping[str, int]
     ) -> list[TimelineChange]:
         """Return the changes of the groups in `new`.
@@ -387,13 +389,13 @@ class Schedule:
         for group, facts in new.items():
             others = [one for name, one in timelines.items() if name != group]
             context = Context(self._plans, calendar, partial(self._default_at, others))
-            change = self._change(group, facts, context, number, derived_ns.get(group, self.now_ns))
+            change = self._group_change(group, facts, context, number, derived_ns.get(group, self.now_ns))
             if change is not None:
                 number += len(change.phases)
                 found.append(change)
         return found
 
-    def _change(
+    def _group_change(
         self, group: str, new: list[Fact], context: Context, number: int, derived_ns: int
     ) -> TimelineChange | None:
         """Return how new facts change a group's timeline; None if they only repeat an earlier call."""

@@ -70,13 +70,13 @@ class PlanRows:
                 row["offset"], row["starts_ns"], row["expires_ns"] = UNUSED_OFFSET, TIME_END_NS, TIME_END_NS
         for grant in after:
             if _row_identity(grant) not in kept:
-                self._add(grant, windows)
+                self._add_row(grant, windows)
             elif grant.expires_ns >= from_ns:
                 row = tables.save_grant(self._offset, rows[grant.key])
                 row["expires_ns"] = grant.expires_ns
                 row["turns_ns"] = min(row["turns_ns"] or from_ns, from_ns)
 
-    def _add(self, grant: PlanGrant, windows: GrantWindows) -> None:
+    def _add_row(self, grant: PlanGrant, windows: GrantWindows) -> None:
         tables = self._tables
         unused = (
             row

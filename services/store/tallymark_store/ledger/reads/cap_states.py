@@ -31,7 +31,9 @@ def cap_states(ledger: LedgerState, call: CapList, feature_index: int, now_ns: i
         caps.end_judging()
     code = ledger.features[feature_index].feature.code
     return [
-        CapInfo(code, one.cap, one.source, one.expires_ns, *_counts(caps.counts, one.cap, call, *readings))
+        CapInfo(
+            code, one.cap, one.source, one.expires_ns, *_cap_counts(caps.counts, one.cap, call, *readings)
+        )
         for one, *readings in zip(held, before, after, strict=True)
     ]
 
@@ -83,7 +85,7 @@ class _CapSnapshot:
         self.counts: Rows = counts[self.rows]
 
 
-def _counts(
+def _cap_counts(
     counts: Counts, cap: Cap, call: CapList, before: _CapSnapshot, after: _CapSnapshot
 ) -> tuple[CapCount, list[CapCount], int]:
     """Return the overall count of a cap, its counts by value, and the number of values.

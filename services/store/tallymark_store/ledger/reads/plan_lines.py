@@ -30,21 +30,21 @@ def plan_lines(ledger: LedgerState, account: int, bill: Period) -> list[PlanLine
         phase = phase_at(timeline, bill.end_ns - 1)
         has_other_default = any(one is not None and one.group != group for _, one in defaults)
         if phase is not None and phase.plan and phase.start_ns <= bill.start_ns and not has_other_default:
-            return [_line(phase, bill)]
+            return [_plan_line(phase, bill)]
     found: list[PlanLine] = []
     for timeline in timelines.values():
-        for phase, period in _periods(timeline, bill):
-            _append_line(found, _line(phase, period))
+        for phase, period in _phase_periods(timeline, bill):
+            _append_line(found, _plan_line(phase, period))
     ends = [*(since_ns for since_ns, _ in defaults[1:]), TIME_END_NS]
     for (since_ns, plan), until_ns in zip(defaults, ends, strict=False):
         if plan is not None and since_ns < bill.end_ns and bill.start_ns < until_ns:
-            _add_default(
+            _add_default_lines(
                 found, plan, timelines, Period(max(since_ns, bill.start_ns), min(until_ns, bill.end_ns))
             )
     return sorted((one for one in found if one.plan), key=lambda one: (one.start_ns, one.plan))
 
 
-def _line(phase: Phase, period: Period) -> PlanLine:
+def _plan_line(phase: Phase, period: Period) -> PlanLine:
     return PlanLine(
         phase.plan,
         phase.version,
@@ -56,15 +56,17 @@ def _line(phase: Phase, period: Period) -> PlanLine:
     )
 
 
-def _add_default(found: list[PlanLine], plan: DefaultPlan, timelines: Timelines, within: Period) -> None:
-    for phase, period in _periods([Phase(0, -1), *timelines.get(plan.group, ())], within):
+def _add_default_lines(
+    found: list[PlanLine], plan: DefaultPlan, timelines: Timelines, within: Period
+) -> None:
+    for phase, period in _phase_periods([Phase(0, -1), *timelines.get(plan.group, ())], within):
         if not phase.plan:
             _append_line(
                 found, PlanLine(plan.code, plan.version, period.start_ns, period.end_ns, is_default=True)
             )
 
 
-def _periods(timeline: Timeline, within: Period) -> Iterator[tuple[Phase, Period]]:
+def _phase_periods(timeline: Timeline, within: Period) -> Iterator[tuple[Phase, Period]]:
     phases = phases_before(phases_from(timeline, within.start_ns), within.end_ns)
     for phase, end_ns in zip(phases, [*(one.start_ns for one in phases[1:]), within.end_ns], strict=False):
         yield phase, Period(max(phase.start_ns, within.start_ns), end_ns)

@@ -49,12 +49,12 @@ class PlanUsage:
         found = [replace(line, features=[]) for line in plans]
         for feature_index, month in months:
             if self._ledger.is_recounted(feature_index):
-                for line, part in self._parts(found, feature_index, month):
+                for line, part in self._split_month(found, feature_index, month):
                     assert line.features is not None, "each line has got a list"
                     line.features.append(part)
         return found
 
-    def _parts(
+    def _split_month(
         self, plans: list[PlanLine], feature_index: int, month: FeatureLine
     ) -> list[tuple[PlanLine, FeatureLine]]:
         """Return the plan lines that have a part of a month's usage, each with its part.

@@ -49,7 +49,7 @@ def _saved(counter: WindowCounter) -> SavedCounter:
     )
 
 
-def _restored(saved: SavedCounter) -> WindowCounter:
+def _restored_counter(saved: SavedCounter) -> WindowCounter:
     start_ns, end_ns, used, beyond, amount, is_remembered, carried, inherited = saved
     return WindowCounter(
         start_ns,
@@ -107,7 +107,7 @@ class AccountGrants:
                 instants.update(self.load_spans(load))
         self.instants = sorted(instants.union(ledger.settled_instants(account, feature_index)))
         grants, self.opening_months = ledger.opening_balances.of(account, feature_index)
-        self._opened = self._open(grants)
+        self._opened = self._open_counters(grants)
         # By the offset of a grant, the counters with which it starts, before any replay.
         self._initial_counters = {
             one.offset: list(map(_saved, one.counters)) for one in self.all if one.counters
@@ -145,7 +145,7 @@ class AccountGrants:
             DEFAULT_OFFSET, EVERY_DEFAULT, 0, list(zip(ends, terms, strict=True)), rule=defaults[0].rule
         )
 
-    def _open(self, opening_grants: Rows) -> set[int]:
+    def _open_counters(self, opening_grants: Rows) -> set[int]:
         """Create the counters that exist before any replay: those of the opening balance, and kept windows.
 
         Return the offsets of the grants that are in the opening balance.
@@ -379,7 +379,7 @@ class AccountGrants:
             if grant is default and point.rule != self._first_rule:
                 given = ()
             later = [one for one in given if one[0] >= point.time_ns]
-            grant.counters = list(map(_restored, (*later, *saved.get(grant.offset, ()))))
+            grant.counters = list(map(_restored_counter, (*later, *saved.get(grant.offset, ()))))
             grant.latest_end_ns = max((one.end_ns for one in grant.counters), default=0)
         self._suspended_unopened = [one for one in self._suspended_unopened if one.offset not in saved]
 

@@ -31,7 +31,7 @@ from tallymark_store.ledger.storage.tables import read_int128
 from tallymark_store.ledger.storage.usage_rows import UsageRow, read_usage_row
 
 MONTH_NS_MAX: Final = 35 * DAY_NS  # an upper bound on the length of a billing month
-_KIND: Final = RecordKind.LEDGER_MONTH
+_RECORD_KIND: Final = RecordKind.LEDGER_MONTH
 
 # A `UsageRow`, with `end_ns` and `last_ns` relative to `start_ns`.
 SavedRow = tuple[int, int, int, int, PackedInt128, PackedInt128, bool]
@@ -137,7 +137,7 @@ class EndedMonths(NamedTuple):
         if shed.latest_ns <= starts.start_ns:
             return []
         first, last = month_number(starts.start_ns), month_number(starts.end_ns + MONTH_NS_MAX)
-        months = {*self.records.months(_KIND), *(month for month, _ in shed.unfolded)}
+        months = {*self.records.months(_RECORD_KIND), *(month for month, _ in shed.unfolded)}
         return sorted(month for month in months if first <= month <= last)
 
     async def load(
@@ -150,12 +150,12 @@ class EndedMonths(NamedTuple):
         count: int | None = None,
     ) -> None:
         """Load the ledger's month records of some months and accounts into memory."""
-        await self.records.load(offload, _KIND, months, first_account, last_account, count=count)
+        await self.records.load(offload, _RECORD_KIND, months, first_account, last_account, count=count)
 
     def record(self, account: int, feature_index: int, month: int) -> EndedMonth | None:
         """Return a chain's month record for a UTC month; None if it has none."""
         found = [
-            *self.records.of(_KIND, month, account),
+            *self.records.of(_RECORD_KIND, month, account),
             *self.ledger.shed.unfolded.get((month, account), ()),
         ]
         latest = next(
@@ -167,7 +167,7 @@ class EndedMonths(NamedTuple):
         """Yield in order the accounts above `after` with a month record of any feature in some months."""
         months = list(months)
         sources: list[Iterable[int]] = [
-            (account for account, _ in self.records.scan(_KIND, month, after)) for month in months
+            (account for account, _ in self.records.scan(_RECORD_KIND, month, after)) for month in months
         ]
         unfolded = self.ledger.shed.unfolded
         sources.append(sorted(account for month, account in unfolded if account > after and month in months))

@@ -113,8 +113,8 @@ def expected_work(ledger: LedgerState, account: int, feature_index: int) -> int:
     return _work_of(core.count_usages(ledger.tables.native, grants[0]), len(grants))
 
 
-def _work_of(row_count: int, source_count: int) -> int:
-    return (1 + row_count) * (1 + source_count // 8)
+def _work_of(row_count: int, grant_count: int) -> int:
+    return (1 + row_count) * (1 + grant_count // 8)
 
 
 class _Recounter(Replayer):
@@ -132,7 +132,7 @@ class _Recounter(Replayer):
         sealed_ns: int,
         last_month: int,
     ) -> RecountResult:
-        """Replay the rows, and return the differences from the ledger. Raises DifferenceError."""
+        """Replay the rows, and return the differences from the ledger. Raises StartingPointMismatchError."""
         rows = self._begin(replay_range, measured)
         stored = self._stored_months()
         if replay_range is not None or last_month != NO_MONTH:

@@ -134,8 +134,8 @@ class Replayer:
         self.grants = AccountGrants(ledger, account, feature_index)
         plans = [grant.plan for grant in self.grants.all if grant.plan is not None]
         self._order = GrantOrder(ledger, account, feature_index, plans)
-        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []
-        self._gives_up = skips_measuring
+        self._stored = usage_rows(ledger.tables, self._first) if self._first >= 0 else []  # not yet recounted
+        self._skips_measuring = skips_measuring
         # By the source of usage rows, the ranges of event time in which the rows count.
         self._spans: dict[int, list[int]] = {OWN_EVENTS: [0, TIME_END_NS], BEFORE_TRACKING: [0, TIME_END_NS]}
         self._measured_ns = ledger.measured_ns(account, feature_index)
@@ -152,8 +152,8 @@ class Replayer:
         # The latest starting point, and the latest starting point from which a replay can start.
         self._last_point = self._point = self._range.start
         self._overage_changes = OverageChanges()
-        self._result: list[UsageRow] = []
-        self._unmeasured: list[Period] = []
+        self._result: list[UsageRow] = []  # the usage rows after the replay
+        self._unmeasured: list[Period] = []  # the ranges of event time whose raw events are needed
         self._uses: list[IntervalUsage] = []
 
     def inherited_by(self, key: int) -> Inherited:
@@ -251,7 +251,7 @@ class Replayer:
                 )
         if earlier := self._rows_before_feature():
             self._measured_ns = max(self.grants.applies_ns, 1)
-        rows = _netted([*self._shed_rows, *self._stored, *measured, *earlier])
+        rows = _merged_rows([*self._shed_rows, *self._stored, *measured, *earlier])
         return [row for row in rows if self._is_at_or_after(start, row.start_ns)]
 
     @staticmethod
@@ -259,7 +259,7 @@ class Replayer:
         return point.time_ns <= time_ns or point.month == NO_MONTH
 
     def _make_starting_points(self, time_ns: int, settled: ReservedUsage) -> None:
-        """Make the scheduled starting points up to `time_ns`. Raises DifferenceError."""
+        """Make the scheduled starting points up to `time_ns`. Raises StartingPointMismatchError."""
         grants, expected_end = self.grants, self._range.expected_end
         while self._scheduled_points and self._scheduled_points[-1][0] <= time_ns:
             cut_ns, month = self._scheduled_points.pop()
@@ -288,19 +288,21 @@ class Replayer:
         reserved: Sequence[tuple[ReplayGrant, int]],
     ) -> None:
         time_ns, over, withheld = rows[0].start_ns, 0, 0
-        costs: dict[bool, int] = {}  # by whether the events count in a billing month
+        cost = untracked_cost = 0  # the second is that of events from before usage tracking
         for row in rows:
             # The spans alternate starts and ends, so an odd count of earlier bounds is inside a span.
             if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
-                is_in_month = row.source != BEFORE_TRACKING
-                costs[is_in_month] = costs.get(is_in_month, 0) + row.cost
-        if costs and time_ns >= self.grants.applies_ns:
+                if row.source == BEFORE_TRACKING:
+                    untracked_cost += row.cost
+                else:
+                    cost += row.cost
+        if (cost or untracked_cost) and time_ns >= self.grants.applies_ns:
             in_force = self.grants.in_force(time_ns)
-            if costs.get(False):
-                self._draw_cost(in_force, time_ns, costs[False], MonthSums(0, *[int128.MAX] * 4))
-            if costs.get(True):
+            if untracked_cost:  # it counts in no month, so no month's sums may limit its refund
+                self._draw_cost(in_force, time_ns, untracked_cost, MonthSums(0, *[int128.MAX] * 4))
+            if cost:
                 month = self._months.setdefault(period.start_ns, MonthSums(period.end_ns))
-                over = self._draw_cost(in_force, time_ns, costs[True], month, reserved)
+                over = self._draw_cost(in_force, time_ns, cost, month, reserved)
                 if over and time_ns >= self._ledger.terms_ns and not is_payable(in_force, time_ns):
                     withheld = over
         self._keep_rows(rows, interval, over, withheld)
@@ -324,7 +326,7 @@ class Replayer:
                 and (row.cost or not spans_change)
             ):
                 end_ns, last_ns = min(row.end_ns, interval.end_ns), min(row.last_ns, interval.end_ns - 1)
-                _merge(kept, row._replace(end_ns=end_ns, last_ns=last_ns), interval)
+                _merge_row(kept, row._replace(end_ns=end_ns, last_ns=last_ns), interval)
         # Overage is provisional until the row is measured, and a sender would report it, so hold the change
         # back. Before rules version 13, other stores expect the change at once.
         if len(self._unmeasured) > unmeasured_count and self._ledger.terms_ns < TIME_END_NS:
@@ -337,7 +339,7 @@ class Replayer:
     def _is_measurable(self, row: UsageRow) -> bool:
         """Return whether a row may be measured from raw events. Rows within an opening balance may not."""
         recount_start = self._ledger.versions.recount_starts[self._feature_index]
-        return not self._gives_up and (
+        return not self._skips_measuring and (
             not recount_start.has_opening_balance or row.start_ns >= recount_start.append_ns
         )
 
@@ -378,7 +380,7 @@ class Replayer:
         return over
 
 
-def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
+def _merged_rows(rows: Iterable[UsageRow]) -> list[UsageRow]:
     """Return the rows in time order, without free rows.
 
     Rows with the same source and range are merged, so a row and its negation cancel.
@@ -391,7 +393,7 @@ def _netted(rows: Iterable[UsageRow]) -> list[UsageRow]:
     return sorted(found.values())
 
 
-def _merge(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
+def _merge_row(kept: list[UsageRow], row: UsageRow, interval: Period) -> None:
     """Merge a row into the interval's row with the same source, or else append it."""
     for at, other in enumerate(kept):
         if other.source == row.source and max(other.last_ns, row.last_ns) < interval.end_ns:

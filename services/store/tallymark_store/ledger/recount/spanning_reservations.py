@@ -15,7 +15,7 @@ from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.reservations import Reservation
 
 _CACHED_MAX: Final = 16_384  # chains
-_NONE: Final = EndedCoverage(0, (), 0)
+_NO_COVERAGE: Final = EndedCoverage(0, (), 0)
 
 
 class SpanningReservations:
@@ -39,7 +39,7 @@ class SpanningReservations:
             if 0 < one.made_ns < changed_ns and now_ns < one.expires_ns
         ]
         if not earlier or feature_index not in ledger.versions.recount_starts:
-            return _NONE
+            return _NO_COVERAGE
         known = self._cache.get((account, feature_index))
         if known is None or known[:2] != (changed_ns, earlier) or known[2].until_ns <= now_ns:
             if len(self._cache) >= _CACHED_MAX:

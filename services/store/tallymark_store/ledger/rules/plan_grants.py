@@ -209,15 +209,15 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int, term
             position = found.index(suspended)
             suspended = found[position] = _following_anchor(suspended, phase.paid)
         if suspended is not None and (phase.paid is None or phase.paid is phase):
-            # If another grant resumes it, `_with_later_windows` replaces `lost_ns` again.
+            # If another grant resumes it, `_with_resumed_ends` replaces `lost_ns` again.
             position = found.index(suspended)
-            found[position], suspended = _lost_by(suspended, phase, terms_ns), None
+            found[position], suspended = _expired_by(suspended, phase, terms_ns), None
         months = () if phase.paid is None else with_cycle(months, phase.paid, MONTH)
         last, follows_trial = included, included is not None and bool(phase.trial_starts_ns)
-    return _with_later_windows(found)
+    return _with_resumed_ends(found)
 
 
-def _with_later_windows(grants: list[PlanGrant]) -> list[PlanGrant]:
+def _with_resumed_ends(grants: list[PlanGrant]) -> list[PlanGrant]:
     """Copy the cycles, fixed term and `lost_ns` of each resuming grant to the grant that it resumes."""
     resuming: dict[int, PlanGrant] = {}  # by the key of the grant that it resumes
     found = []
@@ -317,10 +317,10 @@ def _ended_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
     """Return a copy of a grant that ends, or is suspended, when a phase starts."""
     is_suspended = not grant.is_trial and phase.paid is not None and phase.paid is not phase
     grant = grant._replace(expires_ns=phase.start_ns, is_suspended=is_suspended)
-    return grant if is_suspended else _lost_by(grant, phase, terms_ns)
+    return grant if is_suspended else _expired_by(grant, phase, terms_ns)
 
 
-def _lost_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
+def _expired_by(grant: PlanGrant, phase: Phase, terms_ns: int) -> PlanGrant:
     """Return a copy of a grant whose amounts expire for good when a phase starts.
 
     A contract's short remainder that began before `terms_ns` keeps an allowance of its own.

@@ -164,8 +164,8 @@ class Derivation:
         has_trial_term = self._trial is not None and fact.due == "term_end"
         if isinstance(fact, Withdrawal):
             self._withdraw(fact, self._due_ns(_Scheduled(fact, has_trial_term)))
-        # The trial and the paid subscription each run to the end of their own term.
         elif isinstance(fact, Cancellation) and has_trial_term:
+            # The trial and the paid subscription each run to the end of their own term.
             if names_trial:
                 self._scheduled.append(_Scheduled(fact, is_of_trial=True))
             if names_paid:
@@ -205,7 +205,7 @@ class Derivation:
             case Start():
                 self._start(fact)
             case Quantity() | Overrides():
-                self._change(fact)
+                self._change_options(fact)
             case Anchoring():
                 for one in filter(None, (self._trial, self._paid)):
                     one.anchor_ns = one.anchor_ns or fact.anchor_ns
@@ -235,7 +235,7 @@ class Derivation:
             trial = None  # the fact changes only the paid subscription that a later trial suspends
         else:
             self._trial = None
-        started = self._started(fact, [one for one in (trial, self._paid) if one is not None])
+        started = self._started_subscription(fact, [one for one in (trial, self._paid) if one is not None])
         if fact.trial_ends_ns > self._now_ns:
             started.trial_starts_ns = trial.trial_starts_ns if trial else self._now_ns
             self._trial = started
@@ -265,7 +265,7 @@ class Derivation:
             facts: list[Fact] = [start, Quantity(*head, trial.quantity), Overrides(*head, trial.overrides)]
             self._scheduled += [_Scheduled(one) for one in facts]
 
-    def _started(self, fact: Start, former: list[_Subscription]) -> _Subscription:
+    def _started_subscription(self, fact: Start, former: list[_Subscription]) -> _Subscription:
         """Return the subscription that a `Start` creates.
 
         It inherits the quantity and the anchor of a former subscription, and all settings if the plan is the
@@ -303,7 +303,7 @@ class Derivation:
         found.term, found.start = fact.term or found.term, fact
         return found
 
-    def _change(self, fact: Quantity | Overrides) -> None:
+    def _change_options(self, fact: Quantity | Overrides) -> None:
         """Apply a quantity or overrides to the subscription to the fact's plan.
 
         A quantity belongs to the group, so it also applies if the account is on another plan of the group.

@@ -46,7 +46,9 @@ class OpeningBalances:
         for rows in (tables.grants[chosen], tables.side_rows_of(np.flatnonzero(chosen))):
             grants[list(rows.dtype.names or ())] = rows
         months = tables.months[np.isin(tables.months["feature"], list(feature_indexes))]
-        return OpeningBalances(_sorted(self.grants, grants), _sorted(self.months, months))
+        return OpeningBalances(
+            _merged_by_account(self.grants, grants), _merged_by_account(self.months, months)
+        )
 
     def only(self, feature_indexes: Collection[int]) -> OpeningBalances:
         """Return a copy with only the opening balances of some features."""
@@ -64,7 +66,7 @@ def clear_prepaid(tables: Tables, feature_indexes: list[int], offset: int) -> No
         tables.save_month(offset, row)[HARD_OVERAGE] = 0
 
 
-def _sorted(*tables: Rows) -> Rows:
+def _merged_by_account(*tables: Rows) -> Rows:
     rows = np.concatenate(tables)
     found: Rows = rows[rows["account"].argsort(kind="stable")]
     return found

@@ -17,7 +17,7 @@ from tallymark_store.ledger.rules.facts import Cancellation, Fact
 from tallymark_store.ledger.rules.legacy_timelines import stored_fields
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines, phases_from
 
-_NONE: Final[Timelines] = {}
+_NO_TIMELINES: Final[Timelines] = {}
 _DECODED_ACCOUNTS_MAX: Final = 2_048  # accounts whose timelines are kept decoded
 _ENTRY_OVERHEAD: Final = 130  # bytes of the Python objects around an account's timelines, or its facts
 _ENDED_ENTRY_BYTES: Final = 80  # the memory use of one entry of `Subscriptions._ended_ns`
@@ -90,7 +90,7 @@ class Subscriptions:
         """Return an account's timelines."""
         if (found := self._decoded.get(account)) is None:
             if (encoded := self._timelines.get(account)) is None:
-                return _NONE
+                return _NO_TIMELINES
             if len(self._decoded) >= _DECODED_ACCOUNTS_MAX:
                 self._decoded.clear()
             found = self._decoded[account] = _decode_timelines(encoded)
@@ -142,7 +142,7 @@ class Subscriptions:
     def change(self, change: TimelineChange, offset: int) -> None:
         """Apply a change to a timeline, for the record at `offset`."""
         account, group, former = change.account, change.group, self.of(change.account)
-        if former is _NONE:
+        if former is _NO_TIMELINES:
             self.accounts.append(account)
         self._note_caps(change.phases)
         self._undo_log.append((offset, account, self._timelines.get(account), self._facts.get(account)))

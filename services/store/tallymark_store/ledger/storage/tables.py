@@ -515,7 +515,7 @@ class Tables:
         if (side_rows["usage"] > len(usages)).any() or (usages["next"] > len(usages)).any():
             raise ValueError("a row refers to missing usage")
         if ((side_rows["row"] < 0) | (side_rows["row"] >= len(grants))).any():
-            raise ValueError("an annex belongs to no grant")
+            raise ValueError("a side row belongs to no grant")
         self._grants.fill(grants)
         self._grow_side_rows()
         self._months.fill(months)

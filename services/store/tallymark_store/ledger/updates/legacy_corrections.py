@@ -43,10 +43,10 @@ class LegacyCorrection(NamedTuple):
         refunded = Counter({(account, uid, month): amount for account, uid, month, amount in step.refunded})
         before = refunded.copy()
         for event, cost in self._grouped(unpacked(step.given_back, Use.WORDS)):
-            key, charged = self._month_key(event, cost), self._charged(event, cost)
+            key, charged = self._month_key(event, cost), self._charged_in_month(event, cost)
             refund(self.ledger, event, cost, None, self.offset, self.append_ns, has_v7_rules=True)
             if self._is_forgotten(event, cost):
-                refunded[key] += charged - self._charged(event, cost)
+                refunded[key] += charged - self._charged_in_month(event, cost)
         for event, cost in self._grouped(unpacked(step.used_again, Use.WORDS)):
             if self._is_forgotten(event, cost):
                 key = self._month_key(event, cost)
@@ -118,20 +118,20 @@ class LegacyCorrection(NamedTuple):
             times = times[times >= month.end_ns]
         return sorted_distinct(np.array(instants, np.int64)), sorted_distinct(np.array(offsets, np.int64))
 
-    def _rows(self, event: VoidedEvent, cost: Cost) -> list[int]:
+    def _grant_rows(self, event: VoidedEvent, cost: Cost) -> list[int]:
         return list(self.ledger.tables.chain(event.account, self.ledger.feature_index_of(cost.uid)))
 
     def _is_forgotten(self, event: VoidedEvent, cost: Cost) -> bool:
         windows = renewable_windows(self.ledger, event.account, self.ledger.feature_index_of(cost.uid))
         return cost.tracks_usage and is_forgotten(
-            self.ledger.tables, self._rows(event, cost), windows, event, self.append_ns
+            self.ledger.tables, self._grant_rows(event, cost), windows, event, self.append_ns
         )
 
     def _has_same_windows_now(self, event: VoidedEvent, cost: Cost) -> bool:
         """Return whether an event from before usage tracking would still draw on the same windows now."""
         if self.ledger.features[self.ledger.feature_index_of(cost.uid)].tracking_uids is not None:
             return False
-        grants = self.ledger.tables.grants[self._rows(event, cost)]
+        grants = self.ledger.tables.grants[self._grant_rows(event, cost)]
         grants = grants[(grants["starts_ns"] <= event.stored_ns) & (event.stored_ns < grants["expires_ns"])]
         ends = np.minimum(grants["window_end"], grants["expires_ns"])
         return len(grants) > 0 and bool(
@@ -145,12 +145,12 @@ class LegacyCorrection(NamedTuple):
         return event.account, cost.uid, month.start_ns
 
     def _month_row(self, event: VoidedEvent, cost: Cost) -> int:
-        rows, time_ns = self._rows(event, cost), min(event.time_ns, event.stored_ns)
+        rows, time_ns = self._grant_rows(event, cost), min(event.time_ns, event.stored_ns)
         return (
             core.find_month(self.ledger.tables.native, rows[0], time_ns) if rows and cost.tracks_usage else -1
         )
 
-    def _charged(self, event: VoidedEvent, cost: Cost) -> int:
+    def _charged_in_month(self, event: VoidedEvent, cost: Cost) -> int:
         """Return the overage of an event's month, plus the usage that one-time grants covered in it."""
         row = self._month_row(event, cost)
         months = self.ledger.tables.months

@@ -185,8 +185,8 @@ def _refund_tracked(
     # windows, or no grant was in force, the month's overage has to do.
     is_known = refunded.are_remembered and not month["bare_start"] <= voided.offset < month["bare_end"]
     less_over = max(min(cost, over, refunded.beyond if is_known else cost), cost - included)
-    refunded.lower_overage(less_over)
-    month["prepaid"] = refunded.lower_use(cost - less_over, int(month["prepaid"]))
+    refunded.refund_overage(less_over)
+    month["prepaid"] = refunded.refund_usage(cost - less_over, int(month["prepaid"]))
     refunded.write(offset)
     month["included"] = int128.to_words(included - cost + less_over)
     month["over"] = int128.to_words(over - less_over)
@@ -261,14 +261,14 @@ class _RefundWindows:
         """The overage in the windows."""
         return sum(window.beyond for window in self._found.values())
 
-    def lower_overage(self, amount: int) -> None:
+    def refund_overage(self, amount: int) -> None:
         """Refund `amount` from the overage of the windows, in draw order."""
         for row, window in self._found.items():
             part = min(amount, window.beyond)
             self._found[row] = window._replace(beyond=window.beyond - part)
             amount -= part
 
-    def lower_use(self, amount: int, prepaid: int) -> int:
+    def refund_usage(self, amount: int, prepaid: int) -> int:
         """Refund `amount`, of which one-time grants get at most `prepaid`.
 
         Return what is left of `prepaid`.

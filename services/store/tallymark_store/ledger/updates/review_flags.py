@@ -22,13 +22,13 @@ from tallymark_store.ledger.records import (
 from tallymark_store.ledger.recount.ended_months import MONTH_NS_MAX
 
 
-def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
+def fold_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
     """Fold a committed LEDGER record."""
     flags = fold.bills.flags
     if (billing := billing_in(change)) is not None and billing.from_ns < flags.until_ns:
         flags.flag(billing.account, ReviewFlag(billing.from_ns, TIME_END_NS), offset)
     if isinstance(change, SubscriptionChanges) and fold.rules.version >= V13_TERMS:
-        _mark_subscriptions(fold, change, offset)
+        _flag_subscription_changes(fold, change, offset)
     if not isinstance(change, Recount):
         return
     for recount in change.accounts:
@@ -40,19 +40,19 @@ def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
             changed_ns = min(
                 (time_ns for time_ns, _ in (*recount.overage, *recount.withheld)), default=TIME_END_NS
             )
-            # Its changes of the overage are held back until the rows are measured.
+            # A recount that isn't final holds its changes of the overage back until the rows are measured.
             if not recount.is_final and fold.rules.version >= V13_TERMS:
                 changed_ns = max(months[0].start_ns, 0)
             flag = ReviewFlag(max(months[0].start_ns, 0), changed_ns, is_sealed)
             flags.flag(recount.account, flag, offset, is_effect=True, until_ns=recount.until_ns)
         if flags.until_ns and fold.rules.version >= V13_TERMS:
-            _mark_new_grants(flags, recount, offset)
+            _flag_backdated_grants(flags, recount, offset)
             # Usage that has moved within a month leaves the month's totals unchanged, but may change its
             # rollover.
             flags.extend(recount.account, recount.until_ns, offset)
 
 
-def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) -> None:
+def _flag_subscription_changes(fold: Fold, change: SubscriptionChanges, offset: int) -> None:
     for account, end_ns, lines in map(astuple, change.frozen):
         freeze(fold.month_records, account, end_ns, lines)
     for one in change.changes:
@@ -60,7 +60,7 @@ def _mark_subscriptions(fold: Fold, change: SubscriptionChanges, offset: int) ->
             fold.bills.flags.flag(one.account, ReviewFlag(max(one.from_ns, 0), TIME_END_NS), offset)
 
 
-def _mark_new_grants(flags: ReviewFlags, recount: AccountRecount, offset: int) -> None:
+def _flag_backdated_grants(flags: ReviewFlags, recount: AccountRecount, offset: int) -> None:
     """Flag an account whose backdated grant may now cover usage that a plan had covered.
 
     That changes the plan lines of a bill, although the month's totals stay the same.
