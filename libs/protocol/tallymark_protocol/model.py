@@ -15,7 +15,9 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 import msgspec
 
 from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
-from tallymark_protocol.arithmetic.aggregations import AggType as AggType  # noqa: PLC0414 - it belongs to the model
+
+# It belongs to the model.
+from tallymark_protocol.arithmetic.aggregations import AggType as AggType  # noqa: PLC0414
 from tallymark_protocol.metric_kinds import is_internal
 
 SCALE = 1_000_000  # `scale(1)`: values carry six decimals

@@ -1,4 +1,6 @@
-"""Messages are decoded by many threads: partitions load side by side, and each blocking client has a thread."""
+"""Messages are decoded by many threads: partitions load side by side, and each blocking client has a
+thread.
+"""
 
 import subprocess
 import sys

@@ -36,7 +36,9 @@ from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 
 @cache
 def first_second_at(date: dt.date, name: str) -> int:
-    """Find, by looking at the clock every 20 seconds and then every one, when it first reads a date or later."""
+    """Find, by looking at the clock every 20 seconds and then every one, when it first reads a date or
+    later.
+    """
     midnight = dt.datetime.combine(date, dt.time())
     guess = int((midnight.replace(tzinfo=dt.UTC) - EPOCH).total_seconds())
     # No zone here is more than 14 hours from UTC.

@@ -1,4 +1,6 @@
-"""Gateways while partitions change their leaders: each event is stored once, and other partitions don't wait."""
+"""Gateways while partitions change their leaders: each event is stored once, and other partitions don't
+wait.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Events of Unimeter's clients while stores fail: each is stored once, and no answer says more than is known."""
+"""Events of Unimeter's clients while stores fail: each is stored once, and no answer says more than is
+known.
+"""
 
 from __future__ import annotations
 

@@ -213,7 +213,8 @@ def clock_ns_of(value: dt.date | str) -> int:
     if not isinstance(shown, dt.date):
         raise InvalidRequestError(f"{value!r:.60} must be a date, not of type {type(value).__name__}")
     if not isinstance(shown, dt.datetime):
-        shown = dt.datetime(shown.year, shown.month, shown.day)  # noqa: DTZ001  # a reading of a clock has no zone
+        # A reading of a clock has no zone.
+        shown = dt.datetime(shown.year, shown.month, shown.day)  # noqa: DTZ001
     if shown.tzinfo is not None:
         raise InvalidRequestError(f"{value} has a time zone of its own: pass such instants as (start, end)")
     clock_ns = since_epoch_ns(shown - _CLOCK_START)
