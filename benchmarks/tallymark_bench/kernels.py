@@ -10,7 +10,7 @@ import numpy.typing as npt
 from tallymark_bench.harness.figures import Figure
 from tallymark_bench.scenarios import Ints
 from tallymark_protocol.chunks import layout as lay
-from tallymark_protocol.chunks.payload import COLUMNS, OK, place_payload
+from tallymark_protocol.chunks.payload import COLUMNS, OK, locate_payload
 from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_store.fold import Fold
@@ -58,7 +58,7 @@ def measure(accounts: int) -> list[Figure]:
         for number, data in enumerate(batches):
             if number == len(order):
                 begun = time.perf_counter()
-            status = place_payload(data, 0, len(data), columns)
+            status = locate_payload(data, 0, len(data), columns)
             assert status == OK, "the payload is well formed"
             fold.apply(data, columns, None, offset, _NOW_NS)
             offset += int(columns[0])

@@ -24,7 +24,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_protocol.limits import ACCOUNT_NAMES_CALL_MAX
 from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, UnansweredNames
-from tallymark_protocol.values.account_names import encode_name, first_number, home_of
+from tallymark_protocol.values.account_names import encode_name, first_number, partition_of_name
 
 AWAY = WireError(int(ErrorCode.NOT_LEADER), True, "partition 1 has no leader")
 
@@ -40,7 +40,7 @@ class Registry:
     def __call__(self, call):
         self.asked.append(call.names)
         numbers = [first_number(encode_name(name)) for name in call.names]
-        left = [i for i, name in enumerate(call.names) if home_of(name.encode(), 4) in self.away]
+        left = [i for i, name in enumerate(call.names) if partition_of_name(name.encode(), 4) in self.away]
         refused = {i: self.refused[name] for i, name in enumerate(call.names) if name in self.refused}
         unanswered = [UnansweredNames(left, AWAY)] if left else []
         return AccountNumbersResult(numbers, refused, unanswered=unanswered)
@@ -102,7 +102,7 @@ async def test_a_names_partition_without_a_leader_holds_up_its_own_events_only(c
     """
     names = [f"n{i}" for i in range(12)]
     gateway.registry.away = {1}
-    away = {name for name in names if home_of(name.encode(), 4) == 1}
+    away = {name for name in names if partition_of_name(name.encode(), 4) == 1}
     assert 0 < len(away) < len(names)
     events = [Event(name, "m") for name in names]
     with pytest.raises(IngestError) as failed:

@@ -21,9 +21,9 @@ def owners(records, uid):
         Joins(records.values()),
     )
     for owner in ACCOUNTS:
-        shares = known.shares(owner, uid, [(0, END)])
+        shares = known.contributions(owner, uid, [(0, END)])
         assert (shares is not None) == (owner in known.changed(uid, [(0, END)]))
-        for share in [joins.Share(owner, [(0, END)], [0])] if shares is None else shares:
+        for share in [joins.Contribution(owner, [(0, END)], [0])] if shares is None else shares:
             for start, end in share.pieces:
                 for time in range(start, end):
                     found[share.account_id, time].append(owner)
@@ -59,7 +59,7 @@ def test_each_event_counts_for_one_account_and_sealed_time_stays(seed):
 def test_a_separation_without_sealed_periods_leaves_nothing():
     record = joins.joined({}, 1, 2, {7: 10}, grants=[], now_ns=0)
     # A later metric.
-    assert Joins([record]).shares(2, 9, [(0, TIME_END_NS)])[1] == (
+    assert Joins([record]).contributions(2, 9, [(0, TIME_END_NS)])[1] == (
         1,
         [(0, TIME_END_NS)],
         [0],

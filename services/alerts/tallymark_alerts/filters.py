@@ -38,7 +38,7 @@ class Filter:
         self.is_all = not self.accounts and not self.metrics
         self.key = self.accounts, self.metrics
         self.partitions = tuple(
-            sorted({one for account in self.accounts for one in partitioning.homes(account)})
+            sorted({one for account in self.accounts for one in partitioning.partitions_of(account)})
         )
 
     def matches(self, record: AlertRecord) -> bool:

@@ -282,7 +282,7 @@ class Pages:
     async def _read(self, page: Page) -> None:
         number = page.number
         accounts = [
-            account for account in page.wanted.accounts if number in self._partitioning.homes(account)
+            account for account in page.wanted.accounts if number in self._partitioning.partitions_of(account)
         ]
         question = StoreAlerts(
             number,

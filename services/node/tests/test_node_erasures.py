@@ -42,7 +42,7 @@ from tallymark_node import dev
 from tallymark_node.main import cli
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import StoreBackup
-from tallymark_protocol.values.account_names import home_of
+from tallymark_protocol.values.account_names import partition_of_name
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_store.archive import merge_policy, retention, uploader
 from tallymark_store.checkpoints import erasure_purge
@@ -63,7 +63,7 @@ RAGGED = (BEGIN + HOUR, BEGIN + 5 * HOUR)
 PERIOD = (BEGIN // (30 * DAY) * 30 * DAY, (BEGIN // (30 * DAY) + 1) * 30 * DAY)
 ALWAYS = (0, 2**62)
 NAME = "zoe@private.example"
-NEIGHBOUR = next(n for n in range(100) if partition_of(n, 2) == home_of(NAME.encode(), 2))
+NEIGHBOUR = next(n for n in range(100) if partition_of(n, 2) == partition_of_name(NAME.encode(), 2))
 OTHERS = ["ann", "bob", "cat", NEIGHBOUR]
 # All that is personal about the customer has this word in it.
 WORD = b"private"

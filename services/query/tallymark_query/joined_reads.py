@@ -28,7 +28,7 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
-from tallymark_protocol.rules.joins import Joins, Share
+from tallymark_protocol.rules.joins import Contribution, Joins
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query import plan
 from tallymark_query.joined_rows import Grouping, GroupKey, Members, Piece, added, as_sum, no_events
@@ -43,7 +43,7 @@ class Reading(NamedTuple):
 
     rows: list[Row]
     answers: list[TotalsResult]  # of the stores
-    shares: list[Share]
+    contributions: list[Contribution]
     total: Stats | None  # of all rows, where the question asks for each part
 
     def result(self, own: QueryResult) -> QueryResult:
@@ -63,7 +63,9 @@ class Reading(NamedTuple):
             loads=sorted({name for answer in answers for name in answer.loads}),
             log_ns=min([own.log_ns, *(answer.log_ns for answer in answers)]),
             sealed_ns=max([own.sealed_ns, *(answer.sealed_ns for answer in answers)]),
-            shares=None if self.total is None else {share.account_id: share.pieces for share in self.shares},
+            contributions=None
+            if self.total is None
+            else {contribution.account_id: contribution.pieces for contribution in self.contributions},
             total=self.total,
         )
 
@@ -91,44 +93,56 @@ class JoinedReads:
         Raises:
             InvalidRequestError: sets can't be united, or the answer has too many rows.
         """
-        shares = self._joins.shares(owner, self._record.uid, question.buckets)
-        if shares is None:
+        contributions = self._joins.contributions(owner, self._record.uid, question.buckets)
+        if contributions is None:
             return None
 
-        async def answer_for(share: Share) -> TotalsResult:
-            if own is not None and share.account_id == owner and share.pieces == question.buckets:
+        async def answer_for(contribution: Contribution) -> TotalsResult:
+            if (
+                own is not None
+                and contribution.account_id == owner
+                and contribution.pieces == question.buckets
+            ):
                 return own
-            return await self._ask(self._question_for(question, share))
+            return await self._ask(self._question_for(question, contribution))
 
-        answers = await asyncio.gather(*map(answer_for, shares))
+        answers = await asyncio.gather(*map(answer_for, contributions))
         if any(answer.metric_uid not in {0, self._record.uid} for answer in answers):
             # The caller asks again, about the code's present metric.
-            return Reading([], answers, shares, None)
+            return Reading([], answers, contributions, None)
         pieces = [
-            Piece(share.account_id, question.buckets[row.bucket], row.bucket, row, answer)
+            Piece(contribution.account_id, question.buckets[row.bucket], row.bucket, row, answer)
             if self._aggregation.is_over_time
-            else Piece(share.account_id, share.pieces[row.bucket], share.buckets[row.bucket], row, answer)
-            for share, answer in zip(shares, answers, strict=True)
+            else Piece(
+                contribution.account_id,
+                contribution.pieces[row.bucket],
+                contribution.buckets[row.bucket],
+                row,
+                answer,
+            )
+            for contribution, answer in zip(contributions, answers, strict=True)
             for row in answer.rows
             if row.stats.has_usage
         ]
         if question.by_part:
-            return await self._by_part(question, owner, pieces, Reading([], answers, shares, None))
+            return await self._by_part(question, owner, pieces, Reading([], answers, contributions, None))
         rows = await self._rows(question, owner, pieces)
         if not rows and len(question.buckets) == 1 and not question.group_by:
             rows = [Row(no_events(self._aggregation))]
-        return Reading(rows, answers, shares, None)
+        return Reading(rows, answers, contributions, None)
 
-    def _question_for(self, question: StoreTotals, share: Share) -> StoreTotals:
+    def _question_for(self, question: StoreTotals, contribution: Contribution) -> StoreTotals:
         # An amount counts for the account that has it at the time, whenever its changes are timed.
         spans = (
-            [bound for piece in share.pieces for bound in piece] if self._aggregation.is_over_time else None
+            [bound for piece in contribution.pieces for bound in piece]
+            if self._aggregation.is_over_time
+            else None
         )
         return msgspec.structs.replace(
             question,
-            partition=partition_of(share.account_id, self._partition_count),
-            account_id=share.account_id,
-            buckets=share.pieces if spans is None else question.buckets,
+            partition=partition_of(contribution.account_id, self._partition_count),
+            account_id=contribution.account_id,
+            buckets=contribution.pieces if spans is None else question.buckets,
             spans=spans,
             top=0,
             after=None,
@@ -268,10 +282,12 @@ class JoinedReads:
             found = await self.account(question, account)
             assert found is not None, "joins change the account's totals"
             rows, name = [row for row in found.rows if row.stats.has_usage], ""
-            if rows and found.shares[0].account_id == account:
+            if rows and found.contributions[0].account_id == account:
                 name = found.answers[0].account
             elif rows:  # none of the account's own events count
-                name = (await self._ask(self._question_for(question, Share(account, [(0, 0)], [0])))).account
+                name = (
+                    await self._ask(self._question_for(question, Contribution(account, [(0, 0)], [0])))
+                ).account
             return (
                 [msgspec.structs.replace(row, account_id=account, account=name) for row in rows],
                 [msgspec.structs.replace(answer, rows=[]) for answer in found.answers],

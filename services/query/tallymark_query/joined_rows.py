@@ -86,13 +86,13 @@ class Members:
         """Take an operation; `ordered` is that of its partition, as in `TotalsResult`."""
         time_ns, offset = event.event_time_ns, event.offset
         ordered_from, since = ordered or (offset + 1, time_ns)
-        place: tuple[int, ...] = min(time_ns, since), 0, time_ns, offset
+        order: tuple[int, ...] = min(time_ns, since), 0, time_ns, offset
         if offset >= ordered_from:
-            place = min(time_ns, event.append_time_ns), 1, offset
+            order = min(time_ns, event.append_time_ns), 1, offset
         self.operations += 1
         known = self._last.get(event.value)
-        if known is None or known[0] < place:
-            self._last[event.value] = place, event.operation != OperationType.REMOVE
+        if known is None or known[0] < order:
+            self._last[event.value] = order, event.operation != OperationType.REMOVE
 
     def stats(self) -> Stats:
         """Return the statistics of the set."""

@@ -419,7 +419,9 @@ def alerts(request: QueryAlerts, partitioning: Partitioning) -> list[StoreAlerts
             f"the range [{request.start_ns}, {request.end_ns}) is not a valid time range"
         )
     account = request.account_id
-    partitions = range(partitioning.partition_count) if account is None else partitioning.homes(account)
+    partitions = (
+        range(partitioning.partition_count) if account is None else partitioning.partitions_of(account)
+    )
     return [
         StoreAlerts(
             partition=partition,

@@ -67,10 +67,10 @@ def document_of(account: int, record: MetricRecord, answer: QueryResult, now_ns:
         account, record, Period(answer.start_ns, answer.end_ns), total.count, _lines(schema, stored)
     )
     document["total"] = _text(total.total, schema.aggregation.more_decimals)
-    if answer.shares is not None:
+    if answer.contributions is not None:
         document["accounts"] = {
             str(one): [[rfc3339(start), rfc3339(end)] for start, end in ranges]
-            for one, ranges in answer.shares.items()
+            for one, ranges in answer.contributions.items()
         }
     if schema.aggregation.needs_order:  # whoever counts again needs it, too
         document["ordered"] = {

@@ -20,7 +20,9 @@ def _list_the_joined_account_too() -> list[Patch]:
     original = Joins.changed
 
     def changed(self: Joins, uid: int, buckets: list[tuple[int, int]]) -> list[int]:
-        return [account for account in original(self, uid, buckets) if self.shares(account, uid, buckets)]
+        return [
+            account for account in original(self, uid, buckets) if self.contributions(account, uid, buckets)
+        ]
 
     return [(Joins, "changed", changed)]
 

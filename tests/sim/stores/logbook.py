@@ -32,8 +32,8 @@ from tallymark_protocol.chunks.payload import (
     C_VALUE_ENCODING,
     COLUMNS,
     OK,
+    locate_payload,
     metric_codes,
-    place_payload,
 )
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import Reason
@@ -100,7 +100,7 @@ def parse_batch(base: int, body: np.ndarray) -> LoggedBatch:
     """Parse a logged event batch."""
     view = disk_format.parse_batch(body, 0, len(body))
     columns = np.zeros(COLUMNS, dtype=np.int64)
-    if place_payload(view.data, view.payload_base, view.payload_length, columns) != OK:
+    if locate_payload(view.data, view.payload_base, view.payload_length, columns) != OK:
         raise SimulationError(f"the batch at {base} is malformed")
     data = view.data
     n = int(columns[C_EVENTS])

@@ -18,7 +18,7 @@ from tallymark_protocol import messages
 from tallymark_protocol.chunks.events import Body
 from tallymark_protocol.chunks.invalid_events import BadEvent
 from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, sentence, verdict_of_server
-from tallymark_protocol.messages import EventOutcome, PartitionRun, Room
+from tallymark_protocol.messages import EventOutcome, PartitionRun, TakeBalance
 from tallymark_protocol.model import Event
 from tallymark_protocol.values.identifiers import partition_of
 
@@ -70,7 +70,7 @@ class ChunkState:
     def __init__(self, body: Body) -> None:
         self.body = body
         self.partition_count = 0  # 0 until a receipt came
-        self.rooms: dict[int, Room] = {}  # by position, of events that take
+        self.rooms: dict[int, TakeBalance] = {}  # by position, of events that take
         self.runs: dict[int, PartitionRun | None] = {}  # by resolved partition; None: it appended nothing
         self.outcomes: dict[int, list[EventOutcome]] = {}  # by resolved partition
         self.unresolved = NO_PARTITIONS  # partitions without an outcome; valid once `answered`
@@ -93,8 +93,8 @@ class ChunkState:
         """
         if receipt.partition_count < 1:
             raise RemoteProtocolError("the receipt doesn't give the number of partitions")
-        if receipt.rooms:
-            self.rooms.update((room.index, room) for room in receipt.rooms)
+        if receipt.balances:
+            self.rooms.update((room.index, room) for room in receipt.balances)
         if self.answered or receipt.outcomes or receipt.failures:
             self._merge(receipt)
         else:
@@ -335,7 +335,7 @@ class Receipt:
         details = self._details
         details.unknown[:], details.not_stored[:] = sorted(details.unknown + details.not_stored), []
 
-    def rooms(self) -> dict[int, Room]:
+    def rooms(self) -> dict[int, TakeBalance]:
         """Return, by event index, the balance that remained after each take.
 
         For internal use: see `Taken`.
@@ -346,7 +346,7 @@ class Receipt:
             for position, room in part.chunk.rooms.items()
         }
 
-    def room_of_single_event(self) -> Room | None:
+    def room_of_single_event(self) -> TakeBalance | None:
         """Return `rooms()[0]` if the call has one event, and has stored it; else None. For internal use."""
         return self._parts[0].chunk.rooms.get(0) if self.n_events == 1 and self._simple else None
 

@@ -515,8 +515,8 @@ def stored_event_of(record: EventRecord) -> StoredEvent:
 def alert_of(record: AlertRecord) -> Alert:
     """Read an alert from a message."""
     of_feature: dict[str, Any] = {}
-    if record.standing is not None:
-        included, left = (None if amount == UNLIMITED else amount for amount in record.standing)
+    if record.balance is not None:
+        included, left = (None if amount == UNLIMITED else amount for amount in record.balance)
         feature = MetricKind.ALERTS.name_in(record.metric_code)
         of_feature = {
             "feature": feature,

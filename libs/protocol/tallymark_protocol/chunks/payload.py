@@ -89,7 +89,7 @@ def validate_chunk(data: Bytes, base: int, length: int, columns: Columns) -> int
     return core.validate_chunk(data, len(data), base, length, columns)
 
 
-def place_payload(data: Bytes, base: int, length: int, columns: Columns) -> int:
+def locate_payload(data: Bytes, base: int, length: int, columns: Columns) -> int:
     """Fill `columns` for a payload that was validated before it was written and whose checksum holds."""
     return core.locate_columns(data, len(data), base, length, columns)
 
@@ -107,7 +107,7 @@ def payload_of_chunk(chunk: bytes) -> bytes:
     out = np.empty(2 * len(chunk) + 40 * events + 256, np.uint8)
     bounds, part = np.array([0, len(chunk)], np.int64), np.empty(events, np.uint16)
     used = core.split_chunks(data, len(data), bounds, 1, 1, 0, facts, part, out, len(out))
-    assert used > 0, "the chunk is valid, and there is room for its events"
+    assert used > 0, "the chunk is valid, and there is capacity for its events"
     start, end = facts[
         7:9
     ].tolist()  # behind the chunk's status and range, and four facts of the only payload
@@ -121,9 +121,9 @@ def explain(status: int, what: str) -> RemoteProtocolError:
 
 def metric_codes(data: Bytes, columns: Columns) -> list[str]:
     """Return the metric table of a validated chunk or payload."""
-    places, view = columns.tolist(), data.data
-    ends = struct.unpack_from(f"<{places[C_METRICS]}I", view, places[C_METRIC_ENDS])
-    text = str(view[places[C_METRIC_BYTES] : places[C_METRIC_BYTES] + ends[-1]], "ascii")
+    starts, view = columns.tolist(), data.data
+    ends = struct.unpack_from(f"<{starts[C_METRICS]}I", view, starts[C_METRIC_ENDS])
+    text = str(view[starts[C_METRIC_BYTES] : starts[C_METRIC_BYTES] + ends[-1]], "ascii")
     return [text[a:b] for a, b in zip([0, *ends[:-1]], ends, strict=True)]
 
 

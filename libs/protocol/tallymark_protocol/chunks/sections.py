@@ -273,8 +273,8 @@ def _equal_ids(tag: int, contents: bytes, length: int, *, stride: int) -> Ids:
     """Encode ids of one kind and length, whose contents begin `stride` bytes apart."""
     width = length + 1
     encoded = bytearray((tag,)) * (len(contents) // stride * width)
-    for place in range(length):
-        encoded[place + 1 :: width] = contents[place::stride]
+    for index in range(length):
+        encoded[index + 1 :: width] = contents[index::stride]
     return packed("I", range(width, len(encoded) + 1, width)), bytes(encoded)
 
 

@@ -51,7 +51,7 @@ def positions_of(data: Bytes, columns: Columns, metric: int, verdicts: Bytes | N
 
 
 def read_event(data: Bytes, columns: Columns, event: int) -> SingleEvent:
-    """Return an event of a placed payload."""
+    """Return an event of a located payload."""
     properties = _number(data, columns, lay.COLUMN_PROPERTIES, 4, event, absent=0)
     return SingleEvent(
         _number(data, columns, lay.COLUMN_ACCOUNT, 8, event, absent=0),
@@ -64,7 +64,7 @@ def read_event(data: Bytes, columns: Columns, event: int) -> SingleEvent:
 
 
 def read_whole(data: Bytes, columns: Columns, event: int, metric_code: str, event_id: str) -> Event:
-    """Return an event of a placed payload as it was sent, but for its id."""
+    """Return an event of a located payload as it was sent, but for its id."""
     single, time_ns = read_event(data, columns, event), read_time(data, columns, event)
     text = b""
     if columns[C_ACCOUNT_ENCODING + lay.COLUMN_TEXT] == lay.PLAIN:
@@ -85,13 +85,13 @@ def read_whole(data: Bytes, columns: Columns, event: int, metric_code: str, even
 
 
 def read_time(data: Bytes, columns: Columns, event: int) -> int:
-    """Return the time of an event of a placed payload, as it was sent."""
+    """Return the time of an event of a located payload, as it was sent."""
     absent = lay.TIME_ABSENT
     return _number(data, columns, lay.COLUMN_TIME, 8, event, absent=absent, signed=True)
 
 
 def metric_numbers(data: Bytes, columns: Columns) -> Ints:
-    """Return by event the place of its metric in the payload's table."""
+    """Return by event the index of its metric in the payload's table."""
     return _array(data, columns, lay.COLUMN_METRIC, "<u2", 0)
 
 

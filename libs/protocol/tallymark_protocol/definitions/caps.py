@@ -107,15 +107,15 @@ def check_cap(cap: Cap) -> None:
     if not all(one is None or 0 <= one <= limits.VALUE_MAX for one in (cap.amount, *cap.amounts.values())):
         raise _invalid(cap, "an amount must be a whole number from 0 to 2^63-1")
     _check_dimensions(cap)
-    marks = cap.alert_at_percent
-    if len(marks) > limits.FEATURE_THRESHOLDS_MAX or len(set(marks)) < len(marks):
+    thresholds = cap.alert_at_percent
+    if len(thresholds) > limits.FEATURE_THRESHOLDS_MAX or len(set(thresholds)) < len(thresholds):
         raise _invalid(
             cap,
             f"alert_at_percent has at most {limits.FEATURE_THRESHOLDS_MAX} thresholds, without duplicates",
         )
-    if not all(1 <= mark <= limits.FEATURE_PERCENT_MAX for mark in marks):
+    if not all(1 <= threshold <= limits.FEATURE_PERCENT_MAX for threshold in thresholds):
         raise _invalid(cap, f"the thresholds of alert_at_percent must be 1 to {limits.FEATURE_PERCENT_MAX}")
-    if cap.counts == "overage" and (cap.every != "month" or cap.per or cap.where or marks):
+    if cap.counts == "overage" and (cap.every != "month" or cap.per or cap.where or thresholds):
         raise _invalid(
             cap,
             "a cap on overage is monthly and for the whole account, without per, where and alert_at_percent",

@@ -5,7 +5,7 @@ feature, either one time or recurring in each time window. Grants are stored as 
 `MetricKind.GRANTS` + the feature's code: the amount is the value, the grant id is the event id, and the other
 terms are properties. The log, the archive and backups therefore treat grants like usage.
 
-A feature with monthly usage and overage tracking (`books` in identifiers) has two more metrics, which only
+A feature with monthly usage and overage tracking has two more metrics, which only
 leaders write to: its accounts' overage, and its alerts. For such a feature the ledger also keeps each
 account's usage per month. A release that supports this tracking enables it for a feature when the feature is
 created or updated.
@@ -42,15 +42,14 @@ from tallymark_protocol.periods.instants import SECOND_NS, Instant, instant_of_a
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_protocol.values.identifiers import encode_event_id
 
-BELOW_CODE: Final = (
-    "below"  # the `threshold_code` of an alert about what is left; that of a mark in percent is such as "80%"
-)
+# the `threshold_code` of an alert about what is left; that of a threshold in percent is such as "80%"
+BELOW_CODE: Final = "below"
 PACE_CODE: Final = "pace"  # that of an account that is on course to run out
 UNLIMITED: Final = -1  # an amount
 DECIMALS_CHANGED: Final = "the decimals of the metrics and the unit differ from those of the existing grants: create another feature"
 
 EVERY: Final = get_args(Every)
-EVERY_DEFAULT: Final = 4  # of a default allowance; of a grant the place in EVERY plus one, or 0
+EVERY_DEFAULT: Final = 4  # of a default allowance; of a grant the index in EVERY plus one, or 0
 # Of a grant that comes once, and adds to the default allowance; any other one takes its place.
 EVERY_ADDED: Final = 5
 EVERY_PLAN: Final = 8  # added to 0 to 3: the grant follows from a subscription
@@ -225,8 +224,8 @@ def check_feature(feature: Feature) -> None:
             raise _invalid("a feature's default allowance has no seats and no rollover: use a plan")
         if feature.default.caps:
             raise _invalid("a feature's default allowance has no caps: use the feature's caps, or a plan")
-    _check_marks("alert_at_percent", feature.alert_at_percent, limits.FEATURE_PERCENT_MAX)
-    _check_marks("alert_below", feature.alert_below, limits.VALUE_MAX)
+    _check_thresholds("alert_at_percent", feature.alert_at_percent, limits.FEATURE_PERCENT_MAX)
+    _check_thresholds("alert_below", feature.alert_below, limits.VALUE_MAX)
     if feature.needs_books and not feature.draws:
         raise _invalid("no metric draws on the feature, so it has no alerts, no caps and no soft limit")
     if feature.unit is not None:
@@ -252,10 +251,10 @@ def _check_unit(unit: Unit, *, has_draws: bool) -> None:
         raise _invalid(f"the decimals of a unit must be 0 to {limits.DECIMALS_MAX}")
 
 
-def _check_marks(name: str, marks: list[int], most: int) -> None:
-    if len(marks) > limits.FEATURE_THRESHOLDS_MAX or len(set(marks)) < len(marks):
+def _check_thresholds(name: str, thresholds: list[int], most: int) -> None:
+    if len(thresholds) > limits.FEATURE_THRESHOLDS_MAX or len(set(thresholds)) < len(thresholds):
         raise _invalid(f"{name} has at most {limits.FEATURE_THRESHOLDS_MAX} thresholds, without duplicates")
-    if not all(1 <= mark <= most for mark in marks):
+    if not all(1 <= threshold <= most for threshold in thresholds):
         raise _invalid(f"the thresholds of {name} must be 1 to {most}")
 
 
@@ -310,7 +309,7 @@ def without_prices(feature: Feature) -> Feature:
 
 
 def without_tracking(feature: Feature) -> Feature:
-    """Return a feature as a release can read it that knows no books: without marks, and with a hard limit."""
+    """Return a feature as a release can read it that knows no usage tracking: no thresholds, a hard limit."""
     default = feature.default and Allowance(feature.default.amount, feature.default.every)
     return msgspec.structs.replace(feature, default=default, alert_at_percent=[], alert_below=[])
 

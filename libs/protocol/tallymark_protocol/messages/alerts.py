@@ -54,8 +54,8 @@ class AlertRecord(Message, frozen=True):
     account: str = ""  # the account's name, if it has one
     # Of a feature's alert, whose `value_at_cross` is what was used: what recurring grants include (-1: no
     # limit), and what is left.
-    standing: tuple[int, int] | None = None
-    # Of a cap's alert, whose `standing` is that of the count: the cap's code, and the value of its dimension.
+    balance: tuple[int, int] | None = None
+    # Of a cap's alert, whose `balance` is that of the count: the cap's code, and the value of its dimension.
     cap: str = ""
     cap_value: str | None = None
     cap_label: int = 0  # stands for these two within a store

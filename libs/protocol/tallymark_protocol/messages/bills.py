@@ -169,7 +169,7 @@ class View(enum.IntEnum):
     # as CLOSING for closed lines, with the lines as they would be now in `present`, and with their
     # adjustments
     REVIEW = 2
-    SHARE = 3  # as REVIEW for features and plans alone, as if no bill were closed
+    JOINED = 3  # as REVIEW for features and plans alone, as if no bill were closed
 
 
 class BillsRead(Message, frozen=True, tag="bills_read"):
@@ -181,7 +181,7 @@ class BillsRead(Message, frozen=True, tag="bills_read"):
     after: int = -1
     joined: list[int] = []  # accounts whose bills have all lines, also empty ones
     ended_ns: int = 0  # a bill that ends later is running; 0: now
-    has_plans: bool = False  # with `View.SHARE`: whether the bills have their plan lines
+    has_plans: bool = False  # with `View.JOINED`: whether the bills have their plan lines
 
 
 class StoredBills(Message, frozen=True):
@@ -197,7 +197,7 @@ class StoredBills(Message, frozen=True):
     has_calendar: bool = True  # as in ClosingEnd
     counting: dict[int, int] = {}
     erased: list[int] = []
-    has_marks: bool = False  # whether a review of the partition may add bills to the page
+    has_flags: bool = False  # whether a review of the partition may add bills to the page
     terms_ns: int = 2**63 - 1  # the plan lines of bills that end later go to the payer of a joined account
 
 
@@ -219,10 +219,12 @@ class ReviewFlagsGet(Message, frozen=True, tag="marks_get"):
 
 
 class ReviewFlagsResult(Message, frozen=True):
-    """The marks of a partition."""
+    """The review flags of a partition."""
 
     flags: dict[int, ReviewFlag]  # by account
-    of_all: ReviewFlag | None  # that a load has caused; where accounts are named, their own marks include it
+    of_all: (
+        ReviewFlag | None
+    )  # that a load has caused; where accounts are named, their own review flags include it
     months: list[int]  # with closed bills
     as_of: int
     ends: dict[int, int] = {}  # of some of `flags`: lines that start later haven't changed
@@ -258,7 +260,7 @@ class BillsStore(Message, frozen=True, tag="bills_store"):
 
 
 class BillsWatch(Message, frozen=True, tag="bills_watch"):
-    """Mark from now on whatever reaches behind an instant. The answer is a BillsChanged."""
+    """Flag from now on whatever reaches behind an instant. The answer is a BillsChanged."""
 
     until_ns: int
 
@@ -289,11 +291,11 @@ class BillsAdjust(Message, frozen=True, tag="bills_adjust"):
 
 
 class ReviewFlagsClear(Message, frozen=True, tag="marks_clear"):
-    """Forget marks from below an offset. The answer is a BillsChanged."""
+    """Forget review flags from below an offset. The answer is a BillsChanged."""
 
     as_of: int
-    accounts: list[int] | None  # None: the mark of all accounts
-    kept: list[int] = []  # accounts that keep the mark of all accounts
+    accounts: list[int] | None  # None: the review flag of all accounts
+    kept: list[int] = []  # accounts that keep the review flag of all accounts
 
 
 class BillsChanged(Message, frozen=True):

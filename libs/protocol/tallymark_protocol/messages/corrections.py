@@ -284,7 +284,7 @@ class StoreCorrections(NodeCall, frozen=True, tag="store_corrections"):
     """Pass a call on to the leader of its partition."""
 
     call: CorrectionCall
-    second_metrics: list[str] = []  # that count the metric's events as well, or once did
+    derived_metrics: list[str] = []  # that count the metric's events as well, or once did
     # The times in which joins concern accounts, as `joins.Term` has them. A review makes the adjustments of
     # these.
     joined: list[tuple[int, dict[int, int], dict[int, int] | None]] = []

@@ -26,7 +26,7 @@ class CustomerFilter(Message, frozen=True):
 
 
 class CustomerPosition(Message, frozen=True, gc=False):
-    """An account's place in an order. Positions compare as tuples."""
+    """An account's position in an order. Positions compare as tuples."""
 
     key: float
     second_key: float

@@ -67,9 +67,9 @@ class StoreLeft(NodeCall, frozen=True, tag="store_left"):
 
 
 class LeftResult(Message, frozen=True):
-    """The places at which a store still has data of an erased account."""
+    """The locations at which a store still has data of an erased account."""
 
-    places: list[str]
+    locations: list[str]
 
 
 StoreErasureCall = StoreErasable | StoreErase | StoreLeft

@@ -53,12 +53,12 @@ class CapRefusal(Message, frozen=True):
 
     code: str
     reason: CapRefusalReason
-    retry_ns: int  # when the event would find room; 2^63-1: never
+    retry_ns: int  # when the event would be allowed; 2^63-1: never
     dimensions: list[str] = []  # that the cap goes by
     left: int | None = None  # of the cap, in its running window; only for "full" and "too_large"
 
 
-class Room(Message, frozen=True):
+class TakeBalance(Message, frozen=True):
     """What an account has left of a feature after a taking event."""
 
     index: int  # of the event in the chunk
@@ -75,7 +75,7 @@ class Receipt(Message, frozen=True):
     runs: list[PartitionRun]
     outcomes: list[EventOutcome] = []
     failures: list[PartitionFailure] = []
-    rooms: list[Room] = []  # of the events of a TAKE frame that have an outcome
+    balances: list[TakeBalance] = []  # of the events of a TAKE frame that have an outcome
 
 
 # APPEND is this header (msgpack), preceded by its length as a u16, followed by the payload's bytes.
@@ -106,8 +106,8 @@ class Appended(Message, frozen=True):
     # None: all chunks new and all events stored, from base_offset on.
     chunks: list[ChunkOutcome] | None = None
     base_offset: int = -1
-    # For each event of APPEND_TAKES, as in Room: what is left, and when it resets.
-    rooms: list[tuple[int, int]] = []
+    # For each event of APPEND_TAKES, as in TakeBalance: what is left, and when it resets.
+    balances: list[tuple[int, int]] = []
     overs: dict[int, int] = {}  # by the position of such an event its overage, unless that is 0
     caps: dict[int, CapRefusal] = {}  # by the position of such an event, where a cap has refused it
 

@@ -55,7 +55,7 @@ class EntitlementResult(Message, frozen=True):
     now_ns: int
     partition: int
     held: int = 0  # of the grants in force, by reservations
-    full_caps: list[str] = []  # `Cap.counts` of the caps on the whole account that have no room
+    full_caps: list[str] = []  # `Cap.counts` of the caps on the whole account that are used up
     outlasting: int = 0  # what reservations hold besides, of amounts that have ended
     estimate: PaceEstimate | None = None
     name: str = ""  # of the feature
@@ -116,7 +116,7 @@ class FeatureList(Call, frozen=True, tag="feature_list"):
     """All features."""
 
     knows_prices: bool = False  # whether the caller can read rates that depend on a dimension
-    knows_books: bool = False  # whether the caller can read marks and soft limits
+    knows_books: bool = False  # whether the caller can read alert thresholds and soft limits
     knows_caps: bool = False
     knows_units: bool = False
 

@@ -228,7 +228,7 @@ class LoadsResult(Message, frozen=True):
     """The answer to every Load call: the loads concerned."""
 
     loads: list[LoadInfo]
-    recounted: list[str] = []  # for VoidsOpen: the second metrics from which nothing can be subtracted
+    recounted: list[str] = []  # for VoidsOpen: the derived metrics from which nothing can be subtracted
 
 
 class StoreMetric(NodeCall, frozen=True, tag="store_metric"):

@@ -90,7 +90,7 @@ class StoreVoid(NodeCall, frozen=True, tag="store_void"):
 
     partition: int
     call: EventFind | EventVoid
-    second_metrics: list[str] = []  # as in StoreCorrections
+    derived_metrics: list[str] = []  # as in StoreCorrections
     audit: AuditEntry | None = (
         None  # is stored with the void; None: an operation makes the call, and has its own entry
     )
@@ -102,7 +102,7 @@ class VoidResult(Message, frozen=True):
     event: EventRecord | None = None
     reason: str = ""
     is_new: bool = False
-    kept_by: list[str] = []  # second metrics that could not be counted again
+    kept_by: list[str] = []  # derived metrics that could not be counted again
     # Corrections that have to count metrics again. Only an operation applies them: other callers' calls
     # change nothing then.
     recounts: list[CorrectionTerms] = []

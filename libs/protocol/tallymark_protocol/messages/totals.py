@@ -299,7 +299,7 @@ class QueryResult(Message, frozen=True):
     joins: int = 0  # for QueryAccounts: differs after each join and separation; 0: no account was ever joined
     # Set with `by_part` where joins change the answer: by account the ranges in which its events count, and
     # the total of all rows. Rows of other accounts than that of the question have their `account_id`.
-    shares: dict[int, list[tuple[int, int]]] | None = None
+    contributions: dict[int, list[tuple[int, int]]] | None = None
     total: Stats | None = None
     sealed_ns: int = 0  # as in TotalsResult
 

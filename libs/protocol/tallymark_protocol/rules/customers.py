@@ -41,5 +41,5 @@ def is_reversed(order: str) -> bool:
 
 
 def share_of(used: int, amount: int | None) -> float | None:
-    """Return which share of an amount is used, with overage; None if the amount is unlimited or 0."""
+    """Return which fraction of an amount is used, with overage; None if the amount is unlimited or 0."""
     return used / amount if amount else None

@@ -42,10 +42,10 @@ def sums_of(found: EntitlementResult) -> BalanceSums:
         if one.every and one.window_end_ns < one.expires_ns:
             resets_ns = min(resets_ns, one.window_end_ns)
     left = None if is_unlimited else max(unused - found.held, 0)
-    has_room = is_unlimited or not has_overage_max or unused + max(overage_max - overage, 0) > found.held
+    has_left = is_unlimited or not has_overage_max or unused + max(overage_max - overage, 0) > found.held
     is_capped = "usage" in found.full_caps or ("overage" in found.full_caps and left == 0)
     return BalanceSums(
-        bool(in_force) and has_room and not is_capped,
+        bool(in_force) and has_left and not is_capped,
         None if is_unlimited else amount,
         left,
         used,

@@ -154,7 +154,7 @@ def _behind(terms: Iterable[Term], bounds: Bounds) -> Bounds:
 # ---------------------------------------------------------------- reading
 
 
-class Share(NamedTuple):
+class Contribution(NamedTuple):
     """The events of one account that count for an account in the buckets of a query."""
 
     account_id: int
@@ -181,17 +181,19 @@ class Joins:
                 self._others.setdefault(term.into_id, {}).setdefault(record.account_id, []).append(term)
         self.accounts = frozenset({*self._own, *self._others})
 
-    def shares(self, account_id: int, uid: int, buckets: list[tuple[int, int]]) -> list[Share] | None:
+    def contributions(
+        self, account_id: int, uid: int, buckets: list[tuple[int, int]]
+    ) -> list[Contribution] | None:
         """Return whose events of a metric count for an account, its own first; None where joins change nothing in the buckets."""
         away = _spans(self._own.get(account_id, ()), uid)
         others = [
-            Share(other, *clipped(buckets, _spans(terms, uid)))
+            Contribution(other, *clipped(buckets, _spans(terms, uid)))
             for other, terms in self._others.get(account_id, {}).items()
         ]
-        if not any(share.pieces for share in others) and not clipped(buckets, away)[0]:
+        if not any(contribution.pieces for contribution in others) and not clipped(buckets, away)[0]:
             return None
-        own = Share(account_id, *clipped(buckets, [0, *away, TIME_END_NS]))
-        return [share for share in (own, *others) if share.pieces]
+        own = Contribution(account_id, *clipped(buckets, [0, *away, TIME_END_NS]))
+        return [contribution for contribution in (own, *others) if contribution.pieces]
 
     def payer(self, account_id: int, uid: int, time_ns: int) -> int:
         """Return for which account an event of a metric counts."""
@@ -223,9 +225,13 @@ class Joins:
         return [*self._own.get(account_id, ()), *(term for terms in others for term in terms)]
 
     def changed(self, uid: int, buckets: list[tuple[int, int]]) -> list[int]:
-        """Return in order the accounts for which `shares` has an answer."""
+        """Return in order the accounts for which `contributions` has an answer."""
         whole = [(buckets[0][0], buckets[-1][1])]
-        return [account for account in sorted(self.accounts) if self.shares(account, uid, whole) is not None]
+        return [
+            account
+            for account in sorted(self.accounts)
+            if self.contributions(account, uid, whole) is not None
+        ]
 
 
 def _plans_bound(bounds: Bounds) -> int:

@@ -44,12 +44,12 @@ def regrouped(line: UsageLine, keys: Sequence[str], wanted: Sequence[str]) -> Us
         return line
     if not wanted:
         return msgspec.structs.replace(line, groups=None)
-    places = [keys.index(key) for key in wanted]
+    indexes = [keys.index(key) for key in wanted]
     found: dict[tuple[tuple[int, str], ...], list[Row]] = {}
     for row in line.groups:
-        found.setdefault(tuple((row.group[at].kind, row.group[at].value) for at in places), []).append(row)
+        found.setdefault(tuple((row.group[at].kind, row.group[at].value) for at in indexes), []).append(row)
     groups = [
-        Row(total_of_groups(rows, None), 0, [rows[0].group[at] for at in places])
+        Row(total_of_groups(rows, None), 0, [rows[0].group[at] for at in indexes])
         for _, rows in sorted(found.items())
     ]
     return msgspec.structs.replace(line, groups=groups)
@@ -85,7 +85,7 @@ def is_empty(bill: BillInfo) -> bool:
 
 
 def joint_flag(one: ReviewFlag, other: ReviewFlag) -> ReviewFlag:
-    """Return the mark that stands for two."""
+    """Return the review flag that stands for two."""
     is_same = (one.correction, one.is_revert) == (other.correction, other.is_revert)
     return ReviewFlag(
         min(one.since_ns, other.since_ns),

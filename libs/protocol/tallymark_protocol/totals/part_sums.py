@@ -45,7 +45,7 @@ def sum_of_parts(rows: Sequence[Row], ordered: tuple[int, int] | None) -> Stats 
     # An older store that knows no parts sends one total, from which it may have subtracted something itself.
     if any(row.stats.has_usage and (row.subtracts or row.stats.last_event_at is None) for row in found):
         return Stats(count, int128.to_bytes(total), alert_flags=flags, held=held.text)
-    last = max((row.stats for row in found), key=lambda stats: _place(stats, ordered))
+    last = max((row.stats for row in found), key=lambda stats: _sort_key(stats, ordered))
     return Stats(
         count=count,
         sum=int128.to_bytes(total),
@@ -58,7 +58,7 @@ def sum_of_parts(rows: Sequence[Row], ordered: tuple[int, int] | None) -> Stats 
     )
 
 
-def _place(stats: Stats, ordered: tuple[int, int] | None) -> tuple[int, ...]:
+def _sort_key(stats: Stats, ordered: tuple[int, int] | None) -> tuple[int, ...]:
     """Return the sort key of the latest event of a row, from the earliest to the latest; its time is the order time already."""
     time, offset = stats.last_event_at or 0, stats.last_offset
     if ordered is None:

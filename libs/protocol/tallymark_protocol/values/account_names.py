@@ -3,7 +3,7 @@
 Internally, an account is a u64. A name's number is 2^63 plus 63 bits of the name's hash, so it is the same in
 every cluster and after every restore. If two names collide, the name that is registered second gets the next
 number in the same partition: see `numbers_of`. The partition that contains all of a name's candidate numbers
-is its **home partition**, whose leader registers the name.
+is the name's partition, whose leader registers the name.
 
 A string in canonical decimal form is a number: `"42"` is account 42. A string such as `"042"` or `"+42"` is
 rejected as ambiguous, because a file may use it to mean 42. Every other string is a name. Names are compared
@@ -83,28 +83,31 @@ def first_number(name: bytes) -> int:
     return NAMED_MIN | int.from_bytes(digest, "little") & _MASK
 
 
-def home_of(name: bytes, partition_count: int) -> int:
+def partition_of_name(name: bytes, partition_count: int) -> int:
     """Return the partition whose leader registers a name, and in which all usage of its account lies."""
     return partition_of(first_number(name), partition_count)
 
 
 def partition_of_text(text: str, partition_count: int) -> int:
-    """Return the partition of a number in decimal, or the home of a name.
+    """Return the partition of a number in decimal, or of a name.
 
     Raises InvalidRequestError for other texts.
     """
     number = plain_number(text)
     if number is None:
-        return home_of(encode_name(text), partition_count)
+        return partition_of_name(encode_name(text), partition_count)
     return partition_of(number, partition_count)
 
 
 def numbers_of(name: bytes, partition_count: int) -> Iterator[int]:
-    """Yield the numbers that a name can have, the first choice first. All of them lie in the name's home."""
+    """Yield the numbers that a name can have, the first choice first.
+
+    All of them lie in the name's partition.
+    """
     number = first_number(name)
-    home = partition_of(number, partition_count)
+    partition = partition_of(number, partition_count)
     while True:
         yield number
         number = NAMED_MIN | (number + 1) & _MASK
-        while partition_of(number, partition_count) != home:
+        while partition_of(number, partition_count) != partition:
             number = NAMED_MIN | (number + 1) & _MASK

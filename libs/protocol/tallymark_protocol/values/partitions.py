@@ -37,7 +37,7 @@ class Partitioning(NamedTuple):
     partition_count: int
     moves: tuple[Move, ...] = ()
 
-    def home(self, account: int) -> int:
+    def partition_of(self, account: int) -> int:
         """Return the partition that has an account."""
         return partition_of(account, self.partition_count)
 
@@ -47,12 +47,12 @@ class Partitioning(NamedTuple):
         eras = 1 + sum(move.moved_ns < until_ns for move in self.moves)
         return sorted({partition % count for count in counts[:eras]})
 
-    def homes(self, account: int) -> list[int]:
+    def partitions_of(self, account: int) -> list[int]:
         """Return the partitions that have an account or had it, ascending.
 
         Each has the alerts of its time.
         """
-        return self.lineage(self.home(account))
+        return self.lineage(self.partition_of(account))
 
     def count_at(self, partition: int, offset: int) -> int:
         """Return how many partitions there were when an offset of a partition was given."""

@@ -484,7 +484,7 @@ def _check_look_up(permissions: Permissions, body: bytes) -> None:
     if permissions.is_customer:
         raise NotAllowedError(ONLY_TOTALS)
     check_right(permissions, Right.INGEST, Right.READ, Right.MANAGE)
-    data, columns = _placed(body)
+    data, columns = _located(body)
     codes = metric_codes(data, columns)
     if permissions.accounts is not None:
         for code in codes:
@@ -492,8 +492,8 @@ def _check_look_up(permissions: Permissions, body: bytes) -> None:
     _check_covered(permissions, data, columns, codes)
 
 
-def _placed(body: bytes) -> tuple[Bytes, Columns]:
-    """Return a chunk with the places of its columns."""
+def _located(body: bytes) -> tuple[Bytes, Columns]:
+    """Return a chunk with the positions of its columns."""
     data = np.frombuffer(body, np.uint8)
     columns = np.zeros(COLUMNS, np.int64)
     status = validate_chunk(data, 0, len(data), columns)
@@ -504,7 +504,7 @@ def _placed(body: bytes) -> tuple[Bytes, Columns]:
 
 def _check_chunk(permissions: Permissions, body: bytes) -> None:
     """Refuse a chunk with an event of an account or a metric that the permissions don't cover."""
-    data, columns = _placed(body)
+    data, columns = _located(body)
     codes = metric_codes(data, columns)
     rights = {Right.INGEST} if _only_reserves(data, columns, codes) else rights_to_store(codes)
     if rights == {Right.INGEST, Right.MANAGE} and _only_amends(data, columns, codes):
@@ -527,9 +527,9 @@ def _only_reserves(data: Bytes, columns: Columns, codes: list[str]) -> bool:
     """Return whether a chunk's events of grants metrics make and end reservations, for which no credit is needed."""
     found = [
         event
-        for place, code in enumerate(codes)
+        for index, code in enumerate(codes)
         if kind_of(code) is MetricKind.GRANTS
-        for event in positions_of(data, columns, place, None)
+        for event in positions_of(data, columns, index, None)
     ]
     if not 0 < len(found) <= _RESERVING_MAX:
         return False
@@ -545,8 +545,8 @@ def _only_amends(data: Bytes, columns: Columns, codes: list[str]) -> bool:
     if columns[C_EVENTS] > _CORRECTING_MAX:
         return False
     ids: tuple[set[str], set[str]] = set(), set()  # those of ordinary events, and of the others
-    for place, code in enumerate(codes):
-        for event in positions_of(data, columns, place, None):
+    for index, code in enumerate(codes):
+        for event in positions_of(data, columns, index, None):
             encoded = read_event(data, columns, event).id
             if not encoded.startswith(bytes([TAG_STR])):
                 return False

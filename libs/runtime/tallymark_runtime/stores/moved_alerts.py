@@ -26,7 +26,7 @@ async def read_alerts(
     for alert in page.alerts if partitioning.moves else ():
         if (
             alert.account_id >= NAMED_MIN
-            and (partition := partitioning.home(alert.account_id)) != call.partition
+            and (partition := partitioning.partition_of(alert.account_id)) != call.partition
         ):
             moved[partition].add(alert.account_id)
     names: dict[int, str] = {}

@@ -97,8 +97,8 @@ def body_of(alert: AlertRecord) -> bytes:
         partition=alert.partition,
         position=alert.position,
     )
-    if alert.standing is not None:
-        included, left = (None if amount == UNLIMITED else str(amount) for amount in alert.standing)
+    if alert.balance is not None:
+        included, left = (None if amount == UNLIMITED else str(amount) for amount in alert.balance)
         feature = MetricKind.ALERTS.name_in(alert.metric_code)
         data = FeatureAlertData(
             **msgspec.structs.asdict(data),

@@ -112,7 +112,7 @@ class MetricCache:
         """Return the codes of the metrics that count another metric's events as well."""
         return [other for other, source in self._sources.of_metrics() if source.metric == code]
 
-    async def second_metrics(self, codes: Container[str]) -> list[MetricSchema]:
+    async def derived_metrics(self, codes: Container[str]) -> list[MetricSchema]:
         """Return those of some metrics that count another one's events, each with its source.
 
         Raises as `lookup`.

@@ -254,7 +254,7 @@ class ErasureAdmin:
                 found = await self._ask_store(addresses[node_id], StoreLeft(number))
             except TallymarkError as error:
                 return [f"store {node_id} doesn't answer: {error.message}"]
-            return [f"store {node_id}: its {place}" for place in found.places]
+            return [f"store {node_id}: its {location}" for location in found.locations]
 
         answers = await asyncio.gather(*map(left_in, sorted(holders | addresses.keys())))
         left = [sentence for answer in answers for sentence in answer]

@@ -1,4 +1,4 @@
-"""Resolves account names by querying the leader of each name's home partition.
+"""Resolves account names by querying the leader of each name's partition.
 
 An unresponsive partition delays only its own names: the response lists the unresolved names, and the caller
 retries them.
@@ -37,7 +37,12 @@ from tallymark_protocol.messages import (
     StoreNames,
     UnansweredNames,
 )
-from tallymark_protocol.values.account_names import NAMED_MIN, encode_name, home_of, partition_of_text
+from tallymark_protocol.values.account_names import (
+    NAMED_MIN,
+    encode_name,
+    partition_of_name,
+    partition_of_text,
+)
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.server.handlers import handles
 
@@ -58,15 +63,15 @@ class AccountNames:
 
     @handles
     async def _forget(self, call: AccountForget) -> AccountsResult:
-        home = home_of(encode_name(call.name), self._partition_count)
+        partition = partition_of_name(encode_name(call.name), self._partition_count)
         forgotten: AccountsResult = await self.ask_leader(
-            home, StoreForgetName(home, call.name), AccountsResult
+            partition, StoreForgetName(partition, call.name), AccountsResult
         )
         return forgotten
 
     @handles
     async def numbers(self, call: AccountNumbers) -> AccountNumbersResult:
-        """Return the numbers of names, each from the leader of its home.
+        """Return the numbers of names, each from the leader of its partition.
 
         Raises:
             InvalidRequestError: there are too many names, or a text can't be one.
@@ -76,12 +81,12 @@ class AccountNames:
                 f"{len(call.names)} names in one call: at most {limits.ACCOUNT_NAMES_CALL_MAX}",
                 code=ErrorCode.TOO_LARGE,
             )
-        homes: dict[int, list[int]] = {}  # positions by partition
+        by_partition: dict[int, list[int]] = {}  # positions by partition
         for position, name in enumerate(call.names):
-            homes.setdefault(self._home(name), []).append(position)
+            by_partition.setdefault(self._partition_of(name), []).append(position)
         questions = [
-            StoreNames(home, [call.names[position] for position in positions], call.registers)
-            for home, positions in homes.items()
+            StoreNames(partition, [call.names[position] for position in positions], call.registers)
+            for partition, positions in by_partition.items()
         ]
         answers = await asyncio.gather(
             *(self.ask_leader(question.partition, question, NamesResult) for question in questions),
@@ -91,7 +96,7 @@ class AccountNames:
         refused: dict[int, int] = {}
         unregistered: list[int] = []
         unanswered: list[UnansweredNames] = []
-        for positions, answer in zip(homes.values(), answers, strict=True):
+        for positions, answer in zip(by_partition.values(), answers, strict=True):
             if isinstance(answer, TallymarkError):
                 unanswered.append(UnansweredNames(positions, to_wire(answer)))
             elif isinstance(answer, BaseException):
@@ -99,8 +104,8 @@ class AccountNames:
             else:
                 for position, number in zip(positions, answer.numbers, strict=True):
                     numbers[position] = number
-                refused.update((positions[place], reason) for place, reason in answer.refused.items())
-                unregistered += [positions[place] for place in answer.unregistered]
+                refused.update((positions[index], reason) for index, reason in answer.refused.items())
+                unregistered += [positions[index] for index in answer.unregistered]
         full = sorted(position for position, reason in refused.items() if reason == Reason.MEMORY_FULL)
         refused = {position: verdict_for_clients(reason) for position, reason in refused.items()}
         return AccountNumbersResult(numbers, refused, sorted(unregistered), unanswered, full)
@@ -137,8 +142,8 @@ class AccountNames:
         merged = heapq.merge(*(page.accounts for page in pages), key=_name_bytes)
         return AccountsResult([account for account, _ in zip(merged, range(call.limit), strict=False)])
 
-    def _home(self, name: str) -> int:
-        """Return a name's home; for a number in text the partition of the number."""
+    def _partition_of(self, name: str) -> int:
+        """Return a name's partition; for a number in text the partition of the number."""
         return partition_of_text(name, self._partition_count)
 
     async def names_of(self, numbers: Iterable[int]) -> dict[int, str]:
@@ -146,15 +151,17 @@ class AccountNames:
 
         Only the stores keep them. Raises TallymarkError.
         """
-        homes: dict[int, builtins.list[int]] = {}
+        by_partition: dict[int, builtins.list[int]] = {}
         for number in sorted(set(numbers)):
             if number >= NAMED_MIN:
-                homes.setdefault(partition_of(number, self._partition_count), []).append(number)
+                by_partition.setdefault(partition_of(number, self._partition_count), []).append(number)
         step = limits.ACCOUNT_NAMES_CALL_MAX
         pages = await asyncio.gather(
             *(
-                self.ask_leader(home, StoreNameList(home, numbers=own[first : first + step]), AccountsResult)
-                for home, own in homes.items()
+                self.ask_leader(
+                    partition, StoreNameList(partition, numbers=own[first : first + step]), AccountsResult
+                )
+                for partition, own in by_partition.items()
                 for first in range(0, len(own), step)
             )
         )

@@ -60,10 +60,10 @@ def _changes_in(body: bytes) -> Iterator[_Change]:
     data, columns = np.frombuffer(body, np.uint8), np.zeros(COLUMNS, np.int64)
     if validate_chunk(data, 0, len(data), columns) != OK:
         return
-    for place, code in enumerate(metric_codes(data, columns)):
+    for index, code in enumerate(metric_codes(data, columns)):
         is_grant = kind_of(code) is MetricKind.GRANTS
         if is_grant or (is_part(code) and _PLACE in body):
-            for position in positions_of(data, columns, place, None):
+            for position in positions_of(data, columns, index, None):
                 event = read_event(data, columns, position)
                 properties = parse_properties(event.properties)
                 terms = terms_of(event.value, properties) if is_grant else None

@@ -71,9 +71,9 @@ _OTHER_KEY: Final = "(another key)"
 class _Search(NamedTuple):
     """Where the events lie that may be wanted entries."""
 
-    places: list[tuple[int, int | None]]  # each a partition, and an account or all
+    scopes: list[tuple[int, int | None]]  # each a partition, and an account or all
     end_ns: int = TIME_END_NS  # no counted event is timed at it or later
-    # The only place has so many counted events below an offset; None: that isn't known.
+    # The only scope has so many counted events below an offset; None: that isn't known.
     event_count: int | None = None
     as_of: int = 0
     grants_from: int | None = 0  # no uncounted event lies below this offset; None: there is none
@@ -344,7 +344,7 @@ class AuditLog:
             has_counted = seen != search.event_count and start_ns < search.end_ns
             offset = 0 if has_counted else search.grants_from or 0
             pages = await asyncio.gather(
-                *(self._read(one, start_ns, end_ns, offset) for one in search.places)
+                *(self._read(one, start_ns, end_ns, offset) for one in search.scopes)
             )
             if width_ns > 1 and any(page.next_offset is not None for page in pages):
                 width_ns = max((end_ns - start_ns) // _WIDER, 1)
@@ -417,7 +417,7 @@ def _shown(entry: AuditEntry, actor: Actor) -> AuditEntry | None:
         return None
     if permissions.metrics is not None and metrics[:1] != (
         entry.metrics[:1] or None
-    ):  # later ones are second metrics
+    ):  # later ones are derived metrics
         return None
     if error is not None:
         failure = error_from_wire(error.code, error.retriable, error.message, error.details)

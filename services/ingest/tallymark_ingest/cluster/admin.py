@@ -68,10 +68,12 @@ _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interf
 _NEAR_MAX: Final = 3  # similar names that an error suggests
 _ASK_S: Final = 2.0  # how long a store may take to give its status
 _DETAILS = ("free_bytes", "queued_bytes", "syncs", "sync_ns")  # of a store's status; an older store has none
-# The share of a caller's time that is kept for telling it that the coordinator didn't answer.
+# The fraction of a caller's time that is kept for telling it that the coordinator didn't answer.
 _SPARE: Final = 0.25
 _SPARE_S_MAX: Final = 1.0
-_PER_TXN: Final = limits.COORDINATOR_OPERATIONS_MAX - 2  # assignments, besides the placement and a mark
+_PER_TXN: Final = (
+    limits.COORDINATOR_OPERATIONS_MAX - 2
+)  # assignments, besides the placement and a draining flag
 
 _END_S: Final = 10.0  # how long a leader may take to end a restore
 ClusterCall = (
@@ -102,7 +104,7 @@ class _Change(msgspec.Struct, frozen=True):
     """A planned change."""
 
     wished: dict[int, Assignment]
-    mark: Operation | None = None  # marks a store as draining or not
+    draining: Operation | None = None  # marks a store as draining or not
     replication_factor: int = 0  # 0: unchanged
 
 
@@ -257,8 +259,8 @@ class ClusterAdmin:
 
         def plan(picture: _Picture) -> _Change:
             _check_known(picture, node_id)
-            mark = Put(draining_key(node_id), msgspec.msgpack.encode(Draining()))
-            return _Change(drained(_marked(picture, node_id), picture.current), mark)
+            draining = Put(draining_key(node_id), msgspec.msgpack.encode(Draining()))
+            return _Change(drained(_marked(picture, node_id), picture.current), draining)
 
         return await self._change(plan)
 
@@ -297,8 +299,8 @@ class ClusterAdmin:
 
         def plan(picture: _Picture) -> _Change:
             _check_known(picture, node_id)
-            mark = Put(draining_key(node_id), msgspec.msgpack.encode(Draining(successor)))
-            return _Change(replaced(picture.stores, picture.current, node_id, successor), mark)
+            draining = Put(draining_key(node_id), msgspec.msgpack.encode(Draining(successor)))
+            return _Change(replaced(picture.stores, picture.current, node_id, successor), draining)
 
         return await self._change(plan)
 
@@ -381,8 +383,8 @@ class ClusterAdmin:
         changed = [p for p in sorted(change.wished) if change.wished[p] != picture.current[p]]
         fence = unchanged(picture.placement_item)
         first: list[Operation] = [Put(PLACEMENT, msgspec.msgpack.encode(placement))]
-        if change.mark is not None:
-            first.append(change.mark)
+        if change.draining is not None:
+            first.append(change.draining)
         while True:
             group, changed = changed[:_PER_TXN], changed[_PER_TXN:]
             puts = [Put(assignment_key(p), msgspec.msgpack.encode(change.wished[p])) for p in group]

@@ -86,7 +86,7 @@ def share_units(schema: MetricSchema) -> bool:
     return schema.aggregation.has_values
 
 
-def check_room(counted: str, others: int) -> None:
+def check_count(counted: str, others: int) -> None:
     """Check that one more metric than `others` may count the events of `counted`.
 
     Raises InvalidRequestError.

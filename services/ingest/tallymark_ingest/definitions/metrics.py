@@ -399,7 +399,7 @@ class MetricsAdmin:
         counted = _whole(item, _by_key(*beside.results)).schema
         metric_sources.check_counting(schema, counted)
         others = [other for other in await self._counting(code) if other.code != schema.code]
-        metric_sources.check_room(code, len(others))
+        metric_sources.check_count(code, len(others))
         await check_nodes(
             self._coordinator, lambda node: node.knows_metric_sources, "doesn't support derived metrics"
         )

@@ -46,7 +46,7 @@ async def pass_on(
         call: names the partition.
         partitioning: of the cluster.
         ask_leader: asks a partition's leader for an answer of a type.
-        loads: knows the second metrics.
+        loads: knows the derived metrics.
         covered: the only metrics that the caller's key covers; None: all.
         joins: of accounts, whose adjustments a review makes.
 
@@ -57,9 +57,9 @@ async def pass_on(
         raise InvalidRequestError(f"there is no partition {call.partition}")
     _, account = subject_of(call)
     if isinstance(call, CorrectionPreview) and account is not None:
-        _check_names_home(call.terms.until, partitioning.homes(account))
+        _check_names_one_partition(call.terms.until, partitioning.partitions_of(account))
     if partitioning.moves and account is not None:
-        call = _at_home(call, partitioning, account)
+        call = _at_present_partition(call, partitioning, account)
     elif partitioning.moves and isinstance(call, AdjustmentSettle):
         return await _settle_anywhere(call, partitioning, ask_leader)
     if not isinstance(call, CorrectionPreview):
@@ -72,15 +72,15 @@ async def pass_on(
     check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
     if account is None and type(call) is not CorrectionPreview:
         _check_names_successors(call.terms.until, partitioning)
-    second = list(await loads.second_metrics(call.terms.metric_code))
+    derived = list(await loads.derived_metrics(call.terms.metric_code))
     joined = [
         (one, term.since, term.until)
         for one in sorted(joins.accounts if account is None else joins.accounts & {account})
-        if partitioning.home(one) == call.partition
+        if partitioning.partition_of(one) == call.partition
         for term in joins.terms_of(one)
     ]
     effect: CorrectionEffect = await ask_leader(
-        call.partition, StoreCorrections(call, second, joined), CorrectionEffect
+        call.partition, StoreCorrections(call, derived, joined), CorrectionEffect
     )
     return covered_effect(effect, covered)
 
@@ -98,20 +98,20 @@ def covered_effect(effect: CorrectionEffect, covered: frozenset[str] | None) -> 
     )
 
 
-def _at_home(call: CorrectionCall, partitioning: Partitioning, account: int) -> CorrectionCall:
+def _at_present_partition(call: CorrectionCall, partitioning: Partitioning, account: int) -> CorrectionCall:
     """Return a call about one account for the partition that has the account now."""
-    home = partitioning.home(account)
-    if call.partition == home or call.partition not in partitioning.lineage(home):
+    present = partitioning.partition_of(account)
+    if call.partition == present or call.partition not in partitioning.lineage(present):
         return call
     if not isinstance(call, CorrectionPreview) or call.partition not in call.terms.until:
-        return msgspec.structs.replace(call, partition=home)
-    terms = msgspec.structs.replace(call.terms, until={home: call.terms.until[call.partition]})
-    return msgspec.structs.replace(call, partition=home, terms=terms)
+        return msgspec.structs.replace(call, partition=present)
+    terms = msgspec.structs.replace(call.terms, until={present: call.terms.until[call.partition]})
+    return msgspec.structs.replace(call, partition=present, terms=terms)
 
 
-def _check_names_home(until: Mapping[int, int], homes: list[int]) -> None:
+def _check_names_one_partition(until: Mapping[int, int], partitions: list[int]) -> None:
     """Refuse the terms of one account unless they name just one of its partitions: other partitions have none of its events."""
-    if until and len(until.keys() & homes) != 1:
+    if until and len(until.keys() & partitions) != 1:
         raise InvalidRequestError("`until` must come from a preview of the same selection of events")
 
 

@@ -113,15 +113,15 @@ class LoadAdmin:
                 "changed"
             )
         if isinstance(call, VoidsOpen):
-            second = await self.second_metrics(call.metric_code)
+            derived = await self.derived_metrics(call.metric_code)
             codes = [
                 call.metric_code,
-                *(code for code, schema in second.items() if schema.aggregation.subtracts),
+                *(code for code, schema in derived.items() if schema.aggregation.subtracts),
             ]
             opened = [await self._changed(VoidsOpen(code)) for code in codes]
             for code in codes:
                 await self._follow(code)
-            return LoadsResult(opened, [code for code in second if code not in codes])
+            return LoadsResult(opened, [code for code in derived if code not in codes])
         check_load_name(call.name)
         return LoadsResult([await self._changed(call)])
 
@@ -150,7 +150,7 @@ class LoadAdmin:
         if (item := await self._coordinator.get(metric_key(code))) is not None:
             self.revision = max(self.revision, item.mod_revision)
 
-    async def second_metrics(self, code: str) -> dict[str, MetricSchema]:
+    async def derived_metrics(self, code: str) -> dict[str, MetricSchema]:
         """Return the metrics that count a metric's events as well, or once did."""
         found = await self._counting(code)
         former = former_sources_prefix(code)

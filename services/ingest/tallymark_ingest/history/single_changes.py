@@ -63,7 +63,7 @@ class SingleChanges:
     async def void(self, call: EventFind | EventVoid, actor: Actor) -> VoidResult:
         """Find, void or amend an event.
 
-        The answer names only the second metrics that the caller's key covers.
+        The answer names only the derived metrics that the caller's key covers.
         """
         asked = StoreVoid(self._leaders.partition_of(call.event.account_id), call)
         check_metric_code(call.event.metric_code)
@@ -83,7 +83,7 @@ class SingleChanges:
         partition = self._leaders.partition_of(account)
         try:
             return await self._carry_out(
-                StoreVoid(partition, call, [*await self._loads.second_metrics(code)])
+                StoreVoid(partition, call, [*await self._loads.derived_metrics(code)])
             )
         except NotFoundError as error:
             if error.code == ErrorCode.UNKNOWN_METRIC:
@@ -110,7 +110,7 @@ class SingleChanges:
         if call.amendment is not None and call.amendment.factor is not None:
             raise InvalidRequestError("a single event is amended to a value, and not by a factor")
         entry = entry_for(call, actor, self._clock.now_ns())
-        return StoreVoid(asked.partition, call, list(await self._loads.second_metrics(code)), entry)
+        return StoreVoid(asked.partition, call, list(await self._loads.derived_metrics(code)), entry)
 
     async def _ask(self, question: StoreVoid | StoreLevel, kind: type[T]) -> T:
         try:

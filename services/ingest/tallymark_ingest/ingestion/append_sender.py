@@ -95,7 +95,7 @@ class Append(msgspec.Struct, eq=False):
     attempts: int = 0
     failures: int = 0  # of attempts since its partition's leader changed
     has_failed: bool = False  # while a partition has such an append, it counts as failing
-    is_given_up: bool = False  # its requests were answered for lack of room, though it is SENT
+    is_given_up: bool = False  # its requests were answered for lack of capacity, though it is SENT
     is_counted: bool = False  # whether new requests wait for it
     maybe_stored: bool = False  # an attempt ended, and the leader didn't say that it stored nothing
     due_ns: int = (
@@ -190,7 +190,7 @@ class AppendSender:
             append.maybe_stored = True
         is_full = error.code == ErrorCode.DISK_FULL or "retry_after_ms" in (error.details or {})
         if not error.retriable or is_full:
-            # The caller waits until the disk or the memory has room: it backs off, and no appends pile up
+            # The caller waits until the disk or the memory has capacity: it backs off, and no appends pile up
             # here.
             self._fail_all(append, error, not_stored=refused and not append.maybe_stored)
             self._done(append, now_ns)
@@ -255,7 +255,7 @@ class AppendSender:
         partition = append.partition
         self.pending_bytes += append.size
         live = self._live[partition]
-        if len(live) < self.config.appends_in_flight_max or self._has_room(append):
+        if len(live) < self.config.appends_in_flight_max or self._has_capacity(append):
             if not self._is_slow[partition]:
                 append.is_counted = True
                 append.batch.left += 1
@@ -270,14 +270,14 @@ class AppendSender:
             append.is_counted = True
             append.batch.left += 1
 
-    def _has_room(self, append: Append) -> bool:
+    def _has_capacity(self, append: Append) -> bool:
         """Return whether an append's lane may send another one."""
         is_take = append.kind == TAKE
         count = sum((one.kind == TAKE) == is_take for one in self._live[append.partition])
         return count < self.config.appends_in_flight_max
 
     def _shed(self, partition: int) -> None:
-        """Keep the appends of a failing partition from taking the room of all others: drop the newest.
+        """Keep the appends of a failing partition from taking the capacity of all others: drop the newest.
 
         Queued and failed appends may take a quarter of the bound, or one append if that is larger. Reading
         stops at three quarters and goes on at five eighths, so partitions without a leader never keep the
@@ -308,7 +308,7 @@ class AppendSender:
         return 4 * (self._queued_bytes + self._failing_bytes) > self.config.pending_bytes_max
 
     def _give_up(self, append: Append) -> None:
-        """Answer the requests of an append for which there is no room."""
+        """Answer the requests of an append for which there is no capacity."""
         error = WireError(
             int(ErrorCode.OVERLOADED),
             True,
@@ -422,7 +422,7 @@ class AppendSender:
         live = self._live[partition]
         live.remove(append)
         queue = self._queues[partition][append.kind == TAKE]
-        while queue and self._has_room(append):
+        while queue and self._has_capacity(append):
             following = queue.popleft()
             self._queued_bytes -= _weight(following)
             if following.is_wanted():

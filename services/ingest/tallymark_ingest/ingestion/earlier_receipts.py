@@ -24,7 +24,7 @@ Ints = npt.NDArray[np.int64]
 def receipt_as_before(
     partitioning: Partitioning,
     first_sent_ns: int,
-    homes: Ints,
+    present: Ints,
     receipt: Receipt,
     inherited: Mapping[int, ChunkOutcome],
 ) -> Receipt:
@@ -33,18 +33,20 @@ def receipt_as_before(
     Args:
         partitioning: of the cluster.
         first_sent_ns: of the chunk.
-        homes: the present partition of each event.
+        present: the present partition of each event.
         receipt: by the present partitions, without those of `inherited`.
         inherited: by present partition, the outcome that its predecessor had given.
     """
-    stored_by = [partitioning.count_at(home, outcome.base_offset) for home, outcome in inherited.items()]
+    stored_by = [
+        partitioning.count_at(successor, outcome.base_offset) for successor, outcome in inherited.items()
+    ]
     count = min([partitioning.count_when(first_sent_ns), *stored_by])
-    places = _Places(partitioning, homes, receipt, inherited)
+    places = _Places(partitioning, present, receipt, inherited)
     runs: list[PartitionRun] = []
     outcomes: list[EventOutcome] = []
     failures: list[PartitionFailure] = []
-    for old in np.unique(homes % count).tolist():
-        events = np.flatnonzero(homes % count == old)
+    for old in np.unique(present % count).tolist():
+        events = np.flatnonzero(present % count == old)
         if failed := [failure for failure in receipt.failures if failure.partition % count == old]:
             failures.append(_failure(old, len(events), failed))
         elif (run := places.run_of(old, events)) is not None:
@@ -56,7 +58,7 @@ def receipt_as_before(
             if all(outcome.partition != old for outcome in single):
                 runs.append(PartitionRun(old, 0, 0))  # tells the SDK that the partition has answered
     outcomes.sort(key=lambda outcome: outcome.index)
-    return Receipt(count, runs, outcomes, failures, receipt.rooms)
+    return Receipt(count, runs, outcomes, failures, receipt.balances)
 
 
 def _failure(old: int, events: int, failed: list[PartitionFailure]) -> PartitionFailure:
@@ -72,24 +74,24 @@ class _Places:
     def __init__(
         self,
         partitioning: Partitioning,
-        homes: Ints,
+        present: Ints,
         receipt: Receipt,
         inherited: Mapping[int, ChunkOutcome],
     ) -> None:
-        self._partitions = homes.copy()
-        self._offsets = np.full(len(homes), -1, np.int64)
+        self._partitions = present.copy()
+        self._offsets = np.full(len(present), -1, np.int64)
         self._exceptions = {outcome.index: outcome for outcome in receipt.outcomes}
         for run in receipt.runs:
-            self._offsets[homes == run.partition] = run.base_offset + np.arange(run.count)
-        for home, outcome in inherited.items():
-            count = partitioning.count_at(home, outcome.base_offset)
-            events = np.flatnonzero(homes % count == home % count)
-            self._partitions[events] = home % count
+            self._offsets[present == run.partition] = run.base_offset + np.arange(run.count)
+        for successor, outcome in inherited.items():
+            count = partitioning.count_at(successor, outcome.base_offset)
+            events = np.flatnonzero(present % count == successor % count)
+            self._partitions[events] = successor % count
             self._offsets[events] = outcome.base_offset + np.arange(len(events))
             for position, reason, original in outcome.exceptions:
                 # A successor speaks for its own accounts only.
-                if position < len(events) and homes[event := int(events[position])] == home:
-                    self._exceptions[event] = exception_of(partitioning, event, reason, home, original)
+                if position < len(events) and present[event := int(events[position])] == successor:
+                    self._exceptions[event] = exception_of(partitioning, event, reason, successor, original)
 
     def run_of(self, partition: int, events: Ints) -> PartitionRun | None:
         """Return the run in which some events lie in a partition; None where they don't."""

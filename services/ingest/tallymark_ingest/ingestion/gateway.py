@@ -80,16 +80,16 @@ from tallymark_protocol.messages import (
     PartitionFailure,
     PartitionRun,
     Receipt,
-    Room,
+    TakeBalance,
 )
 from tallymark_protocol.values.partitions import Move, Partitioning
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.monitoring.instruments import count_in
 
-# The place of requests among those that wait: SYNC, ASYNC, those that do not plainly store, and those whose
+# The index of the queue in which requests wait: SYNC, ASYNC, those that do not plainly store, and those whose
 # events stand together.
 _TAKES: Final = 2
-_PLACES: Final = {TAKE: _TAKES, int(FrameType.LOOK_UP): 3}
+_QUEUES: Final = {TAKE: _TAKES, int(FrameType.LOOK_UP): 3}
 _ASYNC: Final = 1
 _TOGETHER: Final = 4
 _MEMORY_FULL: Final = int(Reason.MEMORY_FULL)
@@ -116,7 +116,7 @@ class Gateway(AppendSender):
         self._partitioning = Partitioning(partition_count, moves)
         self.metrics_revision = 0  # of the last change of a metric that was answered here
         self._splitter = Splitter(partition_count, rng.getrandbits(63))
-        # Not yet split; see `_PLACES`.
+        # Not yet split; see `_QUEUES`.
         self._waiting: tuple[deque[Request], ...] = (deque(), deque(), deque(), deque(), deque())
         self._release_ns = 0  # when the waiting requests are split at the latest, if there are any
         self._waiting_events = 0  # of the waiting requests
@@ -201,12 +201,12 @@ class Gateway(AppendSender):
         except RemoteProtocolError as error:
             self._refuse(connection, request_id, to_wire(error))
             return
-        place = _PLACES.get(kind, flags & lay.FLAG_ASYNC)
+        queue = _QUEUES.get(kind, flags & lay.FLAG_ASYNC)
         if flags & lay.FLAG_TOGETHER:
-            if place > _ASYNC:
+            if queue > _ASYNC:
                 self._refuse(connection, request_id, _SPREAD)
                 return
-            place = _TOGETHER
+            queue = _TOGETHER
         config = self.config
         size = len(body)
         cost = size + 8 * events + REQUEST_OVERHEAD_BYTES
@@ -244,7 +244,7 @@ class Gateway(AppendSender):
         self._waiting_count += 1
         self._waiting_events += events
         self._waiting_bytes += size
-        self._waiting[place].append(request)
+        self._waiting[queue].append(request)
 
     def tick(self, now_ns: int) -> None:
         """Do all work that is due: expire requests, send appends again, split requests that need not wait longer."""
@@ -266,9 +266,9 @@ class Gateway(AppendSender):
                 if self._waiting[_TAKES] and not self._takes_wait():
                     self._split_batch(self._waiting[_TAKES], _TAKES, now_ns)
                 break
-            for place, requests in enumerate(self._waiting):
+            for queue, requests in enumerate(self._waiting):
                 if requests:
-                    self._split_batch(requests, place, now_ns)
+                    self._split_batch(requests, queue, now_ns)
         if self._waiting_count:
             self.soonest_ns = min(self.soonest_ns, self._release_ns, self._overdue_check_ns)
 
@@ -335,9 +335,9 @@ class Gateway(AppendSender):
         batches_max = min(self.config.small_batches_max, self.config.appends_in_flight_max)
         return self._take_batches >= batches_max or len(self._waiting[_TAKES]) < self._take_requests
 
-    def _split_batch(self, waiting: deque[Request], place: int, now_ns: int) -> None:
-        """Split as many waiting requests of a place as go into one call, and hand on the appends."""
-        stands_together = place == _TOGETHER
+    def _split_batch(self, waiting: deque[Request], queue: int, now_ns: int) -> None:
+        """Split as many waiting requests of a queue as go into one call, and hand on the appends."""
+        stands_together = queue == _TOGETHER
         # The leader may add one chunk.
         requests_max = _TOGETHER_REQUESTS_MAX if stands_together else limits.APPEND_CHUNKS_MAX - 1
         events_max = _TOGETHER_EVENTS_MAX if stands_together else BATCH_EVENTS_MAX
@@ -388,7 +388,7 @@ class Gateway(AppendSender):
             for request, count in zip(members, counts, strict=True):
                 request.left[partition] = count
             header = AppendHeader(
-                partition, google_crc32c.value(data), place == _ASYNC, self.metrics_revision
+                partition, google_crc32c.value(data), queue == _ASYNC, self.metrics_revision
             )
             size = len(data) + HEADER_BYTES
             appends.append(
@@ -405,7 +405,7 @@ class Gateway(AppendSender):
             batch.requests = len(requests)
             self.batches += 1
             self._batch_requests += len(requests)
-            if place == _TAKES:
+            if queue == _TAKES:
                 self._take_batches += 1
                 self._take_requests += len(requests)
 
@@ -458,18 +458,18 @@ class Gateway(AppendSender):
             if append.partition not in request.left:
                 pass
             elif request.events == 1 and start < len(
-                appended.rooms
+                appended.balances
             ):  # finding positions costs more than the rest
-                left, resets_ns = appended.rooms[start]
-                request.rooms.append(
-                    Room(0, left, resets_ns, appended.overs.get(start, 0), appended.caps.get(start))
+                left, resets_ns = appended.balances[start]
+                request.balances.append(
+                    TakeBalance(0, left, resets_ns, appended.overs.get(start, 0), appended.caps.get(start))
                 )
             else:
                 indexes = append.positions(number).tolist()
-                found = enumerate(zip(indexes, appended.rooms[start : start + count], strict=False), start)
-                request.rooms += [
-                    Room(index, *room, appended.overs.get(at, 0), appended.caps.get(at))
-                    for at, (index, room) in found
+                found = enumerate(zip(indexes, appended.balances[start : start + count], strict=False), start)
+                request.balances += [
+                    TakeBalance(index, *balance, appended.overs.get(at, 0), appended.caps.get(at))
+                    for at, (index, balance) in found
                 ]
             start += count
 
@@ -494,7 +494,7 @@ class Gateway(AppendSender):
             runs.sort(key=_partition_of_run)
         if outcomes:
             outcomes.sort(key=_index_of_outcome)
-        receipt = Receipt(self.partition_count, runs, outcomes, failures, request.rooms)
+        receipt = Receipt(self.partition_count, runs, outcomes, failures, request.balances)
         if request.repeatable is not None:
             receipt = self._as_first_sent(request.repeatable, receipt)
         if receipt.outcomes:
@@ -513,8 +513,10 @@ class Gateway(AppendSender):
         """Return a receipt by the number of partitions that the cluster had at the chunk's first sending."""
         if not chunk.inherited and chunk.first_sent_ns >= self._partitioning.moves[-1].moved_ns:
             return receipt
-        homes = partitions_of(chunk.batch.part, chunk.batch.firsts, chunk.chunk)
-        return receipt_as_before(self._partitioning, chunk.first_sent_ns, homes, receipt, chunk.inherited)
+        partitions = partitions_of(chunk.batch.part, chunk.batch.firsts, chunk.chunk)
+        return receipt_as_before(
+            self._partitioning, chunk.first_sent_ns, partitions, receipt, chunk.inherited
+        )
 
     def _count_refused(self, request: Request) -> None:
         """Count the events of a request that weren't stored, by reason."""

@@ -8,7 +8,13 @@ from typing import Any
 import msgspec
 
 from tallymark_ingest.ingestion.split import Parts
-from tallymark_protocol.messages import ChunkOutcome, EventOutcome, PartitionFailure, PartitionRun, Room
+from tallymark_protocol.messages import (
+    ChunkOutcome,
+    EventOutcome,
+    PartitionFailure,
+    PartitionRun,
+    TakeBalance,
+)
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -46,7 +52,7 @@ class Request(msgspec.Struct, eq=False):
     runs: list[PartitionRun] = []
     outcomes: list[EventOutcome] = []
     failures: list[PartitionFailure] = []
-    rooms: list[Room] = []
+    balances: list[TakeBalance] = []
     repeatable: Repeatable | None = None  # once split, at a cluster that has come from a move
 
 

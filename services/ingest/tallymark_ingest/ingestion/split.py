@@ -33,7 +33,7 @@ PARTITIONS_MAX: Final = limits.PARTITIONS_MAX
 # 8 bytes an event at most (its account column).
 BATCH_EVENTS_MAX: Final = 131_072
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
-# The leader may add a code for each second metric that counts the events.
+# The leader may add a code for each derived metric that counts the events.
 BATCH_METRICS_MAX: Final = 65_535 // (1 + limits.SOURCE_METRICS_MAX)
 assert (
     BATCH_EVENTS_MAX * 39 + BATCH_BYTES_MAX + limits.APPEND_CHUNKS_MAX * lay.CHUNK_ENTRY_BYTES + 4_096
@@ -153,24 +153,24 @@ class Splitter:
         self._seed = seed
         # A few chunks are split in memory that is kept, and that Python reads without numpy: most calls have
         # one event.
-        room = _SplitMemory(_FEW_BYTES_MAX, _FEW_EVENTS_MAX, _FEW_EVENTS_MAX, partition_count)
+        memory = _SplitMemory(_FEW_BYTES_MAX, _FEW_EVENTS_MAX, _FEW_EVENTS_MAX, partition_count)
         self._native = core.structures["splitter"](
             partition_count=partition_count,
             seed=seed,
-            summary=room.facts,
-            event_partitions=room.part,
-            out=room.out,
-            out_size=len(room.out),
+            summary=memory.facts,
+            event_partitions=memory.part,
+            out=memory.out,
+            out_size=len(memory.out),
         )
-        self._facts, self._out = room.facts.data, room.out.data
-        self._part = room.part.data.cast("B")
+        self._facts, self._out = memory.facts.data, memory.out.data
+        self._part = memory.part.data.cast("B")
 
     def split(self, bodies: list[bytes]) -> Split:
         """Split chunks into a payload for each partition that has events; `sizes_of` has checked them."""
         count = len(bodies)
         data = bodies[0] if count == 1 else b"".join(bodies)
         size = len(data)
-        # Nobody has checked the headers yet, so their counts only say how much room there has to be.
+        # Nobody has checked the headers yet, so their counts only say how much memory there has to be.
         events = 0
         for body in bodies:
             events += min(int.from_bytes(body[12:16], "little"), limits.REQUEST_EVENTS_MAX)
@@ -181,11 +181,11 @@ class Splitter:
                 # The next split writes this memory again, so no payload may be a view of it.
                 facts = self._facts[:used].tolist()
                 return _read(facts, count, bytes(self._part[: 2 * events]), self._out, len(self._out))
-        room = _SplitMemory(size, events, count, self._partition_count)
-        used = room.split(data, _bounds_of(bodies), self._partition_count, self._seed)
+        memory = _SplitMemory(size, events, count, self._partition_count)
+        used = memory.split(data, _bounds_of(bodies), self._partition_count, self._seed)
         if used == NO_MEMORY:
             raise MemoryError("there is not enough memory to split the request")
-        return _read(room.facts[:used].tolist(), count, room.part, room.out, limits.FRESH_BYTES_MAX)
+        return _read(memory.facts[:used].tolist(), count, memory.part, memory.out, limits.FRESH_BYTES_MAX)
 
 
 def _read(facts: list[int], count: int, part: Parts, out: Any, copied_bytes_max: int) -> Split:
@@ -238,7 +238,7 @@ class _SplitMemory:
         )
 
     def split(self, data: bytes, bounds: bytes, partition_count: int, seed: int) -> int:
-        """Split chunks, with as much room as that needs; return the number of facts, or NO_MEMORY."""
+        """Split chunks, with as much memory as that needs; return the number of facts, or NO_MEMORY."""
         while True:
             used = core.split_chunks(
                 data, len(data), bounds, len(bounds) // 8 - 1, partition_count, seed, self.facts, self.part, self.out,

@@ -39,7 +39,7 @@ from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.periods.zones import TIME_END_NS
 
 _PAGE: Final = 2_000  # events; the gateway's other callers wait while Python handles a page
-_PAGE_S: Final = 60.0  # for reading or storing a page, which may lie in an archive's home
+_PAGE_S: Final = 60.0  # for reading or storing a page, which may lie in remote storage
 
 
 class _Copying(msgspec.Struct):
@@ -131,7 +131,7 @@ async def _copy_account(run: Run, schema: MetricSchema, state: _Copying, account
     )
     counted_here = _Counted(own, is_count=not schema.aggregation.has_values)
     # Every successor of a partition goes on with its offsets, so those from before a move hold.
-    partition = run.partitioning.home(account) % len(begins.offsets)
+    partition = run.partitioning.partition_of(account) % len(begins.offsets)
     batch: list[Event] = []
     events = 0
     async for event in client.list_events(

@@ -78,7 +78,7 @@ class OperationCalls:
         coordinator: has the records.
         clock: stamps submissions.
         runner: runs operations at this gateway.
-        loads: knows the second metrics.
+        loads: knows the derived metrics.
         names_of: returns the names of accounts.
         check_loads: refuses a request whose loads can't be applied.
     """
@@ -178,7 +178,7 @@ class OperationCalls:
     async def _entry_of(self, name: str, request: OperationRequest, actor: Actor) -> AuditEntry:
         kind, metrics, accounts, subject, reason = concerned_by(request)
         if isinstance(request, CorrectRequest | RevertRequest | VoidRequest):
-            metrics = [*metrics, *await self._loads.second_metrics(metrics[0])]
+            metrics = [*metrics, *await self._loads.derived_metrics(metrics[0])]
         if isinstance(request, CorrectRequest) and request.terms.with_load:
             subject += f", with the load {request.terms.with_load}"
         if isinstance(request, SeparateRequest) and (

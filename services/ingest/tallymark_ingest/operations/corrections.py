@@ -318,7 +318,7 @@ async def void(run: Run, request: VoidRequest) -> Outcome:
 
 
 async def _recount_seconds(run: Run, recounts: Sequence[CorrectionTerms]) -> list[str]:
-    """Take a voided event out of second metrics, whichever metrics the key covers.
+    """Take a voided event out of derived metrics, whichever metrics the key covers.
 
     Return the metrics that keep the event.
     """

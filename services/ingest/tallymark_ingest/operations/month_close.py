@@ -30,7 +30,7 @@ _NAMED_MAX: Final = 20  # of these, whose reasons the operation keeps
 
 class _State(msgspec.Struct, frozen=True):
     ended_ns: int
-    offsets: dict[int, int]  # by partition, from which on it marks what reaches into the month
+    offsets: dict[int, int]  # by partition, from which on it flags what reaches into the month
     partition: int = -1  # whose bills are next; -1: the adjustments have yet to be made
     after: int = -1
     skipped: list[int] = []  # accounts of this partition

@@ -47,7 +47,7 @@ class Run:
         coordinator: has the record.
         item: the record's key, as it was when the operation was claimed.
         record: its value.
-        mark: the value of the key that says who owns the operation.
+        token: the value of the key that says who owns the operation.
         client: makes the steps.
         partitioning: of the cluster.
     """
@@ -57,7 +57,7 @@ class Run:
         coordinator: Coordinator,
         item: KeyValue,
         record: OperationRecord,
-        mark: bytes,
+        token: bytes,
         client: AsyncClient,
         partitioning: Partitioning,
     ) -> None:
@@ -67,7 +67,7 @@ class Run:
         self._coordinator = coordinator
         self._item = item
         self._stored = record
-        self._owner = Compare(owner_key(record.entry.name), Target.VALUE, "=", mark)
+        self._owner = Compare(owner_key(record.entry.name), Target.VALUE, "=", token)
         self._writing = asyncio.Lock()
 
     # ------------------------------------------------------------ for steps

@@ -90,7 +90,7 @@ class Runner:
     Args:
         coordinator: has the records.
         clock: stamps the ends of operations.
-        rng: for jitter, and for the marks of owners.
+        rng: for jitter, and for the tokens of owners.
         partitioning: of the cluster.
         new_client: returns a client of this cluster, not yet connected.
         on_change: called after each change of the records.
@@ -179,11 +179,11 @@ class Runner:
 
     async def _claim_and_run(self, name: str) -> bool:
         """Return whether the operation has ended."""
-        client, mark = await self.connected(), b"%016x" % self._rng.getrandbits(64)
+        client, token = await self.connected(), b"%016x" % self._rng.getrandbits(64)
         lease = await self._coordinator.lease_grant(LEASE_S)
         has_ended = False
         try:
-            claim: list[Put | Get] = [Put(owner_key(name), mark, lease), Get(record_key(name))]
+            claim: list[Put | Get] = [Put(owner_key(name), token, lease), Get(record_key(name))]
             claimed = await self._coordinator.txn([absent(owner_key(name))], claim)
             if not claimed.succeeded:
                 return False
@@ -191,7 +191,7 @@ class Runner:
                 record = decode_value(OperationRecord, item)
                 if record.request is not None:
                     has_ended = await self._run(
-                        Run(self._coordinator, item, record, mark, client, self._partitioning), lease
+                        Run(self._coordinator, item, record, token, client, self._partitioning), lease
                     )
                     return has_ended
             return True

@@ -53,7 +53,7 @@ _SORTS: Final = {
 
 
 class _Slot:
-    """A request's place in the order of answers."""
+    """A request's position in the order of answers."""
 
     __slots__ = ("answer", "has_begun", "request", "sort")
 
@@ -99,7 +99,7 @@ class UnimeterConnection(OtherConnection):
         self._take()
 
     def _take(self) -> None:
-        """Take requests while there is room, and begin what may run now."""
+        """Take requests while there is capacity, and begin what may run now."""
         try:
             while len(self._slots) < REQUESTS_MAX and (request := self._requests.next()) is not None:
                 self._add(request)

@@ -97,7 +97,7 @@ def batches_of(payload: bytes) -> list[Batch]:
 
 
 def _alike(groups: Numbers) -> list[Numbers]:
-    """Return for each group the places of its entries, in their order."""
+    """Return for each group the indexes of its entries, in their order."""
     if (groups == groups[0]).all():
         return [np.arange(len(groups))]
     order = np.argsort(groups, kind="stable")
@@ -131,7 +131,7 @@ def _metrics_of(fields: Words) -> tuple[list[str], Numbers]:
         )
     # Fields may differ behind their text.
     codes: dict[str, int] = {}
-    merged = [codes.setdefault(text_of(fields[place].tobytes()), len(codes)) for place in first]
+    merged = [codes.setdefault(text_of(fields[index].tobytes()), len(codes)) for index in first]
     return list(codes), np.array(merged)[numbers]
 
 
@@ -144,7 +144,7 @@ def _sets_of(rows: Words, counts: Numbers) -> tuple[list[dict[str, str]], Number
     if not len(rows):
         return [], numbers
     first, kinds = _distinct(rows)
-    properties = [_property_of(rows[place].tobytes()) for place in first]
+    properties = [_property_of(rows[index].tobytes()) for index in first]
     starts = np.cumsum(counts) - counts
     found: dict[tuple[tuple[str, str], ...], int] = {(): 0}
     for count in np.unique(counts[counts > 0]).tolist():
@@ -152,7 +152,7 @@ def _sets_of(rows: Words, counts: Numbers) -> tuple[list[dict[str, str]], Number
         lists = kinds[starts[chosen, None] + np.arange(count)]
         for_each, like = _distinct_lists(lists)
         # A property without a key can't be asked for. Of a key that comes twice, the last value holds.
-        made = [dict(properties[kind] for kind in lists[place].tolist()) for place in for_each]
+        made = [dict(properties[kind] for kind in lists[index].tolist()) for index in for_each]
         keys = [tuple(sorted((key, value) for key, value in entry.items() if key)) for entry in made]
         numbers[chosen] = np.array([found.setdefault(key, len(found)) for key in keys])[like]
     return [dict(key) for key in found if key], numbers

@@ -44,32 +44,32 @@ def put_of(payload: bytes) -> Put:
     Raises:
         InvalidRequestError: the payload is too short, or asks for what no metric here can be.
     """
-    place = METRIC.size
-    if len(payload) < place:
+    start = METRIC.size
+    if len(payload) < start:
         raise InvalidRequestError(f"a metric of {len(payload)} bytes is too short")
     code, aggregation, _, dimension_count, _ = METRIC.unpack_from(payload)
     if aggregation >= FIRST_AGGREGATIONS:
         raise InvalidRequestError(f"aggregation {aggregation} isn't known")
     dimensions = []
     for _ in range(dimension_count):
-        key, value_count, values = _part(DIMENSION, payload, place)
-        place += DIMENSION.size
+        key, value_count, values = _part(DIMENSION, payload, start)
+        start += DIMENSION.size
         fields = [values[start : start + NAME_BYTES] for start in range(0, len(values), NAME_BYTES)]
         # Texts that were cut may have become equal.
         declared = dict.fromkeys(map(text_of, fields[:value_count]))
         dimensions.append(DimensionFilter(key=text_of(key), values=list(declared)))
     thresholds = []
-    if place < len(payload):
-        (threshold_count,) = _part(THRESHOLDS, payload, place)
-        place += THRESHOLDS.size
+    if start < len(payload):
+        (threshold_count,) = _part(THRESHOLDS, payload, start)
+        start += THRESHOLDS.size
         for _ in range(threshold_count):
-            code_field, value, recurring = _part(THRESHOLD, payload, place)
-            place += THRESHOLD.size
+            code_field, value, recurring = _part(THRESHOLD, payload, start)
+            start += THRESHOLD.size
             thresholds.append(
                 AlertThreshold(code=text_of(code_field), value=value, recurring=bool(recurring))
             )
-    has_period = place < len(payload)
-    kind, cycle_day = _part(PERIOD, payload, place) if has_period else (0, 0)
+    has_period = start < len(payload)
+    kind, cycle_day = _part(PERIOD, payload, start) if has_period else (0, 0)
     if kind == _WEEK:
         raise InvalidRequestError("there are no billing periods of a week: use months, days or 30 days")
     if kind not in _PERIODS:
@@ -85,10 +85,10 @@ def put_of(payload: bytes) -> Put:
     return Put(schema, has_period)
 
 
-def _part(part: Struct, payload: bytes, place: int) -> tuple[Any, ...]:
-    if place + part.size > len(payload):
+def _part(part: Struct, payload: bytes, start: int) -> tuple[Any, ...]:
+    if start + part.size > len(payload):
         raise InvalidRequestError(f"a metric of {len(payload)} bytes is shorter than its declared length")
-    return part.unpack_from(payload, place)
+    return part.unpack_from(payload, start)
 
 
 def merged(old: MetricSchema, put: Put) -> MetricSchema:

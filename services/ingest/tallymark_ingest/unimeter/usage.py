@@ -70,7 +70,7 @@ def question_of(payload: bytes, *, is_breakdown: bool = False) -> Question:
     size = NAME_BYTES if is_breakdown else DIMENSION.size
     if len(payload) < USAGE.size + count * size:
         raise InvalidRequestError(f"a query of {len(payload)} bytes is shorter than its declared length")
-    parts = [payload[place : place + size] for place in range(USAGE.size, USAGE.size + count * size, size)]
+    parts = [payload[start : start + size] for start in range(USAGE.size, USAGE.size + count * size, size)]
     filters = []
     if not is_breakdown:
         for part in parts:

@@ -93,7 +93,9 @@ class BillCalls:
         joins = self._around.joins.joins
         account = call.account_id
         partition, after = (
-            self._position(call.cursor, joins) if account is None else (self._reader.home(account), -1)
+            self._position(call.cursor, joins)
+            if account is None
+            else (self._reader.partition_of(account), -1)
         )
         if permissions.metrics is not None:
             covered = (
@@ -177,7 +179,7 @@ class BillCalls:
         page = await self._reader.read(partition, read, joins)
         due = set(page.due).intersection(bill.account_id for bill in page.bills if bill.state != "closed")
         if (
-            read.accounts is None and page.stored.has_marks
+            read.accounts is None and page.stored.has_flags
         ):  # an account without a line may be due an adjustment
             await self._reviews.of_partition(partition)
             due &= joins.accounts

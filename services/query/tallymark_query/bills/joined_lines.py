@@ -52,7 +52,7 @@ class Others(NamedTuple):
 
     bills: list[BillInfo]  # with their features
     adjustments: list[AdjustmentLine]
-    is_due: bool  # whether one of them has a mark
+    is_due: bool  # whether one of them has a review flag
     terms_ns: dict[int, int]  # by account, as in StoredBills
 
 
@@ -91,7 +91,7 @@ class JoinedLines:
         record = self._records[line.uid]
         if (
             not is_joinable(record.schema.code)
-            or self._joins.shares(account, line.uid, [_bounds(line)]) is None
+            or self._joins.contributions(account, line.uid, [_bounds(line)]) is None
         ):
             return line
         question = msgspec.structs.replace(self._question(account, line), group_by=list(keys))
@@ -135,7 +135,7 @@ class JoinedLines:
         """Return a line's statistics with the corrections of sealed periods."""
         record = self._records[line.uid]
         question = msgspec.structs.replace(self._question(account, line), unsealed=True)
-        if self._joins.shares(account, line.uid, question.buckets) is None:
+        if self._joins.contributions(account, line.uid, question.buckets) is None:
             return (await self._asking.ask(question.partition, question, TotalsResult)).rows[0].stats
         return (await self._read(account, question, record)).rows[0].stats
 
@@ -170,7 +170,7 @@ class JoinedLines:
             pages: list[StoredBills] = []
             while accounts:
                 call = StoreBills(
-                    partition, BillsRead(asked, View.SHARE, accounts, has_plans=has_plans), self._consistency
+                    partition, BillsRead(asked, View.JOINED, accounts, has_plans=has_plans), self._consistency
                 )
                 pages.append(page := await self._asking.ask(partition, call, StoredBills))
                 accounts = [one for one in accounts if page.after is not None and one > page.after]
@@ -259,8 +259,8 @@ def _bounds(line: UsageLine | FeatureLine) -> tuple[int, int]:
 def _is_sealed(line: UsageLine, found: Reading, record: MetricRecord) -> bool:
     """Return whether the events of all accounts of a line are sealed."""
     return line.is_sealed and all(
-        answer.log_ns > statements.sealed_after(record, share.pieces[-1][1], answer.sealed_ns)
-        for share, answer in zip(found.shares, found.answers, strict=True)
+        answer.log_ns > statements.sealed_after(record, contribution.pieces[-1][1], answer.sealed_ns)
+        for contribution, answer in zip(found.contributions, found.answers, strict=True)
     )
 
 
@@ -275,19 +275,19 @@ def _groups_of(rows: Sequence[Row]) -> list[Row]:
 
 def _shares_of(account: int, found: Reading) -> list[UsageShare]:
     shares = []
-    for share, answer in zip(found.shares, found.answers, strict=True):
+    for contribution, answer in zip(found.contributions, found.answers, strict=True):
         rows = [
             row
             for row in found.rows
-            if row.account_id == (-1 if share.account_id == account else share.account_id)
+            if row.account_id == (-1 if contribution.account_id == account else contribution.account_id)
         ]
         if rows:
             shares.append(
                 UsageShare(
-                    share.account_id,
+                    contribution.account_id,
                     answer.account,
                     sum_of_parts(rows, answer.ordered) or Stats(),
-                    share.pieces,
+                    contribution.pieces,
                 )
             )
     return shares

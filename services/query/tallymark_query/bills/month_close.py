@@ -1,6 +1,6 @@
 """The steps that close a month. An operation runs them in this order, and may retry each step.
 
-begin   the partitions start to mark changes that affect the month
+begin   the partitions start to flag changes that affect the month
 page    the next bills of a partition are read and stored unchanged, with the adjustments that appear on them
 end     all remaining bills of the partition are closed without lines
 """
@@ -55,7 +55,9 @@ class Closing:
             return await self._page(call, joins)
         if call.end is None:
             raise InvalidRequestError("the last step of closing a month must state what was closed")
-        joined = sorted(account for account in joins.accounts if self._reader.home(account) == call.partition)
+        joined = sorted(
+            account for account in joins.accounts if self._reader.partition_of(account) == call.partition
+        )
         changed = await self._change(call.partition, msgspec.structs.replace(call.end, joined=joined))
         return ClosingResult(is_new=changed.is_new)
 
@@ -63,7 +65,9 @@ class Closing:
         watch = BillsWatch(min(call.ended_ns, month_bounds(call.month).end_ns + MARGIN_NS))
         partitions = set(range(self._reader.partition_count))
         if call.account_id is not None:
-            partitions = set(map(self._reader.home, (call.account_id, *joins.joined_into(call.account_id))))
+            partitions = set(
+                map(self._reader.partition_of, (call.account_id, *joins.joined_into(call.account_id)))
+            )
         begun = {one: await self._change(one, watch) for one in sorted(partitions)}
         return ClosingResult(
             offsets={one: changed.as_of for one, changed in begun.items()},
@@ -72,7 +76,7 @@ class Closing:
 
     async def _page(self, call: ClosingStep, joins: Joins) -> ClosingResult:
         account = call.account_id
-        partition = call.partition if account is None else self._reader.home(account)
+        partition = call.partition if account is None else self._reader.partition_of(account)
         asked = QueryBills(month_spec(call.month), limit=_PAGE_ACCOUNTS)
         read = BillsRead(
             asked, View.CLOSING, None if account is None else [account], call.after, ended_ns=call.ended_ns
@@ -124,7 +128,7 @@ class Closing:
         settled: dict[int, list[tuple[str, int, int]]] = {}  # by partition
         for bill in bills:
             for one in bill.adjustments:
-                settled.setdefault(self._reader.home(one.change.account_id), []).append(
+                settled.setdefault(self._reader.partition_of(one.change.account_id), []).append(
                     (one.id, bill.account_id, bill.end_ns)
                 )
         for other in sorted(settled.keys() - {partition}):

@@ -37,7 +37,7 @@ class Page(NamedTuple):
     stored: StoredBills  # its sources have their units
     bills: list[BillInfo]
     unanswered: list[Unanswered]
-    due: list[int]  # as in StoredBills, with the accounts whose joined accounts have marks
+    due: list[int]  # as in StoredBills, with the accounts whose joined accounts have review flags
 
 
 class BillReader:
@@ -56,7 +56,7 @@ class BillReader:
         self._asking = asking
         self._metric = metric
 
-    def home(self, account: int) -> int:
+    def partition_of(self, account: int) -> int:
         """Return an account's partition."""
         return partition_of(account, self.partition_count)
 
@@ -66,7 +66,7 @@ class BillReader:
         consistency = Consistency.LEADER if read.view is View.SHOWN else Consistency.QUORUM
         asked = joins.accounts if read.accounts is None else joins.accounts.intersection(read.accounts)
         read = msgspec.structs.replace(
-            read, joined=sorted(one for one in asked if self.home(one) == partition)
+            read, joined=sorted(one for one in asked if self.partition_of(one) == partition)
         )
         stored = await self._asking.ask(partition, StoreBills(partition, read, consistency), StoredBills)
         records = {
@@ -222,7 +222,7 @@ class _Completion:
             if not source.has_grace or (line.shares is None and not line.is_corrected):
                 usage.append(line)
                 continue
-            if line.shares is None and not (is_closed or line.is_sealed):  # the store marks the account then
+            if line.shares is None and not (is_closed or line.is_sealed):  # the store flags the account then
                 continue
             try:
                 stats = await self._lines.unsealed(bill.account_id, line)

@@ -1,7 +1,7 @@
-"""Reviews: compares the closed lines of marked accounts with their current totals, and stores the differences as adjustments.
+"""Reviews: compares the closed lines of flagged accounts with their current totals, and stores the differences as adjustments.
 
 A store refuses adjustments that were computed before another review of the account, and keeps an account
-marked if it changed after the review read it. Any number of query nodes can therefore review concurrently,
+flagged if it changed after the review read it. Any number of query nodes can therefore review concurrently,
 and may crash at any step.
 
 If a store refuses the adjustments of a page, the review retries only that page. Restarting the whole review
@@ -79,15 +79,18 @@ class Reviews:
         joins = await self._around.final_joins()
         by_partition: dict[int, list[int]] = {}
         for account in sorted({one for payer in accounts for one in (payer, *joins.joined_into(payer))}):
-            by_partition.setdefault(self._reader.home(account), []).append(account)
+            by_partition.setdefault(self._reader.partition_of(account), []).append(account)
         for partition, own in by_partition.items():
             found = await self._flags(partition, ReviewFlagsGet(own))
             await _Review(self._around, self._reader, operation).of_flags(partition, found)
 
     async def of_partition(self, partition: int, operation: str = "") -> None:
-        """Make the adjustments that a partition's marks call for. The work goes on if the caller gives up."""
+        """Make the adjustments that a partition's review flags call for.
+
+        The work goes on if the caller gives up.
+        """
         key = partition, operation
-        # A review that runs has begun before this call, and may have passed a later mark.
+        # A review that runs has begun before this call, and may have passed a later review flag.
         for is_last in (key not in self._running, True):
             if key not in self._running:
                 task = asyncio.get_running_loop().create_task(
@@ -122,7 +125,7 @@ class Reviews:
 
 
 class _Review:
-    """The review of the marks that one answer of a store has.
+    """The review of the review flags that one answer of a store has.
 
     Args:
         around: the cluster.
@@ -143,7 +146,7 @@ class _Review:
         self._recorded: set[int] = set()  # joined accounts that this review has named in a `BillsAdjust`
 
     async def of_flags(self, partition: int, found: ReviewFlagsResult) -> None:
-        """Review the bills in which some marked accounts count."""
+        """Review the bills in which some flagged accounts count."""
         if not found.flags:
             return
         with with_deadline(self._seconds):
@@ -152,7 +155,7 @@ class _Review:
         ends: dict[int, int] = {}  # by account, as in ReviewFlagsResult
         for account, flag in found.flags.items():
             for payer in (account, *joins.payers(account)):
-                own = targets.setdefault(self._reader.home(payer), {})
+                own = targets.setdefault(self._reader.partition_of(payer), {})
                 own[payer] = joint_flag(own[payer], flag) if payer in own else flag
                 ends[payer] = max(ends.get(payer, 0), found.ends.get(account, TIME_END_NS))
         for number, flags in sorted(targets.items()):
@@ -174,7 +177,7 @@ class _Review:
     def _months(
         self, flags: Mapping[int, ReviewFlag], ends: Mapping[int, int], closed: Sequence[int]
     ) -> dict[int, list[int]]:
-        """Return by month the accounts whose bills a mark may concern."""
+        """Return by month the accounts whose bills a review flag may concern."""
         found: dict[int, list[int]] = {}
         next_month = month_number(self._around.clock.now_ns()) + 1
         for account, flag in sorted(flags.items()):
@@ -188,12 +191,14 @@ class _Review:
         return found
 
     async def of_all(self, partition: int, found: ReviewFlagsResult) -> None:
-        """Review all closed bills of a partition from the time of its mark on, and those of others in which its accounts count."""
+        """Review all closed bills of a partition from the time of its review flag on, and those of others in which its accounts count."""
         flag = found.of_all
-        assert flag is not None, "a load has marked all accounts"
+        assert flag is not None, "a load has flagged all accounts"
         with with_deadline(self._seconds):
             joins = self._joins = await self._around.final_joins()
-        joined = {account: flag for account in joins.accounts if self._reader.home(account) == partition}
+        joined = {
+            account: flag for account in joins.accounts if self._reader.partition_of(account) == partition
+        }
         await self.of_flags(partition, msgspec.structs.replace(found, flags=joined, ends={}))
         for month in [one for one in found.months if one >= _first_month(flag)]:
             after: int | None = -1
@@ -209,8 +214,8 @@ class _Review:
         """Read bills, and store their adjustments. Return after which account the next page begins."""
         for _ in range(_ATTEMPTS_MAX):
             page, lines = await self._read(partition, read, flags)
-            # The store of a payer doesn't see the marks of joined accounts go, so it needs a record even
-            # without adjustments. One is enough, stored or refused: from then on, the store refuses all
+            # The store of a payer doesn't see the review flags of joined accounts go, so it needs a record
+            # even without adjustments. One is enough, stored or refused: from then on, the store refuses all
             # reviews that have read before this one.
             joined = self._joins.accounts.intersection(bill.account_id for bill in page.bills)
             accounts = {line.change.account_id for line in lines} | (joined - self._recorded)
@@ -279,7 +284,7 @@ class _Review:
 
 
 def _first_month(flag: ReviewFlag) -> int:
-    """Return the first month whose bills a mark may concern.
+    """Return the first month whose bills a review flag may concern.
 
     A bill is named by the clocks of its own zone.
     """

@@ -91,11 +91,11 @@ class SentParts:
         return await self._moved_parts(line, flag, bill) or [line] * is_due(line)
 
     async def _with_other_causes(self, line: AdjustmentLine, flag: ReviewFlag) -> ReviewFlag:
-        """Return a mark whose `changed_ns` covers all changes in a line, where that decides what a sender reports.
+        """Return a review flag whose `changed_ns` covers all changes in a line, where that decides what a sender reports.
 
-        A review starts from the marks of one partition. The line was read later, and may count accounts of
-        other partitions. A mark that was cleared since that read needs no care: the store then refuses this
-        review's adjustments.
+        A review starts from the review flags of one partition. The line was read later, and may count
+        accounts of other partitions. A review flag that was cleared since that read needs no care: the store
+        then refuses this review's adjustments.
         """
         sender, payer = self._sender_of(line), line.change.account_id
         if sender is None or not line.change.start_ns < self._oldest_ns(sender) <= flag.changed_ns:
@@ -273,11 +273,11 @@ class SentParts:
     def _pieces(self, line: AdjustmentLine, span: tuple[int, int]) -> list[tuple[int, tuple[int, int]]]:
         """Return the accounts whose events a line has within a span, each with a range."""
         account = line.change.account_id
-        shares = self._joins.shares(account, line.uid, [span])
+        contributions = self._joins.contributions(account, line.uid, [span])
         return (
             [(account, span)]
-            if shares is None
-            else [(one.account_id, piece) for one in shares for piece in one.pieces]
+            if contributions is None
+            else [(one.account_id, piece) for one in contributions for piece in one.pieces]
         )
 
     async def _read(self, code: str, account: int, span: tuple[int, int]) -> TotalsResult:

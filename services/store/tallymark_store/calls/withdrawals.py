@@ -17,8 +17,8 @@ from tallymark_protocol.chunks.payload import (
     COLUMNS,
     OK,
     explain,
+    locate_payload,
     payload_of_chunk,
-    place_payload,
     validate_payload,
 )
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
@@ -162,7 +162,7 @@ class WithdrawalCalls:
         meta, body = found
         view = parse_batch(body, 0, len(body))
         columns = np.zeros(COLUMNS, np.int64)
-        place_payload(view.data, view.payload_base, view.payload_length, columns)
+        locate_payload(view.data, view.payload_base, view.payload_length, columns)
         return _Record(meta, view.data, columns, view.verdicts, view.originals)
 
     async def _append(self, partition: Partition, events: list[Any]) -> None:

@@ -148,7 +148,7 @@ class CorrectionCalls:
             try:
                 if loop.time() > job.awaited_s + _WAIT_S:
                     raise UnavailableError("timed out waiting for other corrections: try again")
-                job.result = await Work(self._tools, call, asked.second_metrics, asked.joined).run()
+                job.result = await Work(self._tools, call, asked.derived_metrics, asked.joined).run()
             except Exception as error:
                 job.result = _with_advice(error)
         job.ended.set()

@@ -87,7 +87,7 @@ class Work:
         self,
         tools: Tools,
         call: CorrectionPreview,
-        second_metrics: Sequence[str],
+        derived_metrics: Sequence[str],
         joined: Sequence[tuple[int, Bounds, Bounds | None]] = (),
     ) -> None:
         self._joined: dict[int, list[Term]] = {}
@@ -97,7 +97,7 @@ class Work:
         self._store = tools.store
         self._call = call
         self._terms = call.terms
-        self._codes = [call.terms.metric_code, *second_metrics]
+        self._codes = [call.terms.metric_code, *derived_metrics]
         self._partition = tools.store.leading(call.partition)
         self._generation = tools.store.generation(call.partition)
 

@@ -319,7 +319,7 @@ class Fold:
     ) -> None:
         """Apply an event batch.
 
-        `data` contains the payload (see `payload.place_payload`). `verdicts` is None if all events were
+        `data` contains the payload (see `payload.locate_payload`). `verdicts` is None if all events were
         accepted.
 
         Raises:

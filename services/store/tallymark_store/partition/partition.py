@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from tallymark_protocol import limits
-from tallymark_protocol.chunks.payload import C_EVENTS, OK, explain, place_payload
+from tallymark_protocol.chunks.payload import C_EVENTS, OK, explain, locate_payload
 from tallymark_protocol.definitions.features import decode_feature
 from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import RemoteProtocolError, WireError
@@ -289,7 +289,7 @@ def _decoded(meta: RecordMeta, body: Bytes, columns: Ints) -> BatchView | Contro
         decode = _CONTROL_DECODERS.get(meta.kind)
         return None if decode is None else decode(body.tobytes())
     view = parse_batch(body, 0, len(body))
-    status = place_payload(view.data, view.payload_base, view.payload_length, columns)
+    status = locate_payload(view.data, view.payload_base, view.payload_length, columns)
     if status != OK:
         raise explain(status, "logged payload")
     if view.event_count != meta.count or int(columns[C_EVENTS]) != meta.count:

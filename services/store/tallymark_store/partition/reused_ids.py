@@ -168,8 +168,8 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
         outcome = msgspec.structs.replace(before, exceptions=sorted(exceptions))
     chunks = list(answer.chunks)
     chunks[usage.chunk] = outcome
-    remaining_after, overs, caps = list(answer.rooms), dict(answer.overs), dict(answer.caps)
-    for at, (row, remaining) in enumerate(zip(usage.rows, stored.rooms, strict=False)):
+    remaining_after, overs, caps = list(answer.balances), dict(answer.overs), dict(answer.caps)
+    for at, (row, remaining) in enumerate(zip(usage.rows, stored.balances, strict=False)):
         if row < len(remaining_after):
             remaining_after[row], overs[row] = remaining, stored.overs.get(at, 0)
             caps |= {row: stored.caps[at]} if at in stored.caps else {}

@@ -54,7 +54,7 @@ async def list_events(context: ApiContext, call: Call) -> Answer:
     )
     decimals = await shown_decimals(context, params.whole, {event.metric_code for event in page})
     voided = await voided_among(context.client, account, page, timeout=limits.CALL_SECONDS)
-    schemas = await context.metrics.second_metrics({event.metric_code for event in page})
+    schemas = await context.metrics.derived_metrics({event.metric_code for event in page})
     copies = await copies_among(context.client, page, schemas, timeout=limits.CALL_SECONDS)
     shown = (
         event_out(event, decimals, is_voided=place in voided, copy_of=copies.get(place, ""))

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from tallymark import Feature, MetricSchema, Plan
 from tallymark_alerts.webhooks.addresses import check_url
-from tallymark_ingest.definitions.metric_sources import check_counted, check_counting, check_room
+from tallymark_ingest.definitions.metric_sources import check_count, check_counted, check_counting
 from tallymark_node.cli.definitions.absent import source_of
 from tallymark_node.cli.definitions.entries import Definitions, EntryError, KeyPath, Present, SenderEntry
 from tallymark_node.cli.definitions.file import at, lookup
@@ -27,7 +27,7 @@ def check_metric(new: MetricSchema, present: Present, final: Definitions) -> Non
     with at(*path):
         if source := source_of(final, new.code):
             check_counting(new, lookup(final.metrics, source, "metric", (*path, "source")))
-            check_room(source, sum(source_of(final, code) == source for code in final.metrics) - 1)
+            check_count(source, sum(source_of(final, code) == source for code in final.metrics) - 1)
         if (old := present.metrics.get(new.code)) is None:
             return
         check_update(old, new)

@@ -227,12 +227,12 @@ class Layouts:
         self._wanted, self._everything = subjects
         self._now_ns, self._sealing_ns = now_ns, sealing_ns
         self._ended_ns = min(read.ended_ns or now_ns, now_ns)
-        self._has_usage = read.view is not View.SHARE
+        self._has_usage = read.view is not View.JOINED
         self._group_by = None if read.view else read.asked.group_by
         # Nothing can change in earlier bills and lines, whose days retention may have deleted.
         horizons = self._fold.rules.horizons
         self._first_ns = horizons.reviewed_ns if read.view is View.REVIEW else 0
-        self._first_month = horizons.month if read.view is View.SHARE else 0
+        self._first_month = horizons.month if read.view is View.JOINED else 0
         self._spec = read.asked.period
         self._line: Subject | None = None  # whose own periods the read means
         if read.asked.by_line and len(self._wanted) == 1:

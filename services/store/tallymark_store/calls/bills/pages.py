@@ -103,7 +103,7 @@ class BillsPage:
         self._is_whole = is_whole(read.asked)
         self._has_terms = partition.judged.rules.version >= V13_TERMS
         self._has_plans = self._is_whole if read.view is View.SHOWN else self._has_terms
-        if read.view is View.SHARE:
+        if read.view is View.JOINED:
             self._has_plans &= read.has_plans
         self._is_any_plan = bool(ledger.subscriptions.accounts or ledger.versions.default_plans)
         self._places = {one.source.uid: one.number for one in subjects if one.source.is_feature}
@@ -285,7 +285,9 @@ class BillsPage:
             if not layout.with_edges:
                 continue
             is_closed = (
-                layout.bill.is_own and view is not View.SHARE and self._closed.is_closed(account, layout.bill)
+                layout.bill.is_own
+                and view is not View.JOINED
+                and self._closed.is_closed(account, layout.bill)
             )
             if is_closed == (view is View.REVIEW) and (layout.has_ended or view is not View.CLOSING):
                 found += layout.with_edges
@@ -335,7 +337,7 @@ class BillsPage:
     async def _bill(self, account: int, layout: Layout, *, keeps_empty: bool) -> BillInfo:
         view, period = self._read.view, layout.bill
         name = self._partition.judged.names.name_of(account) or ""
-        closed = None if view is View.SHARE else self._closed_bill(account, layout, name)
+        closed = None if view is View.JOINED else self._closed_bill(account, layout, name)
         state: BillState = "ended" if layout.has_ended else "running"
         is_joined = account in self._joined
         if (closed is not None and view is not View.REVIEW) or (

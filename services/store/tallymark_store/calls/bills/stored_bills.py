@@ -78,7 +78,7 @@ class StoredBillReader:
         The load may include the records of the read's later accounts.
         """
         is_alone = len(self.accounts) <= _FEW_ACCOUNTS
-        closed = [] if self._view is View.SHARE else self._closed_among(account, bills)
+        closed = [] if self._view is View.JOINED else self._closed_among(account, bills)
         if not closed and self._view < View.REVIEW:
             return
         wanted = {(kind, month) for month in self._adjusted_months(closed) for kind in ADJUSTMENT_KINDS}

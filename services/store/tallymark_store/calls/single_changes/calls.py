@@ -44,7 +44,7 @@ class SingleChanges:
         events = StoredEvents(self._reads, asked.partition, name.account_id)
         if isinstance(call, EventFind):
             return VoidResult(await events.named(name))
-        metrics = [await self._metric(code) for code in (name.metric_code, *asked.second_metrics)]
+        metrics = [await self._metric(code) for code in (name.metric_code, *asked.derived_metrics)]
         async with self._turn(name.account_id, name.metric_code):
             partition = self._store.leading(asked.partition)
             made_at = entry_offset(partition, asked.audit)  # the entry is in the record of the void

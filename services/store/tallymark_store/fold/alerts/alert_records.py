@@ -274,7 +274,7 @@ class AlertRecords:
             event_offset=offset,
             partition=self.files.partition,
             position=self.positions.position(number),
-            standing=balance,
+            balance=balance,
             cap_label=label,
             runs_out_ns=runs_out_ns,
         )
