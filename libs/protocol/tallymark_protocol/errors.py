@@ -124,7 +124,7 @@ def _rebuild(kind: type[TallymarkError], args: tuple[Any, ...], state: dict[str,
 
 
 class ServerError(TallymarkError):
-    """The server failed for a reason unrelated to the request, or sent an error code that this version doesn't know."""
+    """The server failed for a reason unrelated to the request, or sent an unknown error code."""
 
 
 class BackpressureError(TallymarkError):
@@ -142,7 +142,7 @@ class BackpressureError(TallymarkError):
 
 
 class AlreadyExistsError(TallymarkError):
-    """The code of a metric or feature, the name of a key, or the id of a grant or reservation is already in use.
+    """The code of a metric or feature, the name of a key, or the id of a grant or reservation is in use.
 
     `identical` tells whether the existing definition equals the requested definition.
     """
@@ -151,7 +151,7 @@ class AlreadyExistsError(TallymarkError):
 
     @property
     def identical(self) -> bool:
-        """Whether the existing metric or feature equals the requested definition, in which case nothing needs to be done."""
+        """Whether the existing metric or feature equals the requested one, so nothing needs to be done."""
         return self.details.get("identical") is True
 
 
@@ -235,7 +235,7 @@ class ProtocolError(TallymarkError):
 
 
 class LocalProtocolError(ProtocolError):
-    """This side was asked for a step that the protocol doesn't allow in this state: a defect of the caller."""
+    """This side was asked for a step that the protocol forbids in this state: a defect of the caller."""
 
     default_code = ErrorCode.INTERNAL
 
@@ -407,7 +407,9 @@ _SENTENCES: dict[int, str] = {
     Reason.INVALID_ACCOUNT: "its account must be a whole number from 0 to 2^64-1, or a name",
     Reason.INVALID_TIMESTAMP: "its timestamp must be an aware datetime or whole nanoseconds since 1970 (UTC)",
     Reason.INVALID_METRIC_CODE: "a metric code is 1 to 64 characters of a-z A-Z 0-9 _ . : -",
-    Reason.VALUE_TEXT_TOO_LARGE: f"its value is a string of more than {limits.VALUE_TEXT_BYTES_MAX - 1} bytes",
+    Reason.VALUE_TEXT_TOO_LARGE: (
+        f"its value is a string of more than {limits.VALUE_TEXT_BYTES_MAX - 1} bytes"
+    ),
     Reason.TOO_MANY_ACCOUNTS: "its account is new, and the cluster has reached its limit of account names",
     Reason.INVALID_GRANT: (
         "the grant is invalid: it has no id, a negative amount or unknown terms, ends before it starts, or "

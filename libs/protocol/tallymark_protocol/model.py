@@ -87,7 +87,7 @@ OTLP_PREFIX = "otlp:"  # of the type of a source that counts OpenTelemetry's poi
 
 
 class EventSource(msgspec.Struct, frozen=True, kw_only=True):
-    """A metric's rule for counting additional events: CloudEvents, OpenTelemetry data points, or the events of another metric.
+    """A metric's rule for also counting CloudEvents, OpenTelemetry data points, or another metric's events.
 
     Set `type` for CloudEvents and OpenTelemetry, or `metric` for a derived metric, which counts the other
     metric's events unchanged. A path is `$` followed by keys into the event's data, such as `$.usage.tokens`.
@@ -143,7 +143,7 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_internal(self) -> bool:
-        """Whether Tallymark keeps the metric for its own records, such as a feature's grants or a sender's reports."""
+        """Whether Tallymark keeps the metric for its own records, such as grants or a sender's reports."""
         return is_internal(self.code)
 
     @property
@@ -161,7 +161,7 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def total_decimals(self) -> int:
-        """The decimal places of a total that is given as a scaled integer, as in statements and adjustments."""
+        """The decimal places of a total given as a scaled integer, as in statements and adjustments."""
         aggregation = self.aggregation
         return (self.decimals or 0) + aggregation.more_decimals if aggregation.has_units else 0
 
@@ -173,7 +173,10 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
 
 Every = Literal["day", "month", "year"]
 Limit = Literal["hard", "soft"]
-"""What `take` does when the balance is used up: a hard limit refuses the event, and a soft limit accepts it as overage."""
+"""What `take` does when the balance is used up.
+
+A hard limit refuses the event, and a soft limit accepts it as overage.
+"""
 
 
 # `Draw.rate` and `Allowance.every` use default factories so that they are encoded despite `omit_defaults`, as
@@ -281,7 +284,7 @@ class Unit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
 
 class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Something that accounts may use: a quantity that metrics draw on, or plain on/off access if `draws` is empty."""
+    """Something that accounts may use: a quantity that metrics draw on, or, without `draws`, a switch."""
 
     code: str  # the unique identifier
     draws: list[Draw] = []  # the metrics that consume the feature, with their rates
@@ -304,7 +307,10 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
     @property
     def needs_books(self) -> bool:
-        """Whether the feature has alert thresholds, caps or a soft limit, which need a release with monthly usage and overage tracking."""
+        """Whether the feature has alert thresholds, caps or a soft limit.
+
+        These need a release with monthly usage and overage tracking.
+        """
         is_soft = self.default is not None and self.default.limit == "soft"
         return self.has_marks or self.alert_on_pace or bool(self.caps) or is_soft
 
@@ -319,7 +325,7 @@ EventId = str | bytes | uuid.UUID | int
 
 
 class PropertySets(NamedTuple):
-    """The properties of many events in dictionary-encoded form: the distinct property sets, and each event's set number."""
+    """The dictionary-encoded properties of many events: the distinct sets, and each event's set number."""
 
     numbers: Any  # a numpy integer array with one entry per event: 0 for no properties, k for `sets[k - 1]`
     sets: Sequence[Mapping[str, str]]  # the property sets, which must be distinct and non-empty

@@ -139,7 +139,7 @@ def ingest_refusals(permissions: Permissions, subjects: Iterable[tuple[int | str
 def check_source(
     covered: frozenset[str] | None, source: EventSource | None, known: EventSource | None
 ) -> None:
-    """Refuse a key that is bound to metrics a new source of a type: events of the type may be usage that others count.
+    """Refuse a key that is bound to metrics a new source of a type, whose events other metrics may count.
 
     Args:
         covered: the only metrics that the key covers; None: all.
@@ -160,7 +160,7 @@ def check_source(
 def check_types(
     covered: frozenset[str] | None, types: Iterable[str], schemas: Iterable[MetricSchema]
 ) -> None:
-    """Refuse a key that doesn't cover all metrics that count the CloudEvents of some types: they would count in part.
+    """Refuse a key that covers only some of the metrics that count the CloudEvents of a type.
 
     Raises:
         NotAllowedError: the message has the type.

@@ -19,7 +19,8 @@ data = encode([1, [[1, "a"], [[2, "b"]]], {"c": [3, "d"]}])
 for _ in range(300):
     leaf = msgspec.defstruct("Leaf", [("number", int), ("text", str)], array_like=True)
     node = msgspec.defstruct("Node", [("leaf", leaf), ("leaves", list[leaf])], array_like=True)
-    root = msgspec.defstruct("Root", [("number", int), ("node", node), ("named", dict[str, leaf])], array_like=True)
+    fields = [("number", int), ("node", node), ("named", dict[str, leaf])]
+    root = msgspec.defstruct("Root", fields, array_like=True)
     begin = threading.Barrier(4)
 
     def run():

@@ -513,7 +513,7 @@ class GatewayServer(HandlerBase):
 
 
 class _Attempt:
-    """One attempt to send an append: an `AppendRequest` for a leader in this process, and a `Waiter` for one elsewhere."""
+    """One attempt to send an append: an `AppendRequest` for a leader in this process, else a `Waiter`."""
 
     __slots__ = ("_append", "_attempt", "_server", "header", "kind", "payload")
 

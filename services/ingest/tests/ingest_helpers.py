@@ -90,7 +90,8 @@ def encode_chunk(
     encodings = sum(encoding << (4 * k) for k, (encoding, _) in enumerate(columns))
     body = metric_table + set_table + b"".join(data for _, data in columns)
     rest = lay.CHUNK_HEADER.pack(
-        lay.CHUNK_MAGIC, 0, lay.CHUNK_HEADER_BYTES + len(body), len(events), producer, sequence, first_sent_ns,
+        lay.CHUNK_MAGIC, 0, lay.CHUNK_HEADER_BYTES + len(body), len(events), producer, sequence,
+        first_sent_ns,
         encodings, flags, len(codes), metric_bytes, len(sets), set_bytes, id_bytes, text_bytes, 0,
     )[8:] + body  # fmt: skip
     return struct.pack("<II", lay.CHUNK_MAGIC, google_crc32c.value(rest)) + rest

@@ -213,7 +213,7 @@ class JoinedReads:
     async def _united(
         self, question: StoreTotals, cells: dict[tuple[int, GroupKey], list[Piece]]
     ) -> dict[tuple[int, GroupKey], Members]:
-        """Return the sets of rows that have several pieces, netted from the raw events that the pieces count."""
+        """Return the sets of rows with several pieces, netted from the raw events that the pieces count."""
         code = self._record.schema.code
         spans: dict[tuple[int, tuple[int, int]], list[Piece]] = {}
         for own in cells.values():
@@ -276,7 +276,7 @@ class JoinedReads:
     async def _listed(
         self, question: StoreTotals, accounts: Sequence[int]
     ) -> tuple[list[Row], list[TotalsResult]]:
-        """Return the rows of some accounts that have events, each with its account, and the stores' answers without rows."""
+        """Return some accounts' rows with events, each with its account, and the answers without rows."""
 
         async def one(account: int) -> tuple[list[Row], list[TotalsResult]]:
             found = await self.account(question, account)
@@ -336,7 +336,10 @@ class JoinedReads:
         ], answers
 
     async def page(self, question: StoreTotals) -> list[TotalsResult]:
-        """Return a page of a partition's accounts, which is empty only behind the last one, and then further answers of stores."""
+        """Return a page of a partition's accounts, and the further answers of stores.
+
+        The page is empty only after the last account.
+        """
         assert question.after is not None, "accounts are listed"
         changed = self._changed(question).get(question.partition, [])
         hidden, after = frozenset(changed), question.after

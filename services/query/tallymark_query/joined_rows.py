@@ -100,7 +100,7 @@ class Members:
 
 
 class Grouping:
-    """Says in which group of a query an event counts, if all of its dimension values were declared when it came."""
+    """Says in which group of a query an event counts, if its dimension values were declared when it came."""
 
     def __init__(self, question: StoreTotals, schema: MetricSchema) -> None:
         declared = {dimension.key: frozenset(dimension.values) for dimension in schema.filters}

@@ -87,7 +87,7 @@ def totals(
 
 
 def in_own_period(request: QueryTotals, start_ns: int, end_ns: int, zone: str) -> QueryTotals:
-    """Return a question for a billing period as one for the account's own month, with the days of the account's zone."""
+    """Return a question for a billing period as one for the account's billing month, in its time zone."""
     return msgspec.structs.replace(request, period=Period(start_ns, end_ns), zone=request.zone or zone)
 
 
@@ -118,7 +118,7 @@ def _question(
 def sums(
     request: QuerySums, record: MetricRecord, now_ns: int, partition_count: int
 ) -> tuple[list[StoreTotals], Period]:
-    """Return one request for each partition for the sums of its accounts' totals, and the bounds they cover."""
+    """Return one request for each partition for the sums of its accounts' totals, and their bounds."""
     first, period = _question(request, None, 0, record, now_ns)
     return [msgspec.structs.replace(first, partition=number) for number in range(partition_count)], period
 

@@ -403,7 +403,7 @@ class QueryService(HandlerBase):
             call = _at_leader(call)
 
     def _joined(self, joins: Joins, record: MetricRecord, account: int | None = None) -> JoinedReads | None:
-        """Return what reads a metric by some joins; None where no join concerns the metric, or the account."""
+        """Return the reader of a metric under some joins; None if no join concerns the metric or account."""
         is_concerned = bool(joins.accounts) if account is None else account in joins.accounts
         if not is_concerned or not is_joinable(record.schema.code):
             return None
@@ -414,7 +414,7 @@ class QueryService(HandlerBase):
         return await in_steps(found.add(await self._asking.ask(question.partition, question, TotalsResult)))
 
     async def _check_ahead(self, question: StoreAlerts) -> None:
-        """Refuse a position that is ahead of all alerts: a caller that went on from there would miss new alerts below it.
+        """Refuse a position that is ahead of all alerts: its caller would miss the new alerts below it.
 
         The copy that was asked may be behind, and so may a deposed leader, so a majority decides.
         """
@@ -494,7 +494,10 @@ def _is_customer(connection: ServerConnection) -> bool:
 
 
 def _cut_by(zone: str, result: QueryResult) -> QueryResult:
-    """Return a result that says by which zone's clocks a series is cut, if not by the metric's: older releases know none."""
+    """Return a result that names the zone of its series, unless that is the metric's.
+
+    Older releases know no other zone.
+    """
     return msgspec.structs.replace(result, zone=zone) if zone else result
 
 
@@ -502,7 +505,7 @@ C = TypeVar("C", QueryRealtime, QueryTotals, QueryTop, QuerySums, QueryAccounts)
 
 
 def _at_leader(call: C) -> C:
-    """Return the question for the partition's leader, because the asked copy doesn't know the metric's last change."""
+    """Return the question for the leader, because the asked replica lacks the metric's last change."""
     if call.consistency is not Consistency.STALE:
         return call
     return msgspec.structs.replace(call, consistency=Consistency.LEADER)

@@ -254,7 +254,8 @@ def test_bad_pages_are_refused(fields: dict[str, int]) -> None:
 
 def alert(partition: int, position: int, at: int) -> AlertRecord:
     return AlertRecord(
-        f"{partition}-{position}", 1, "m", "t", 1, 0, 9, bytes(16), bytes(16), bytes(16), at, 0, partition, position
+        f"{partition}-{position}", 1, "m", "t", 1, 0, 9, bytes(16), bytes(16), bytes(16), at, 0,
+        partition, position,
     )  # fmt: skip
 
 

@@ -40,7 +40,7 @@ class Held(NamedTuple):
 
     @property
     def average(self) -> int:
-        """The time-weighted average of the level over the range, as an integer with six more decimals than the stored values."""
+        """The level's time-weighted average over the range, scaled by six more decimals than the values."""
         return quotient(self.amount_ns, self.length_ns) if self.length_ns else self.amount * _FINER
 
     def plus(self, other: Held, sign: int = 1) -> Held:

@@ -325,7 +325,7 @@ def _column(name: str, value: Any) -> Any:
 
 
 def _checked_kind(name: str, kind: str, value: Any) -> Any:
-    """Refuse types that an integer column can't have, with a hint, and turn a numpy scalar into a plain value."""
+    """Refuse types that an integer column can't have, with a hint; unwrap a numpy scalar."""
     if kind == "f":
         hint = f": {scale_hint('value')}" if name == "values" else ""
         raise InvalidRequestError(f"{name} must hold whole numbers, not floats{hint}")

@@ -1,4 +1,4 @@
-"""Encoders for the sections of a chunk: columns, tables, the body that combines them, and the header (`seal`).
+"""Encoders for the sections of a chunk: columns, tables, the body that has them, and the header (`seal`).
 
 This module writes the sections of `layout` as a client sends them, each column from a whole list at once.
 `events` decides which events go into which chunk, and reports invalid events. On an invalid entry, a function

@@ -1,4 +1,4 @@
-"""Decodes individual events from a validated chunk or payload in Python, for cases that involve only a few events."""
+"""Decodes individual events of a validated chunk or payload in Python, where only a few are needed."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def property_set_at(data: Bytes, columns: Columns, number: int) -> bytes:
 
 
 def taking_columns(data: Bytes, columns: Columns) -> tuple[list[int], list[int], list[int], list[int]]:
-    """Return the accounts of a payload's events, the places of their metrics in its table, their values, and their times as sent."""
+    """Return the accounts, metric indexes, values and times of a payload's events, as they were sent."""
     return (
         account_numbers(data, columns).tolist(),
         metric_numbers(data, columns).tolist(),
@@ -150,7 +150,7 @@ def _number(
 
 
 def _entry(data: Bytes, columns: Columns, ends: int, content: int, number: int) -> bytes:
-    """Return an entry of a table, whose ends and content lie at the places of `columns` with these numbers."""
+    """Return an entry of a table, given the indexes in `columns` of the table's ends and content."""
     at = int(columns[ends]) + 4 * number
     start = int.from_bytes(data[at - 4 : at].tobytes(), "little") if number else 0
     end = int.from_bytes(data[at : at + 4].tobytes(), "little")

@@ -46,7 +46,10 @@ from tallymark_protocol.values.identifiers import encode_event_id
 BELOW_CODE: Final = "below"
 PACE_CODE: Final = "pace"  # that of an account that is on course to run out
 UNLIMITED: Final = -1  # an amount
-DECIMALS_CHANGED: Final = "the decimals of the metrics and the unit differ from those of the existing grants: create another feature"
+DECIMALS_CHANGED: Final = (
+    "the decimals of the metrics and the unit differ from those of the existing grants: "
+    "create another feature"
+)
 
 EVERY: Final = get_args(Every)
 EVERY_DEFAULT: Final = 4  # of a default allowance; of a grant the index in EVERY plus one, or 0
@@ -129,7 +132,7 @@ def grants_schema(feature: Feature, decimals: int | None) -> MetricSchema:
 
 
 def overage_metric(feature: str) -> str:
-    """Return the code of the metric that has a feature's overage: what no grant has covered, at the time of its event."""
+    """Return the code of the metric that has a feature's overage, dated by the events that caused it."""
     return MetricKind.OVERAGE.code(feature)
 
 
@@ -303,7 +306,7 @@ def _check_rates(draw: Draw) -> None:
 
 
 def without_prices(feature: Feature) -> Feature:
-    """Return a feature as a release can read it that knows no rates by dimension: each draw has its rate `otherwise`."""
+    """Return a feature for a release without rates by dimension: each draw has its rate `otherwise`."""
     draws = [Draw(draw.metric, max(draw.rate_of({}), 1)) for draw in feature.draws]
     return msgspec.structs.replace(feature, draws=draws)
 
@@ -342,7 +345,7 @@ def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
 
 
 def amount_decimals(metrics: Iterable[MetricSchema], unit: Unit | None) -> int | None:
-    """Return the decimals of a feature's amounts: those of the metrics that draw on it, and those of its unit."""
+    """Return the decimals of a feature's amounts: those of its metrics, and those of its unit."""
     of_metrics = next((one.places for one in metrics if one.aggregation.has_values), None)
     return (of_metrics or 0) + unit.decimals if unit is not None and unit.decimals else of_metrics
 
@@ -456,8 +459,15 @@ def change_event(
     return _event(account, feature, 0, properties, id)
 
 
-def revision_event(account: int, feature: str, grant: EventId, difference: int, *, id: EventId) -> Event:  # noqa: A002
-    """Return the event that changes the amount with which a grant was made, as if the grant had always had the new amount."""
+def revision_event(
+    account: int,
+    feature: str,
+    grant: EventId,
+    difference: int,
+    *,
+    id: EventId,  # noqa: A002
+) -> Event:
+    """Return the event that changes a grant's original amount, as if it had always been the new amount."""
     properties = {
         "changes": encode_event_id(grant).hex(),
         "more" if difference > 0 else "less": str(abs(difference)),
@@ -518,7 +528,10 @@ def settlement_event(
     *,
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
-    """Return the event that says what was used under a reservation, and changes nothing: other usage under its id is a conflict."""
+    """Return the event that records what was used under a reservation.
+
+    The event changes nothing, but other usage under its id is a conflict.
+    """
     return _event(account, feature, 0, {"ends": "", "used": used}, id)
 
 
@@ -554,7 +567,7 @@ def is_of_join(event_id: bytes) -> bool:
 
 
 def ended_by(properties: Mapping[str, str]) -> bytes:
-    """Return the id of the reservation that an event of a grants metric ends, in its typed form; empty for none."""
+    """Return the typed id of the reservation that an event of a grants metric ends; empty for none."""
     try:
         return bytes.fromhex(properties.get("ends", ""))
     except ValueError:

@@ -1,4 +1,6 @@
-"""Event-time ranges in which a part's events count for another metric, or a joined account's events for another account. Pure.
+"""Event-time ranges in which events count for another metric or another account. Pure.
+
+The events are those of a part, or of a joined account.
 
 **Spans** are sorted, disjoint, half-open ranges in one flat list: start, end, start, end.
 """

@@ -1,4 +1,6 @@
-"""Naming and validation of loads: events that are staged in a part of a metric, and count for the metric once applied. Pure.
+"""Naming and validation of loads. Pure.
+
+A load's events are staged in a part of a metric, and count for the metric once the load is applied.
 
 A part stores its events in an internal metric whose code starts with `MetricKind.PART`.
 """
@@ -40,7 +42,7 @@ def is_part(code: str) -> bool:
 
 
 def part_prefix(metric: str) -> str:
-    """Return the beginning of the codes of a metric's parts, by which a key that is bound to the metric covers them."""
+    """Return the prefix of the codes of a metric's parts. A key that is bound to the metric covers them."""
     return MetricKind.PART.value + hashlib.blake2b(metric.encode(), digest_size=8).hexdigest()
 
 
@@ -77,7 +79,7 @@ def check_load_name(name: str) -> None:
 
 
 def part_record(schema: MetricSchema, code: str, base: int) -> MetricRecord:
-    """Return a metric that holds the events of a part: as the metric that the part belongs to, but without thresholds.
+    """Return the metric that holds a part's events: like the part's own metric, but without thresholds.
 
     Raises:
         InvalidRequestError: the metric can't have parts.

@@ -211,7 +211,9 @@ def check_metric_code(code: str) -> None:
 
 
 def check_update(old: MetricSchema, new: MetricSchema) -> None:
-    """Check a change of a metric's schema: thresholds may be added or retired, dimension values added, and a grace time set once.
+    """Check a change of a metric's schema.
+
+    Thresholds may be added or retired, dimension values added, and a grace time set once.
 
     Additions go to the end, because totals refer to positions. The name, the description and
     `retain_raw_days` are free to change, because no total depends on them. `new` must have passed `validate`.
@@ -461,7 +463,7 @@ _VALUE_BYTES = 16
 
 
 def canonical(schema: MetricSchema) -> bytes:
-    """Return the bytes of a valid schema as logs have it: equal for equal schemas, different for different ones.
+    """Return the bytes of a valid schema as logs have it. They are equal only for equal schemas.
 
     `decimals` and `source` are no part of it: no total depends on them, and the coordinator keeps them beside
     the record.
@@ -523,7 +525,7 @@ def decode_record(data: bytes, *, uid_min: int = 0) -> MetricRecord:
 
 @functools.lru_cache(maxsize=256)
 def shared_record(data: bytes, uid_min: int = 0) -> MetricRecord:
-    """Return the result of `decode_record`, which the caller must not change: every partition and every catalog has the same records."""
+    """Return the result of `decode_record`. All partitions and catalogs share it, so don't change it."""
     return decode_record(data, uid_min=uid_min)
 
 

@@ -1,4 +1,6 @@
-"""Sender constants, and the codes of report logs: internal metrics that record what was sent to Stripe or another endpoint. Pure.
+"""Sender constants, and the codes of report logs. Pure.
+
+A report log is an internal metric that records what was sent to Stripe or another endpoint.
 
 The SDK, the HTTP API and the CLI recognize a report log by its code, and hide it from user-facing lists.
 """
@@ -40,7 +42,7 @@ def reported_metric(code: str) -> str:
 
 
 def withheld_metric(code: str) -> str:
-    """Return the code of the metric whose sum is the withheld part of an overage metric (ADR 48); "" for another metric."""
+    """Return the code of the metric that sums an overage metric's withheld part (ADR 48); else ""."""
     is_overage = kind_of(code) is MetricKind.OVERAGE
     return MetricKind.ALERTS.code(MetricKind.OVERAGE.name_in(code)) if is_overage else ""
 

@@ -38,12 +38,12 @@ def id_of_copy(partition: int, offset: int) -> str:
 
 
 def id_of_amended(partition: int, offset: int, correction: str = "") -> str:
-    """Return the id of the event that is stored in place of an amended one, by `amend` or by a correction with a name."""
+    """Return the id of the event that `amend` or a named correction stores in place of an amended event."""
     return f"{AMENDS}{id_of_copy(partition, offset)}{correction and f' by {correction}'}"
 
 
 def offset_in_id(event_id: str) -> int:
-    """Return the offset of the event whose own id an id of `id_of_amended` or `id_of_next` stands for; -1 for other ids."""
+    """Return the offset of the event that an `id_of_amended` or `id_of_next` stands for; else -1."""
     found = _DERIVED_ID.match(event_id)
     return int(found[1]) if found else -1
 
@@ -93,7 +93,7 @@ def voided_properties(copy: Mapping[str, str]) -> dict[str, str]:
 
 
 def reserved_properties(copy: Mapping[str, str]) -> dict[str, str]:
-    """Return the properties that caps took from the reservation of a voided event, given those of its copy."""
+    """Return the properties that caps took from a voided event's reservation, given those of its copy."""
     return {
         key.removeprefix(RESERVED): value
         for key, value in copy.items()

@@ -9,7 +9,7 @@ from tallymark_protocol.permissions import OTHER_ACCOUNTS, Permissions, Right, a
 
 
 class StoreNames(NodeCall, frozen=True, tag="store_names"):
-    """Ask a partition's leader for the numbers of accounts by name; it must be the home partition of all the names."""
+    """Ask a partition's leader for the numbers of accounts by name. All names must be of this partition."""
 
     partition: int
     names: list[str]

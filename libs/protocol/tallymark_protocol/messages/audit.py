@@ -1,4 +1,4 @@
-"""Messages for the audit log, which has an entry for each operation and each change to a definition, a grant or a key."""
+"""Messages for the audit log, which lists operations and changes to definitions, grants and keys."""
 
 from __future__ import annotations
 

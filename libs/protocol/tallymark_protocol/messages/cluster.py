@@ -76,14 +76,14 @@ class StatusResult(Message, frozen=True):
 
 
 class StoreDigest(NodeCall, frozen=True, tag="store_digest"):
-    """Ask for the digest of a partition's state, and with `recount` for that of a from-scratch recount of its log."""
+    """Ask for the digest of a partition's state; with `recount`, for that of a full recount of its log."""
 
     partition: int
     recount: bool = False
 
 
 class StoreBackup(NodeCall, frozen=True, tag="store_backup"):
-    """Ask a partition's leader to keep the files of a backup as of now, until StoreBackupRead has read them."""
+    """Ask a partition's leader to keep the files of a backup as of now, until StoreBackupRead reads them."""
 
     partition: int
     digest: bool = False  # also return the state's digest, which stops the store for a moment
@@ -170,7 +170,7 @@ class ClusterRebalance(Call, frozen=True, tag="cluster_rebalance"):
 
 
 class ClusterReplace(Call, frozen=True, tag="cluster_replace"):
-    """Move a store's replicas to a successor, or to the stores that suit them best, and place no more on it."""
+    """Drain a store, and move its replicas to a successor or to the stores that suit them best."""
 
     node_id: str
     successor: str = ""
@@ -215,7 +215,7 @@ class StoreInfo(Message, frozen=True):
 
 
 class PartitionInfo(Message, frozen=True):
-    """A partition, as its leader reports it; without a leader, as the most advanced reachable replica does."""
+    """A partition, as its leader reports it, or else the most advanced reachable replica."""
 
     partition: int
     wished: list[str]  # node ids, the preferred leader first

@@ -113,7 +113,7 @@ class Appended(Message, frozen=True):
 
 
 class StoreEvents(NodeCall, frozen=True, tag="store_events"):
-    """Accepted events in log order from offset `from_offset` on, of one account or (None) all, of one metric or all."""
+    """Accepted events in log order from `from_offset` on. None stands for all accounts, or all metrics."""
 
     partition: int
     account_id: int | None

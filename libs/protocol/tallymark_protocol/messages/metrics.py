@@ -171,7 +171,7 @@ class LoadRevert(Call, frozen=True, tag="load_revert"):
 
 
 class LoadDiscard(Call, frozen=True, tag="load_discard"):
-    """Forget a version and all earlier versions, but not the version that counts; without a code: all versions."""
+    """Forget a version and all earlier ones, except the version that counts; without a code: all."""
 
     metric_code: str
     name: str

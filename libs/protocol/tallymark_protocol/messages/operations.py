@@ -1,4 +1,4 @@
-"""Messages for operations: multi-step changes that a gateway completes without further calls from the client."""
+"""Messages for operations: multi-step changes that a gateway completes without further calls."""
 
 from __future__ import annotations
 

@@ -74,7 +74,10 @@ class SenderDelete(Call, frozen=True, tag="sender_delete"):
 
 
 class SenderSettle(Call, frozen=True, tag="sender_settle"):
-    """Say what became of a report whose answer was lost for too long; or that the endpoint lacks a report that it had taken."""
+    """Say what became of a report whose answer was lost for too long.
+
+    The call can also say that the endpoint lacks a report that it had accepted.
+    """
 
     sender_id: str
     identifier: str

@@ -1,4 +1,4 @@
-"""Messages for changes that a partition's leader makes in one step: voiding or amending an event, and setting a level."""
+"""Messages for changes that a leader makes in one step: voiding or amending an event, and setting a level."""
 
 from __future__ import annotations
 

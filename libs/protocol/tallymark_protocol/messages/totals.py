@@ -1,4 +1,4 @@
-"""Queries for totals and their responses: from a client to a query node, and from the query node to the stores."""
+"""Queries for totals and their responses: from a client to a query node, and from there to the stores."""
 
 from __future__ import annotations
 
@@ -279,7 +279,7 @@ class QueryAccounts(Call, QueryCall, frozen=True, tag="query_accounts"):
 
 
 class QueryResult(Message, frozen=True):
-    """The answer to QueryTotals, QueryTop, QuerySums and QueryRealtime, with the bounds that it was computed with."""
+    """The answer to QueryTotals, QueryTop, QuerySums and QueryRealtime, with the bounds that it covers."""
 
     rows: list[Row]
     start_ns: int

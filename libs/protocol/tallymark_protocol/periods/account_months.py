@@ -115,7 +115,7 @@ class AccountMonths:
         return self.month_at(time_ns, base)
 
     def open_since(self, schema: MetricSchema, zone: ZoneTable, sealing_ns: int) -> int:
-        """Return from which instant on the account's events of a metric aren't sealed, at a time of the log."""
+        """Return the instant from which the account's events of a metric are unsealed, at a log time."""
         if schema.grace_seconds is None:
             return 0
         # A period is sealed once its end is further back.
@@ -129,7 +129,7 @@ class AccountMonths:
         return max(self.period_at(schema, zone, end_ns - 1).start_ns, floor_ns)
 
     def sealed_after(self, schema: MetricSchema, zone: ZoneTable, end_ns: int) -> int:
-        """Return the time of the log after which the account's events before an instant are sealed, for a metric with a grace time."""
+        """Return the log time after which a grace time seals the account's events before an instant."""
         grace_ns = (schema.grace_seconds or 0) * SECOND_NS
         own, base = (one.period_at(schema, zone, end_ns - 1).end_ns + grace_ns for one in (self, NO_BILLINGS))
         return base if base < own and self.open_since(schema, zone, base + 1) >= end_ns else own
@@ -143,7 +143,10 @@ class AccountMonths:
         )
 
     def has_whole_cell(self, start_ns: int, end_ns: int) -> bool:
-        """Return whether a range is a month whose cell has all its events, and no others: events may be stored ahead of their times."""
+        """Return whether a range is a month whose cell has all its events, and no others.
+
+        Events may be stored ahead of their times.
+        """
         billing, following = self.billing_at(start_ns), self.billing_at(end_ns)
         if billing is None or following is None or following.set_ns > billing.set_ns:
             return False
@@ -254,7 +257,10 @@ def is_monthly(schema: MetricSchema) -> bool:
 
 
 def base_of(schema: MetricSchema, zone: ZoneTable) -> Base | None:
-    """Return a metric's billing periods as a base; None where they are days, years or a lifetime, which no billing day moves."""
+    """Return a metric's billing periods as a base.
+
+    Return None for days, years or a lifetime, which no billing day moves.
+    """
     if not is_monthly(schema):
         return None
     return partial(

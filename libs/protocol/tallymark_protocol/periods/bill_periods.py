@@ -97,7 +97,7 @@ def _last_month(months: AccountMonths, period: Period) -> int:
 
 
 def line_ranges(months: AccountMonths, bill: BillPeriod, base: Base, zone: ZoneTable) -> list[Period]:
-    """Return the ranges of a bill's lines for a metric or a feature whose periods are `base`, in the time zone `zone`."""
+    """Return the ranges of a bill's lines for a metric or feature with the periods `base`, in `zone`."""
     if bill.is_own:
         return [Period(bill.start_ns, bill.end_ns)]
     found = []

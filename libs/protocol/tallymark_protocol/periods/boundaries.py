@@ -118,7 +118,7 @@ def _day_start_s(day: int, zone: ZoneTable) -> int:
 
 
 def _day_number(seconds: int, zone: ZoneTable) -> int:
-    """Return the local day (counted from 1970-01-01) that a UTC second belongs to: the last day that has begun."""
+    """Return the local day of a UTC second, counted from 1970-01-01: the last day that has begun."""
     day = (seconds + zone.offset_at(seconds)) // DAY_S
     # If the clock was put back across midnight, the day after the date that it reads has begun already.
     while _day_start_s(day + 1, zone) <= seconds:
@@ -145,7 +145,7 @@ def date_in_month(months: int, day: int) -> dt.date:
 
 
 def _cycle_start(year: int, month: int, cycle_day: int) -> int:
-    """Return the day of a month on which its cycle begins: the cycle day, or the last day of a shorter month."""
+    """Return the day on which a month's cycle begins: the cycle day, or a shorter month's last day."""
     if cycle_day <= BILLING_CYCLE_DAY_MAX:
         return cycle_day
     return min(cycle_day, calendar.monthrange(year, month)[1])
@@ -218,18 +218,18 @@ def day_of(time_ns: int, zone: ZoneTable) -> Period:
 
 
 def month_of(time_ns: int, zone: ZoneTable) -> Period:
-    """Return the local calendar month (from its first day) that contains an instant; raises as `period_of`."""
+    """Return the local calendar month that contains an instant; raises as `period_of`."""
     _check_instant(time_ns)
     return _month_period(time_ns // SECOND_NS, 1, zone)
 
 
 def date_of(time_ns: int, zone: ZoneTable) -> int:
-    """Return the reading of the zone's clocks at 00:00 of the day that contains an instant, as a local range has readings."""
+    """Return the zone's clock reading, as in a local range, at 00:00 of the day that has an instant."""
     return _day_number(time_ns // SECOND_NS, zone) * DAY_NS
 
 
 def hour_of(time_ns: int, zone: ZoneTable) -> Period:
-    """Return the local clock hour that contains an instant, cut at changes of offset; raises as `period_of`."""
+    """Return the local clock hour of an instant, cut at changes of offset; raises as `period_of`."""
     _check_instant(time_ns)
     seconds = time_ns // SECOND_NS
     index = bisect_right(zone.instants, seconds)
@@ -314,7 +314,7 @@ def period_starts(
 
 
 def day_starts(zone: ZoneTable, until_ns: int) -> list[int]:
-    """Return the starts (ns) of all local days, beginning with the day that contains instant 0, as `period_starts` does."""
+    """Return the starts (ns) of all local days from the day of instant 0 on, as `period_starts` does."""
     start = _day_period(0, zone).start_ns
     return _day_starts_between(start, max(until_ns, start + 1), zone)
 
@@ -381,7 +381,7 @@ _LONGEST_NS = {"minute": MINUTE_NS, "hour": HOUR_NS, "day": 4 * DAY_NS, "month":
 
 
 def buckets(start_ns: int, end_ns: int, unit: str, zone: ZoneTable, max_buckets: int) -> list[Period]:
-    """Cut `[start_ns, end_ns)` into the zone's minutes, hours, days or months; the outer ones are clipped to the range.
+    """Cut `[start_ns, end_ns)` into the zone's minutes, hours, days or months, clipped to the range.
 
     The result tiles the range; it is empty when the range is.
 

@@ -52,12 +52,15 @@ class Horizons(msgspec.Struct, frozen=True, array_like=True):
         return self.daily_start_ns + SEALED_NS if self.daily_month else 0
 
     def needed_until(self, before: Horizons) -> int:
-        """Return the instant before which nothing may be needed, if these horizons are to follow others; 0: neither rises."""
+        """Return the instant before which nothing may be needed if these horizons are to follow others.
+
+        Return 0 if neither horizon rises.
+        """
         pairs = (self.daily_month, before.daily_month), (self.month, before.month)
         return Horizons(max((new for new, old in pairs if new > old), default=0)).sealed_ns
 
     def periods_ns(self, schema: MetricSchema) -> int:
-        """Return the instant by which a metric's deleted periods and raw events have ended; 0: all are kept."""
+        """Return the instant by which a metric's deleted periods and raw events end; 0: all are kept."""
         return 0 if keeps_history(schema) else self.start_ns
 
     def days_ns(self, schema: MetricSchema) -> int:
@@ -126,7 +129,7 @@ def keeps_history(schema: MetricSchema) -> bool:
 
 
 def kept_since(error: TallymarkError) -> int | None:
-    """Return from which instant on a read that retention has refused would be answered; None for other errors."""
+    """Return from which instant on retention would allow a read that it refused; None for other errors."""
     found = error.details.get("kept_ns") if error.code == ErrorCode.EVENTS_DROPPED else None
     return found if type(found) is int else None
 

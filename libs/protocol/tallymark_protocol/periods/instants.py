@@ -1,4 +1,4 @@
-"""Parses instants (datetimes, nanoseconds, RFC 3339 text), and defines `Period`, the interval between two instants.
+"""Parses instants (datetimes, nanoseconds, RFC 3339 text), and defines `Period`, the interval between two.
 
 Every input is converted exactly to integer nanoseconds since the Unix epoch (UTC), or raises an error that
 says what to pass instead. `boundaries` computes days and months in time zones.
@@ -39,7 +39,7 @@ _TIME_START_NS = -(2**63)
 
 
 class _PeriodMeta(msgspec.StructMeta):
-    """A metaclass that lets `Period` take datetimes, by name or by position, while its fields stay integers."""
+    """A metaclass that lets `Period` take datetimes, by name or position, while its fields stay integers."""
 
     def __call__(
         cls,  # noqa: N805  # the first argument of a metaclass's method is a class

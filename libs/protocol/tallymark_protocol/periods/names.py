@@ -101,7 +101,7 @@ def last_month() -> PeriodSpec:
 
 
 def current_period(length: dt.timedelta | None = None) -> PeriodSpec:
-    """Return the metric's current billing period or, if `length` is given, the current fixed window of that length.
+    """Return the metric's current billing period or, with `length`, the current fixed window of that length.
 
     Windows are consecutive and start at 1970-01-01 00:00 UTC, regardless of the metric and its time zone.
     Each window is exactly `length` long, even across daylight saving changes.
@@ -125,7 +125,7 @@ def current_period(length: dt.timedelta | None = None) -> PeriodSpec:
 
 
 def current_billing_period(cycle_day: int | None = None) -> PeriodSpec:
-    """Return the metric's current billing period or, if `cycle_day` is given, the current month that starts on that day.
+    """Return the metric's current billing period or, with `cycle_day`, the current month from that day.
 
     `current_billing_period(15)` runs from the 15th to the next 15th, at midnight in the metric's time zone,
     regardless of the metric's own billing period. Use it when customers have different billing days. In a

@@ -94,7 +94,7 @@ def transitions(zone_name: str) -> ZoneTable:
 
 
 def with_past(new: ZoneTable, old: ZoneTable, until_s: int) -> ZoneTable:
-    """Return a zone's new table, but with the offsets of the old one up to a UTC second, that second included.
+    """Return a zone's new table, but with the old table's offsets up to and including a UTC second.
 
     A day that begins at `until_s` by the old table begins there by the returned one, even if the new clocks
     show midnight twice: the first midnight counts.
@@ -209,7 +209,7 @@ def table_from_tzif(name: str, data: bytes) -> ZoneTable:
 
 
 def _make_table(name: str, first: int, changes: list[tuple[int, int]]) -> ZoneTable:
-    """Make a table of the changes from 1970 to the horizon, leaving out those that don't change the offset."""
+    """Make a table of the changes from 1970 to the horizon, without those that keep the offset."""
     kept_instants: list[int] = []
     kept_offsets = [first]
     for instant, offset in changes:

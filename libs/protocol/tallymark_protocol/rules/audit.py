@@ -65,7 +65,7 @@ def dated(entry: AuditEntry, append_ns: int) -> AuditEntry:
 
 
 def event_of(entry: AuditEntry, account: int | None = None) -> Event:
-    """Return the event that stores a finished entry in an account; by default in the entry's first one, if any."""
+    """Return the event that stores a finished entry in an account; by default in its first, if any."""
     text = msgspec.json.encode(entry).decode()
     pieces = (text[at : at + _PIECE_CHARACTERS] for at in range(0, len(text), _PIECE_CHARACTERS))
     account = next(iter(entry.accounts), NO_ACCOUNT) if account is None else account

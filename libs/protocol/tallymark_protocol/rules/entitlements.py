@@ -24,7 +24,7 @@ class BalanceSums(NamedTuple):
 
 
 def sums_of(found: EntitlementResult) -> BalanceSums:
-    """Return what an account may use by its grants in force; without one, by the feature's default allowance."""
+    """Return what an account may use by its grants in force, or else by the feature's default allowance."""
     granted = [one for one in found.grants if one.every != EVERY_DEFAULT and is_in_force(one, found.now_ns)]
     in_force = granted or [one for one in found.grants if one.every == EVERY_DEFAULT]
     amount = unused = used = overage = overage_max = carried = 0

@@ -59,7 +59,7 @@ class JoinRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def is_joinable(code: str) -> bool:
-    """Return whether joins concern a metric: usage and overage, but no load by itself, no grants, alerts or reports of senders."""
+    """Return whether joins concern a metric: usage and overage, but no loads, grants, alerts or reports."""
     return not is_internal(code) or kind_of(code) is MetricKind.OVERAGE
 
 
@@ -109,7 +109,7 @@ def joined(
     grants: list[JoinCredit],
     now_ns: int,
 ) -> JoinRecord:
-    """Return an account's record after a join that `check_join` allows, and that concerns the time from `bounds` on."""
+    """Return an account's record after a join that `check_join` allows, and that starts at `bounds`."""
     own = records.get(account_id)
     changes, terms = (0, []) if own is None else (own.changes, own.terms)
     # An event would count twice, or along a chain, where the new term overlapped one of these.
@@ -141,7 +141,10 @@ def separated(own: JoinRecord, bounds: Bounds, now_ns: int, *, leaves_credits: b
 
 
 def _behind(terms: Iterable[Term], bounds: Bounds) -> Bounds:
-    """Return bounds before which some ended terms lie: the clocks of partitions differ, and so may the bounds of two changes."""
+    """Return bounds before which some ended terms lie.
+
+    The clocks of partitions differ, and so may the bounds of two changes.
+    """
     found = dict(bounds)
     for term in terms:
         for uid in bounds:
@@ -184,7 +187,10 @@ class Joins:
     def contributions(
         self, account_id: int, uid: int, buckets: list[tuple[int, int]]
     ) -> list[Contribution] | None:
-        """Return whose events of a metric count for an account, its own first; None where joins change nothing in the buckets."""
+        """Return whose events of a metric count for an account, its own first.
+
+        Return None where joins change nothing in the buckets.
+        """
         away = _spans(self._own.get(account_id, ()), uid)
         others = [
             Contribution(other, *clipped(buckets, _spans(terms, uid)))

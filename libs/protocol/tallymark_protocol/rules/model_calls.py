@@ -37,7 +37,7 @@ _VARIANT: Final = re.compile(r"(?: ([^>]+?))?(?: >([0-9]{1,18}))?")  # behind th
 
 
 def variant_name(model: str, tier: str = "", above: int = -1) -> str:
-    """Return the value of `priced_as` for the calls of a model in a tier that have more than some input tokens."""
+    """Return the `priced_as` of a model's calls in a tier that have more than some input tokens."""
     return " ".join(filter(None, (model, tier, f">{above}" if above >= 0 else "")))
 
 
@@ -55,7 +55,7 @@ def draws_by_kind(feature: Feature) -> dict[str, Draw]:
 
 
 def quote(call: ModelQuoteGet, feature: Feature, metrics: Mapping[str, MetricSchema]) -> ModelQuote:
-    """Return the most that a call can cost: all its input at the highest rate that input can have, and all the rest.
+    """Return the most that a call can cost: all its input at the highest input rate, plus all the rest.
 
     Raises:
         InvalidRequestError: the feature can't count the call, or has no rate for it.
@@ -133,4 +133,5 @@ def _rate(draw: Draw, properties: Mapping[str, str], feature: str, *, has_prices
 
 
 def _advice(model: str, feature: str) -> str:
-    return f"add it to tallymark.toml, by hand or with `tallymark rates {model:.80} --feature {feature}`, and apply the file"
+    command = f"tallymark rates {model:.80} --feature {feature}"
+    return f"add it to tallymark.toml, by hand or with `{command}`, and apply the file"

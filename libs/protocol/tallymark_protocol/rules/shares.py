@@ -41,7 +41,10 @@ def share_size(*, wanted: int, left: int | None, rate: int, caps: Iterable[CapIn
 def usable_until_ns(
     made_ns: int, grants: Iterable[GrantBalance], subscriptions: Iterable[SubscriptionInfo]
 ) -> int:
-    """Return the instant before which a share is usable: what the account has may shrink at a reset, an expiry or a change of plan."""
+    """Return the instant before which a share is usable.
+
+    The account's balance may shrink at a reset, an expiry or a change of plan.
+    """
     changes = [made_ns + limits.SHARE_USABLE_SECONDS * SECOND_NS]
     for grant in grants:
         changes += (grant.starts_ns, grant.expires_ns, grant.window_start_ns, grant.window_end_ns)

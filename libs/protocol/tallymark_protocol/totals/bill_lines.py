@@ -66,7 +66,7 @@ def is_used(line: FeatureLine) -> bool:
 
 
 def spans_periods(schema: MetricSchema) -> bool:
-    """Return whether a metric's sealed periods aren't its lines, and a line's change doesn't follow from theirs.
+    """Return whether a metric's sealed periods aren't its lines, and don't determine a line's change.
 
     A month's peak is an example: it stays when another day's peak falls.
     """
@@ -97,7 +97,7 @@ def joint_flag(one: ReviewFlag, other: ReviewFlag) -> ReviewFlag:
 
 
 def within_limit(usage: Sequence[UsageLine]) -> list[UsageLine]:
-    """Return a bill's lines, of which the largest have lost their groups if all take more than `BILL_BYTES_MAX`."""
+    """Return a bill's lines; the largest lose their groups if all take more than `BILL_BYTES_MAX`."""
     lines, sizes = list(usage), [len(msgspec.msgpack.encode(line)) for line in usage]
     excess = sum(sizes) - limits.BILL_BYTES_MAX
     for position in sorted(range(len(lines)), key=lambda one: -sizes[one]):

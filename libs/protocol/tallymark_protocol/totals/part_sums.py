@@ -59,7 +59,7 @@ def sum_of_parts(rows: Sequence[Row], ordered: tuple[int, int] | None) -> Stats 
 
 
 def _sort_key(stats: Stats, ordered: tuple[int, int] | None) -> tuple[int, ...]:
-    """Return the sort key of the latest event of a row, from the earliest to the latest; its time is the order time already."""
+    """Return the ascending sort key of a row's latest event, whose time is the order time already."""
     time, offset = stats.last_event_at or 0, stats.last_offset
     if ordered is None:
         return time, offset

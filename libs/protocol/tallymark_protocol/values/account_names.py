@@ -2,8 +2,8 @@
 
 Internally, an account is a u64. A name's number is 2^63 plus 63 bits of the name's hash, so it is the same in
 every cluster and after every restore. If two names collide, the name that is registered second gets the next
-number in the same partition: see `numbers_of`. The partition that contains all of a name's candidate numbers
-is the name's partition, whose leader registers the name.
+number in the same partition: see `numbers_of`. The name's partition contains all of its candidate numbers,
+and that partition's leader registers the name.
 
 A string in canonical decimal form is a number: `"42"` is account 42. A string such as `"042"` or `"+42"` is
 rejected as ambiguous, because a file may use it to mean 42. Every other string is a name. Names are compared

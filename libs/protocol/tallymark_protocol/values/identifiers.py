@@ -61,7 +61,7 @@ def text_of_event_id(event_id: EventId) -> str:
 
 
 def event_ids_named(event_id: EventId) -> list[bytes]:
-    """Return the canonical bytes of an id; for a text also those of the other ids that are shown as this text.
+    """Return the canonical bytes of an id; for a text also those of the other ids shown as this text.
 
     A value that can't be an id names none.
     """

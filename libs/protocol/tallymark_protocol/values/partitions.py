@@ -1,4 +1,4 @@
-"""Maps an account to its partition, and to the partitions that held it before the cluster moved to more partitions (ADR 32). Pure.
+"""Maps an account to its partition, and to those that held it before the cluster moved (ADR 32). Pure.
 
 A move multiplies the partition count. Each old partition has **successors** that divide its accounts among
 them: the new partitions whose number, modulo the old count, is the old number. The successor that keeps the

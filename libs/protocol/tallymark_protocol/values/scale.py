@@ -57,7 +57,9 @@ def scale(x: int | float | Decimal | str, decimals: int = DECIMALS) -> int:
 
 
 def unscale(v: int, decimals: int = DECIMALS) -> Decimal:
-    """Convert a scaled integer to a `Decimal`, `v` divided by 10^decimals: `unscale(45_100_000) == Decimal("45.1")`.
+    """Convert a scaled integer to a `Decimal`: `unscale(45_100_000) == Decimal("45.1")`.
+
+    The result is `v` divided by 10^decimals.
 
     The result is exact, and has `decimals` decimal places. `v` may be any integer, including a 128-bit sum.
 

@@ -1,4 +1,4 @@
-"""The sans-I/O state machine of one connection: it parses bytes into frames, and enforces which side may send which frame when.
+"""The sans-I/O state machine of one connection: parses frames, and enforces who may send which when.
 
 A `Connection` owns framing, the handshake and the connection state. It uses no socket or clock, and decodes
 only handshake bodies. Clients, gateways and stores all drive the same class: `receive_data(bytes)` returns
@@ -333,7 +333,7 @@ class Connection:
         self.buffer = bytearray()
 
     def _with_rest(self, data: bytes) -> bytes:
-        """Return `data` behind the beginning of the incomplete frame; nothing while that is still incomplete."""
+        """Return `data` appended to the incomplete frame; nothing while the frame is still incomplete."""
         buffer = self.buffer
         buffer += data
         if len(buffer) < self._needed:

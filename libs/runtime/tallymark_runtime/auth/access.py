@@ -289,7 +289,7 @@ class Access:
     # ------------------------------------------------------------ callers
 
     def identify(self, credential: str, *, has_certificate: bool = False) -> Caller:
-        """Return who shows a key, a customer token or the cluster's secret; or only a certificate of the cluster."""
+        """Return the caller that shows a key, a customer token, or the cluster's secret or certificate."""
         if has_certificate:
             return _NODE
         if not credential:
@@ -322,7 +322,7 @@ class Access:
         return ANONYMOUS_CALLERS if is_required else OPEN_CALLERS
 
     def is_open_to(self, caller: Caller | None) -> bool:
-        """Return whether a caller may do everything: a node, or anybody without a key while the cluster serves everybody."""
+        """Return whether a caller may do everything: a node, or an anonymous caller of an open cluster."""
         if caller is ANYBODY or caller is None:
             return not (self.catalog.is_required or self.catalog.is_outdated)
         return caller is _NODE
@@ -524,7 +524,7 @@ def _check_covered(permissions: Permissions, data: Bytes, columns: Columns, code
 
 
 def _only_reserves(data: Bytes, columns: Columns, codes: list[str]) -> bool:
-    """Return whether a chunk's events of grants metrics make and end reservations, for which no credit is needed."""
+    """Return whether a chunk's grant events only make and end reservations, which needs no `credit`."""
     found = [
         event
         for index, code in enumerate(codes)
@@ -541,7 +541,7 @@ def _only_reserves(data: Bytes, columns: Columns, codes: list[str]) -> bool:
 
 
 def _only_amends(data: Bytes, columns: Columns, codes: list[str]) -> bool:
-    """Return whether a chunk's events each stand in place of one that the chunk voids: a correction needs no right to send usage."""
+    """Return whether each event of a chunk replaces one that the chunk voids, which needs no `ingest`."""
     if columns[C_EVENTS] > _CORRECTING_MAX:
         return False
     ids: tuple[set[str], set[str]] = set(), set()  # those of ordinary events, and of the others

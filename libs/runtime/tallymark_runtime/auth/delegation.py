@@ -1,4 +1,4 @@
-"""Enforces a caller's rights on the calls that a role makes on the caller's behalf, in an API route or a gateway operation.
+"""Enforces a caller's permissions on the calls that an API route or an operation makes on its behalf.
 
 The role's client authenticates to the cluster as a node. The client therefore checks each call and chunk
 itself before sending it, with the rules that a gateway applies to a key. Requests are also checked up front;
@@ -63,7 +63,7 @@ def with_right_to_read() -> contextlib.AbstractContextManager[None]:
 
 
 def with_metrics(codes: Iterable[str]) -> contextlib.AbstractContextManager[None]:
-    """Add metrics that count copies of the caller's events, so that a correction reaches the copies as the events did."""
+    """Add the metrics derived from the caller's, so that a correction reaches the copies of its events."""
     permissions = _permissions.get()
     return on_behalf_of(
         permissions

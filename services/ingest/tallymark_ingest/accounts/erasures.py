@@ -1,4 +1,4 @@
-"""The gateway's part of an erasure: records the request, clears the account from keys, and asks every store what data remains.
+"""The gateway's part of an erasure: records it, clears the account from keys, and asks stores what remains.
 
 Writing the request's record is the point of no return: stores and alerts instances finish the erasure without
 the gateway (`tallymark_runtime.catalogs.erasures`), and an operation waits for them. An erasure is finished
@@ -189,7 +189,7 @@ class ErasureAdmin:
         return [(item, key) for item, key in keys if number in key.accounts]
 
     async def _clear_keys(self, number: int) -> None:
-        """Take an account out of the keys that are bound to it, and revoke those that cover no other account."""
+        """Take an account out of the keys that are bound to it; revoke keys without another account."""
         for _ in range(ATTEMPTS_MAX):
             found = await self._keys_of(number)
             if not found:

@@ -159,7 +159,7 @@ class JoinAdmin:
 
     @contextlib.asynccontextmanager
     async def _turn(self) -> AsyncIterator[Compare]:
-        """Hold the key `joining` for a block, and yield the condition that this gateway still holds the key."""
+        """Hold the key `joining` for a block, and yield the condition that this gateway still holds it."""
         while await self._coordinator.get(JOINING) is not None:
             if _left_s() < 4 * _PAUSE_S:
                 raise _busy()
@@ -222,7 +222,10 @@ class JoinAdmin:
         return record, stored.revision
 
     async def _kept(self, last: JoinRecord, call: AccountJoin) -> list[Put]:
-        """Return the change that keeps the record which a join replaces: corrections go on changing what it has moved."""
+        """Return the change that keeps the record which a join replaces.
+
+        Corrections go on changing the credits that the earlier join has moved.
+        """
         prefix = earlier_joins_prefix(last.account_id)
         count = len((await self._coordinator.range(prefix)).items) + bool(last.credits)
         if call.credits and count >= joins.WITH_CREDITS_MAX:
@@ -341,7 +344,7 @@ class JoinAdmin:
         return [one for one in self._with_credits[1] if one.moved is not None]
 
     async def with_payers(self, page: AdjustmentsPage, known: Joins) -> AdjustmentsPage:
-        """Return a page that names the payer of each adjustment which an earlier release has made for a joined account."""
+        """Return a page with the payers of the adjustments that earlier releases made for joined accounts."""
         payers = {
             one.id: payer
             for one in page.adjustments
@@ -367,7 +370,7 @@ class JoinAdmin:
         return [record for _, record in sorted(join_records(items).items())]
 
     async def _shown(self, records: list[JoinRecord], uid: int | None = None) -> JoinsResult:
-        """Return records with the names of their accounts, which only the stores keep; and the terms of the metric with a uid."""
+        """Return records with their accounts' names, from the stores, and the terms of the metric `uid`."""
         terms = [
             (record.account_id, term.into_id, term.range_of(uid))
             for record in records
@@ -395,7 +398,7 @@ class JoinAdmin:
 
 
 def _running_since(metric: MetricRecord, billings: list[BillingResult], now_ns: int) -> int:
-    """Return from when on two accounts are in their running months; 0 where neither account has a billing day.
+    """Return from when on two accounts are in their running months; 0 if neither has a billing day.
 
     The earlier months of such accounts end on different days: usage that moved there could be on two
     invoices, or on none.

@@ -1,4 +1,4 @@
-"""Writes audit log entries for changes sent as events: grants, and the copies with which released SDKs void an event.
+"""Writes audit log entries for changes sent as events: grants, and the voiding copies of released SDKs.
 
 The caller gets its receipt once the entries are stored. A retried chunk gets the same receipt, and its
 entries get the same names; those of new grants also get the same times (ADR 53). A grant that comes again in

@@ -1,4 +1,4 @@
-"""The gateway's part of the audit log: stores entries as events, and lists them together with the entries in the coordinator.
+"""The gateway's part of the audit log: stores entries as events, and lists them with the coordinator's.
 
 The coordinator's capacity is limited, so gateways also convert its oldest finished entries into events.
 """
@@ -135,7 +135,7 @@ class AuditLog:
     # ------------------------------------------------------------ storing
 
     async def open(self) -> int:
-        """Create the metric of the entries unless it exists, and return a revision of the coordinator that has it."""
+        """Create the entries' metric unless it exists, and return a coordinator revision that has it."""
         key = metric_key(AUDIT_CODE)
         while not self._revision:
             item = await self._coordinator.get(key)
@@ -179,7 +179,7 @@ class AuditLog:
         return GrantsRecord(append_ns, stored)
 
     async def unstored(self, entry: AuditEntry, event_id: bytes) -> AuditEntry | None:
-        """Return the entry for a repeated grant, whose event has an id; None if an earlier attempt has stored it.
+        """Return the entry for a repeated grant with an id; None if an earlier attempt has stored it.
 
         Raises:
             TallymarkError: the leader can't be asked.

@@ -1,4 +1,4 @@
-"""A gateway's scheduled billing jobs: creates due adjustments every hour, and closes bills a set number of days after they end.
+"""A gateway's scheduled billing jobs: hourly adjustments, and closing bills some days after they end.
 
 Every gateway runs these jobs. A redundant run finds nothing to do, and isn't recorded in the audit log.
 

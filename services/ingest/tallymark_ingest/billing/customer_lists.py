@@ -1,4 +1,4 @@
-"""Lists a feature's customers: merges the first rows of all partitions, and adds their entitlements (ADR 57)."""
+"""Lists a feature's customers: merges the partitions' first rows, and adds their entitlements (ADR 57)."""
 
 from __future__ import annotations
 

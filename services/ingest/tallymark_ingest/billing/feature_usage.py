@@ -1,4 +1,4 @@
-"""Forwards calls about billing months, monthly feature usage and refusals to the leaders of their partitions."""
+"""Forwards calls about billing months, monthly feature usage and refusals to the partitions' leaders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes shares: reservations whose size the gateway chooses, and from which a client answers takes itself (ADR 39).
+"""Makes shares: reservations, sized by the gateway, from which a client answers takes itself (ADR 39).
 
 The gateway reads the account's balances from its leader, and reserves the share as any client would. The
 leader checks the reservation against the end of its log, so a balance that has changed meanwhile can only
@@ -211,7 +211,7 @@ class ShareCalls:
 async def _earlier(
     client: AsyncClient, account: int, feature: str, name: str, now_ns: int
 ) -> tuple[int, int] | None:
-    """Return the amount and the time of the reservation that an earlier call with this id has made; None if there is none."""
+    """Return the amount and time of the reservation that an earlier call made with this id, if any."""
     metric, event_id = grants_metric(feature), f"{name}/held"
     known = await client.check_columns(
         metric,

@@ -1,4 +1,4 @@
-"""Forwards calls about subscriptions to the leaders of their partitions, with the version of the plan that they name."""
+"""Forwards calls about subscriptions to the partitions' leaders, with the plan version that they name."""
 
 from __future__ import annotations
 

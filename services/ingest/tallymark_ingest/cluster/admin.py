@@ -275,7 +275,7 @@ class ClusterAdmin:
         return await self._change(plan)
 
     async def rebalance(self, replication_factor: int = 0) -> ClusterChange:
-        """Spread copies and leaderships evenly, and change the number of copies of each partition if one is given.
+        """Spread replicas and leaderships evenly, and change the replication factor if one is given.
 
         Raises as `drain` does.
         """
@@ -292,7 +292,7 @@ class ClusterAdmin:
         return await self._change(plan)
 
     async def replace(self, node_id: str, successor: str = "") -> ClusterChange:
-        """Move a store's copies to a successor, or to the stores that suit them best, and place no more on it.
+        """Drain a store, and move its replicas to a successor or to the stores that suit them best.
 
         The store may be up or gone. Raises as `drain` does; NotFoundError also if the successor isn't up.
         """

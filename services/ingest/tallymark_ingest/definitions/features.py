@@ -233,7 +233,9 @@ class FeatureAdmin:
         raise _contended(feature.code)
 
     async def delete(self, code: str, found: Found | None = None) -> Feature:
-        """Delete a feature with its grants and usage tracking, and return it as it was; with `found`, only the one with this uid.
+        """Delete a feature with its grants and usage tracking, and return it as it was.
+
+        With `found`, delete only the feature with this uid.
 
         The events that made the grants stay.
         """
@@ -279,7 +281,9 @@ class FeatureAdmin:
     async def _create_tracking_metrics(
         self, feature: Feature, decimals: int | None, condition: Compare
     ) -> Sequence[KeyValue] | None:
-        """Create a feature's usage tracking metrics, if it can have them, and return them; None: another change has interfered.
+        """Create and return a feature's usage tracking metrics, if it can have them.
+
+        Return None if another change has interfered.
 
         An attempt that was cut off may have left such a metric, which has no event. `condition` holds while
         the feature has no tracking.

@@ -1,4 +1,4 @@
-"""The features and metrics as a gateway has read them within the last second, for the calls that come with every request."""
+"""A gateway's one-second cache of features and metrics, for the calls that come with every request."""
 
 from __future__ import annotations
 

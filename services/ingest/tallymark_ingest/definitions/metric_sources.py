@@ -111,7 +111,7 @@ def _decimals(schema: MetricSchema) -> str:
 
 
 def _invalid(message: str, others: Sequence[str] = ()) -> InvalidRequestError:
-    """Return the error for a broken rule; `others` are the metrics that the message names, and the request doesn't."""
+    """Return the error for a broken rule. `others` are metrics that only the message names."""
     return InvalidRequestError(
         message, code=ErrorCode.INVALID_SCHEMA, details={"metrics": [*others]} if others else None
     )

@@ -82,7 +82,7 @@ def _stored(record: rules.MetricRecord, base: int) -> bytes:
 
 
 def _extras(schema: MetricSchema) -> list[Operation]:
-    """Return the changes that store what a metric has beside its record, which older releases refuse to extend."""
+    """Return the changes that store extras beside a metric's record, which older releases can't extend."""
     units, source = units_key(schema.code), sources_key(schema.code)
     encode = msgspec.msgpack.encode
     decimals = schema.scaled if schema.decimals is None else schema.decimals
@@ -97,7 +97,7 @@ def _without_empty_source(schema: MetricSchema) -> MetricSchema:
 
 
 def _touch(counted: Sequence[KeyValue]) -> list[Operation]:
-    """Return changes that say nothing new about metrics, but make others fail that were checked without these."""
+    """Return writes that change nothing, but make concurrent changes of these metrics fail."""
     return [Put(item.key, item.value) for item in counted]
 
 
@@ -286,7 +286,7 @@ class MetricsAdmin:
             )
 
     async def _seal_parts(self, schema: MetricSchema) -> list[Operation]:
-        """Return the changes with which a metric's loads are sealed like the metric, which has got a grace time.
+        """Return the changes that seal a metric's loads like the metric, which has got a grace time.
 
         Raises:
             InvalidRequestError: it has too many loads for one transaction.
@@ -383,7 +383,7 @@ class MetricsAdmin:
             self.sources_revision = max(self.sources_revision, revision)
 
     async def _counted(self, schema: MetricSchema) -> Sequence[KeyValue]:
-        """Return the metric whose events a schema counts as well, if there is one, after checking that it can.
+        """Check and return the source metric of a schema, if it has one.
 
         Raises:
             InvalidRequestError: it can't.

@@ -1,4 +1,4 @@
-"""Creates, updates, lists and deletes plans, with transactions on the coordinator keys `plans/<code>/<version>`.
+"""Changes and lists plans, with transactions on the coordinator keys `plans/<code>/<version>`.
 
 A deletion is a version too, and a plan's highest version is never removed, so no number is issued twice.
 Beyond the limits on earlier versions, a change removes some that have no subscribers. Bills don't need them:
@@ -248,7 +248,7 @@ def _check_beside_others(
 
 
 def _default_changes(plan: Plan, features: dict[str, KeyValue]) -> list[Operation]:
-    """Return the changes that give features the allowances of a default plan, or take those of its former version away."""
+    """Return the changes that give features a default plan's allowances, or remove its former ones."""
     found: list[Operation] = []
     for code, item in features.items():
         record, default = feature_of(item), default_plan_of(plan, code) if plan.default else None

@@ -110,13 +110,16 @@ def _at_present_partition(call: CorrectionCall, partitioning: Partitioning, acco
 
 
 def _check_names_one_partition(until: Mapping[int, int], partitions: list[int]) -> None:
-    """Refuse the terms of one account unless they name just one of its partitions: other partitions have none of its events."""
+    """Refuse one account's terms unless they name exactly one of its partitions; others lack its events."""
     if until and len(until.keys() & partitions) != 1:
         raise InvalidRequestError("`until` must come from a preview of the same selection of events")
 
 
 def _check_names_successors(until: Mapping[int, int], partitioning: Partitioning) -> None:
-    """Refuse the terms of all accounts from before a move: their caller asks the heirs, and leaves the other successors out."""
+    """Refuse the terms of all accounts from before a move.
+
+    Their caller asks the heirs (`values.partitions`), and leaves the other successors out.
+    """
     for move in partitioning.moves:
         if until and all(
             0 <= partition < move.partition_count and not move.precedes(partition, end - 1)

@@ -84,7 +84,7 @@ def switched(load: Load, now_ns: int, *, code: str) -> Load:
 
 
 def discarded(load: Load, code: str, *, counts: bool) -> Step:
-    """Forget a version and all earlier versions, but not the version that counts; `code` is "" for all versions.
+    """Forget a version and all earlier ones, except the version that counts; `code` is "" for all.
 
     Raises:
         NotFoundError: the version has ended.

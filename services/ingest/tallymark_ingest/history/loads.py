@@ -1,4 +1,4 @@
-"""Begins, applies, reverts and discards loads, with transactions on the coordinator keys `loads/<code>/<name>`.
+"""Changes loads, with transactions on the coordinator keys `loads/<code>/<name>`.
 
 Each version of a load stores its events in an internal metric. The record of the target metric lists which
 internal metrics count for it, so one transaction applies or reverts a load of any size, or replaces its old
@@ -347,7 +347,7 @@ class LoadAdmin:
         }
 
     async def follow(self, code: str) -> None:
-        """Give the parts of a metric the dimension values, the retention and the units that the metric has now.
+        """Give a metric's parts the dimension values, retention and units that the metric has now.
 
         The metrics that count its events have their units from it, and so do their parts.
 

@@ -294,7 +294,7 @@ class RetentionKeeper:
             await self.check_load(request.terms.metric_code, request.terms.with_load, request.load_version)
 
     async def check_load(self, code: str, name: str, version: str | None) -> None:
-        """Check that a version of a load may count from now on; for "" the newest version, and for None no version.
+        """Check that a version of a load may count from now on. "": the newest version; None: no version.
 
         Raises:
             InvalidRequestError: that version, or the one that counts now, has events that retention has

@@ -1,4 +1,4 @@
-"""Refuses to apply a version of a load whose events, or whose lack of events, a sealed period would ignore."""
+"""Refuses to apply a version of a load whose events, or lack of events, a sealed period would ignore."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ class SealedLoads:
     async def _sealed_usage(
         self, client: AsyncClient, metric: MetricRecord, version: str
     ) -> tuple[AccountTotal, int] | None:
-        """Return an account's sealed total of a version, and the instant before which it is sealed; None if there is none."""
+        """Return an account's sealed total of a version and the instant before which it is sealed, if any."""
         now_ns = self._clock.now_ns()
         common_ns, own = (
             NO_BILLINGS.open_since(metric.schema, metric.zone, now_ns),

@@ -132,7 +132,7 @@ def _check_changeable(code: str) -> None:
 
 
 def covered_result(found: VoidResult, covered: frozenset[str] | None) -> VoidResult:
-    """Return a result as a caller sees it: without the terms of recounts, and without the metrics that its key doesn't cover."""
+    """Return a result for a caller: without recounts, and without the metrics that its key doesn't cover."""
     return msgspec.structs.replace(
         found,
         kept_by=[code for code in found.kept_by if covered is None or code in covered],

@@ -1,4 +1,4 @@
-"""Withdraws events whose take was reported to the caller as refused: the gateway routes them to their leader, which voids them."""
+"""Withdraws events whose take was reported as refused: routes them to their leader, which voids them."""
 
 from __future__ import annotations
 

@@ -165,7 +165,7 @@ class AppendSender:
     # ------------------------------------------------------------ in and out
 
     def take_appends(self) -> list[Append]:
-        """Return appends to send to their partitions' leaders, in order; report each with `answered` or `failed`."""
+        """Return the appends to send to their leaders, in order; report each with `answered` or `failed`."""
         appends, self.appends = self.appends, []
         return appends
 
@@ -207,7 +207,7 @@ class AppendSender:
         self._schedule(append, now_ns + backoff // 2 + int(self._rng.random() * (backoff // 2)))
 
     def leader_changed(self, partition: int, now_ns: int, target: str = "") -> None:
-        """Send a partition's appends to its new leader: failed ones at the next tick, others after `recall_ns`.
+        """Send a partition's appends to its new leader: failed ones next tick, others after `recall_ns`.
 
         Args:
             partition: its leader has changed, or can be reached now.

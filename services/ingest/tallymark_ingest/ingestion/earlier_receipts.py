@@ -69,7 +69,7 @@ def _failure(old: int, events: int, failed: list[PartitionFailure]) -> Partition
 
 
 class _Places:
-    """The place that each event of a chunk has taken in a log, and the outcomes of the events that weren't stored."""
+    """The place of each stored event of a chunk, and the outcomes of the events that weren't stored."""
 
     def __init__(
         self,
@@ -120,6 +120,6 @@ class _Places:
 def exception_of(
     partitioning: Partitioning, index: int, reason: int, partition: int, original: int
 ) -> EventOutcome:
-    """Return the outcome of an event that a partition hasn't stored; `original` is the offset of the event that it repeats, or -1."""
+    """Return the outcome of an event that wasn't stored. `original`: the offset that it repeats, or -1."""
     origin = partitioning.origin(partition, original) if original >= 0 else -1
     return EventOutcome(index, reason, partition, original, origin)

@@ -1,4 +1,4 @@
-"""The gateway's core: turns callers' chunks into appends for the leaders, and the leaders' responses into receipts.
+"""The gateway's core: turns callers' chunks into appends, and the leaders' responses into receipts.
 
 Pure: it uses no socket, event loop or clock. Its inputs are frames, responses and `now_ns` (any monotonic
 clock). Its output is collected with `take_answers` and `take_appends`, and `next_deadline` returns the latest
@@ -247,7 +247,7 @@ class Gateway(AppendSender):
         self._waiting[queue].append(request)
 
     def tick(self, now_ns: int) -> None:
-        """Do all work that is due: expire requests, send appends again, split requests that need not wait longer."""
+        """Do all due work: expire requests, resend appends, and split requests that need not wait longer."""
         self._now_ns = now_ns
         if self._deadlines and self._deadlines[0][0] <= now_ns:
             self._expire(now_ns)
@@ -292,7 +292,7 @@ class Gateway(AppendSender):
                 self._done(append, now_ns)
                 return
         if append.kind == TAKE:
-            self._take_rooms(append, appended)
+            self._take_balances(append, appended)
         if outcomes is None:
             self._take_stored(append, appended.base_offset)
         else:
@@ -305,13 +305,13 @@ class Gateway(AppendSender):
     # ------------------------------------------------------------ splitting
 
     def _lingers(self, now_ns: int) -> bool:
-        """Return whether the waiting requests should keep waiting for the callers of a batch that has ended."""
+        """Return whether waiting requests should keep waiting for the callers of a batch that has ended."""
         if now_ns >= min(self._linger_ns, self._release_ns):
             self._awaited = 0
         return self._awaited > 0
 
     def _waits_for_company(self, now_ns: int) -> bool:
-        """Return whether the waiting requests should keep waiting for more requests, while batches are in flight.
+        """Return whether waiting requests should keep waiting for others, while batches are in flight.
 
         A batch is worth its cost if it is full, or has as many requests as all batches in flight. So few
         callers don't wait for each other, and many end up in two batches, one of which is in flight while the
@@ -451,7 +451,7 @@ class Gateway(AppendSender):
                 else exception_of(partitioning, index, reason, partition, offset)
             )
 
-    def _take_rooms(self, append: Append, appended: Appended) -> None:
+    def _take_balances(self, append: Append, appended: Appended) -> None:
         """Add what each event has left to the receipts of its request."""
         start = 0
         for number, (request, count) in enumerate(zip(append.requests, append.counts, strict=True)):
@@ -594,7 +594,7 @@ _SPREAD: Final = WireError(
 
 
 def _checked(append: Append, appended: Appended, moves: tuple[Move, ...]) -> list[ChunkOutcome]:
-    """Return a leader's outcomes by chunk, after checking all of them against its append: no part counts before that.
+    """Return a leader's outcomes by chunk. All are checked against the append before any counts.
 
     Raises:
         RemoteProtocolError: the answer doesn't fit.

@@ -27,7 +27,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Repeatable(msgspec.Struct):
-    """A chunk at a cluster that has come from a move: the old cluster may have seen it (`earlier_receipts`)."""
+    """A chunk that the cluster may have seen before it moved to more partitions (`earlier_receipts`)."""
 
     first_sent_ns: int
     batch: AppendBatch

@@ -241,8 +241,8 @@ class _SplitMemory:
         """Split chunks, with as much memory as that needs; return the number of facts, or NO_MEMORY."""
         while True:
             used = core.split_chunks(
-                data, len(data), bounds, len(bounds) // 8 - 1, partition_count, seed, self.facts, self.part, self.out,
-                len(self.out),
+                data, len(data), bounds, len(bounds) // 8 - 1, partition_count, seed,
+                self.facts, self.part, self.out, len(self.out),
             )  # fmt: skip
             if used > 0 or used == NO_MEMORY:
                 return used

@@ -152,7 +152,7 @@ async def _copy_account(run: Run, schema: MetricSchema, state: _Copying, account
 
 
 async def _begins(client: AsyncClient, metric_code: str, counted: str) -> BeginsResult:
-    """Return from which offsets on partitions count for a metric: its own events, and all those of the metric `counted`.
+    """Return from which offsets on partitions count a metric's own events, and those of `counted`.
 
     Raises:
         UnavailableError: the metric counts the events of another one by now.

@@ -1,4 +1,4 @@
-"""Handles the calls that submit and await an operation, and the check that hides its intermediate states from readers."""
+"""Handles the calls that submit and await an operation, and the check that hides its intermediate states."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ class OperationCalls:
         return actor.entry(name, Change(None, subject, metrics, accounts, kind, reason), self._clock.now_ns())
 
     async def erasure(self, name: str, account: int, actor: Actor) -> list[Put]:
-        """Return the changes that submit the operation of an erasure, for the transaction that requests the erasure.
+        """Return the changes that submit an erasure's operation, for the transaction that requests it.
 
         Raises:
             UnavailableError: another operation on the account is unfinished. An erased account's correction

@@ -138,7 +138,7 @@ async def _terms_of(run: Run, terms: CorrectionTerms) -> tuple[CorrectionTerms, 
 
 
 def _after_moves(terms: CorrectionTerms, partitioning: Partitioning) -> CorrectionTerms:
-    """Return the terms of a preview from before a move for all successors of its partitions: they go on with the same offsets."""
+    """Return the terms of a preview from before a move for all successors, which keep the same offsets."""
     for move in partitioning.moves if terms.choice.account_id is None else ():
         count = move.partition_count
         if all(

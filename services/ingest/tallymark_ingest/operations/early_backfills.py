@@ -1,4 +1,4 @@
-"""Replaces the backfill of an early SDK release, which would double-count events that arrive while it copies earlier events.
+"""Replaces the backfill of an early SDK release, which would count events twice that arrive meanwhile.
 
 That SDK doesn't name load versions. Its version stays incomplete, so it never counts; the SDK's last call
 runs the operation instead.

@@ -1,4 +1,4 @@
-"""The steps of an erasure: retry the gateway's part, and wait for stores and alerts instances to clear their own data."""
+"""The steps of an erasure: retry the gateway's part, and wait for stores and alerts instances."""
 
 from __future__ import annotations
 

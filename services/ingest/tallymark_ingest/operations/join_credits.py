@@ -92,7 +92,7 @@ class _Grants(NamedTuple):
         return found
 
     async def balance(self, offset: int) -> GrantBalance | None:
-        """Return what the account has of the grant that was made at an offset; None where the grant went with its feature."""
+        """Return the balance of the grant made at an offset; None if the grant's feature was deleted."""
         return next((one for one in (await self.balances()).grants if one.offset == offset), None)
 
     def question(
@@ -237,7 +237,10 @@ async def move(
 
 
 async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> StoredEvent | None:
-    """Move the rest of a grant, and return the event of the new grant, whose id is `name`; None where the feature was deleted."""
+    """Move the rest of a grant, and return the event of the new grant, whose id is `name`.
+
+    Return None if the feature was deleted.
+    """
     client, timeout, feature = source.client, source.timeout, source.feature
     if await source.balance(offset) is None:
         return None
@@ -266,7 +269,7 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
 
 
 async def rebalance(client: AsyncQueryCalls, join: JoinRecord, seen: Seen, timeout: float | None) -> None:
-    """Have the moves of a join, and of its separation, follow what is now known to have been used before them.
+    """Have the moves of a join and its separation follow the usage now known to have preceded them.
 
     `seen` remembers that, so that a repeat reads no events.
     """
@@ -434,7 +437,7 @@ def _name_of(join: JoinInfo | JoinRecord, credit: JoinCredit) -> str:
 
 
 async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> tuple[int, int]:
-    """Return the amount that a grant had before the first event with an id, and when that event was stored."""
+    """Return a grant's amount before the first event with an id, and when that event was stored."""
     assert made.id is not None, "a grant has an id"
     amount, grant_id = sum(await _revisions(grants, made)), encode_event_id(made.id)
     async for event in internal.events(grants.client, grants.question(made.offset), grants.timeout):

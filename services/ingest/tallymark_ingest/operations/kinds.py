@@ -1,4 +1,4 @@
-"""The kinds of operation: how each request is validated, what it affects, and which function runs its steps."""
+"""The kinds of operation: how each request is validated, what it affects, and what runs its steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps that move a plan's subscribers to another version; each partition's leader executes its own steps.
+"""The steps that move a plan's subscribers to another version; each leader executes its own steps.
 
 A repeated step skips the accounts that its first attempt has migrated. The operation therefore counts the
 accounts that are due before it changes any.

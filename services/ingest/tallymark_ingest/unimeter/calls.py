@@ -58,7 +58,7 @@ _INGEST: Final = frozenset({Kind.INGEST_ASYNC, Kind.INGEST_SYNC})
 T = TypeVar("T")
 Answer = tuple[Status, bytes]
 Sending = list[asyncio.Task[Sent]] | Exception | None
-"""A request's events that are being sent, or why they aren't; None for all other requests, and for large ones."""
+"""A request's events that are being sent, or why they aren't; None for large or other requests."""
 
 
 class UnimeterConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -136,7 +136,7 @@ class UnimeterCalls:
     # ------------------------------------------------------------ for connections
 
     def admit(self, size: int) -> bool:
-        """Count a request with a payload of `size` bytes until `leave`; return False if there is no room for it."""
+        """Count a request with `size` bytes of payload until `leave`; return False if it doesn't fit."""
         if self._requests >= REQUESTS_MAX or self._bytes + size > PENDING_BYTES_MAX:
             return False
         self._requests += 1

@@ -136,7 +136,7 @@ def _metrics_of(fields: Words) -> tuple[list[str], Numbers]:
 
 
 def _sets_of(rows: Words, counts: Numbers) -> tuple[list[dict[str, str]], Numbers]:
-    """Return the distinct property sets, and for each event the number of its set: 0 for none, k for `sets[k - 1]`."""
+    """Return the distinct property sets, and each event's set number: 0 for none, k for `sets[k - 1]`."""
     numbers = np.zeros(len(counts), np.int64)
     count = int(counts.sum())
     if count != len(rows):
@@ -179,7 +179,7 @@ def _ids_of(
     sets: list[dict[str, str]],
     set_numbers: Numbers,
 ) -> npt.NDArray[np.uint8]:
-    """Return for each event an id of what it says beside its account and metric, which ids belong to anyway."""
+    """Return for each event an id of its content, without account and metric, which scope ids anyway."""
     said = np.column_stack(
         [
             events[:, _ACCOUNT : _VALUE + 1],

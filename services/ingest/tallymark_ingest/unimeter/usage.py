@@ -158,13 +158,13 @@ def events_payload(events: list[StoredEvent]) -> bytes:
 
 
 def alerts_question_of(payload: bytes) -> tuple[int | None, int, int]:
-    """Read a question for alerts: the account (None: all), the time to start from, and the least offset that the client takes."""
+    """Read a question for alerts: the account (None: all), the start time, and the least offset."""
     account_id, since = _read(ALERTS, payload)
     return account_id or None, min(max(since - _OVERLAP_NS, 0), _TIME_MAX_NS), since
 
 
 def alerts_payload(alerts: Iterable[Alert], since: int, *, counted: bool) -> bytes:
-    """Return the answer to a question for alerts: bare records, or records behind their number (`counted`)."""
+    """Return the answer to a question for alerts: the records, after their number if `counted`."""
     ordered = sorted(alerts, key=lambda alert: alert.triggered_at)
     records = [_alert_record(alert, max(to_ns(alert.triggered_at), since)) for alert in ordered]
     return (COUNT.pack(len(records)) if counted else b"") + b"".join(records)

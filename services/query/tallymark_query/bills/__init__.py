@@ -1,4 +1,4 @@
-"""Bills: the single source of what an account is billed for in a billing period (docs/internals/adr/0036-bills.md).
+"""Bills: the single source of what an account is billed for in a billing period (ADR 36).
 
 calls             handles the calls, and checks what the caller may see
 reader            completes the bills in a store's response with joined accounts and adjustments

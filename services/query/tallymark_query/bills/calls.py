@@ -128,7 +128,7 @@ class BillCalls:
     async def statement_line(
         self, call: QueryStatement, record: MetricRecord
     ) -> tuple[PeriodSpec, ClosedLine | None]:
-        """Return the range that a statement is asked for, and the line of a closed bill that has exactly this range."""
+        """Return the range of a statement, and the line of a closed bill that has exactly this range."""
         schema, now_ns = record.schema, self._around.clock.now_ns()
         spec = to_spec(call.period)
         is_month = named_month(spec, now_ns, record.zone) is not None

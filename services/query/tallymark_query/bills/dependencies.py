@@ -69,7 +69,7 @@ class Surroundings:
         return self._operations.revision
 
     async def busy_since(self, revision: int, joins: Joins, operation: str = "") -> Callable[[int], bool]:
-        """Return a function that says whether a read since a revision may have seen a half state of an account's bills.
+        """Return a test of whether a read since a revision may have seen an account's bills half changed.
 
         `operation` is that of the reader. No other operation on the accounts of a closing runs beside it.
         """

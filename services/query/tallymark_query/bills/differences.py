@@ -1,4 +1,7 @@
-"""Computes a bill's due adjustments: each closed line's current value, minus its closed value, minus its earlier adjustments. Pure."""
+"""Computes a bill's due adjustments. Pure.
+
+Each is a closed line's current value, minus its closed value, minus its earlier adjustments.
+"""
 
 from __future__ import annotations
 

@@ -158,7 +158,7 @@ class JoinedLines:
     # ------------------------------------------------------------ features
 
     async def others(self, bill: BillInfo, features: list[str], *, has_plans: bool) -> Others:
-        """Read some features, the plans and the adjustments, of the accounts that have ever counted for a bill's account."""
+        """Read some features, plans and adjustments of all accounts that ever counted for a bill's."""
         by_partition: dict[int, list[int]] = {}
         for other in self._joins.joined_into(bill.account_id):
             by_partition.setdefault(partition_of(other, self._partition_count), []).append(other)
@@ -195,7 +195,9 @@ class JoinedLines:
         others: Sequence[tuple[BillInfo, PlanLine]],
         terms_ns: Mapping[int, int],
     ) -> list[PlanLine]:
-        """Return the plan lines that a bill's account pays for: the lines of a bill count where its last instant does.
+        """Return the plan lines that a bill's account pays for.
+
+        They count where their bill's last instant does.
 
         Args:
             bill: whose lines.
@@ -221,7 +223,7 @@ class JoinedLines:
     def feature(
         self, bill: BillInfo, line: FeatureLine, others: Sequence[tuple[BillInfo, FeatureLine]]
     ) -> FeatureLine:
-        """Return a feature's line with the months that count for a bill's account: a month counts where its last instant does."""
+        """Return a feature's line with the months that count for a bill's account at their last instants."""
         own = (
             [(bill, line)]
             if self._joins.payer(bill.account_id, line.uid, line.end_ns - 1) == bill.account_id

@@ -60,7 +60,7 @@ def quantity_adjustment(bill: BillInfo) -> AdjustmentLine | None:
 def feature_differences(
     bill: BillInfo, uid: int, period: tuple[int, int], earlier: Sequence[AdjustmentLine], *, was_used: bool
 ) -> list[PlanLine]:
-    """Return how the plan lines' parts of a feature's line differ; nothing where the bill was closed without them.
+    """Return how the plan lines' parts of a feature's line differ; nothing if the closed bill has none.
 
     Args:
         bill: with its present lines.
@@ -84,9 +84,10 @@ def feature_differences(
 
 
 def divided(parts: list[AdjustmentLine]) -> list[AdjustmentLine]:
-    """Divide the plan lines among the parts into which a sender has split a feature's adjustment, and which all have them.
+    """Divide the plan lines among the parts into which a sender has split a feature's adjustment.
 
-    The later parts get their overage from the latest lines, and the first part keeps the rest.
+    Each part arrives with all the plan lines. The later parts get their overage from the latest lines, and
+    the first part keeps the rest.
     """
     if len(parts) < 2 or not parts[0].plans:
         return parts

@@ -1,4 +1,4 @@
-"""Reviews: compares the closed lines of flagged accounts with their current totals, and stores the differences as adjustments.
+"""Reviews: compare flagged accounts' closed lines with their totals, and store differences as adjustments.
 
 A store refuses adjustments that were computed before another review of the account, and keeps an account
 flagged if it changed after the review read it. Any number of query nodes can therefore review concurrently,
@@ -191,7 +191,10 @@ class _Review:
         return found
 
     async def of_all(self, partition: int, found: ReviewFlagsResult) -> None:
-        """Review all closed bills of a partition from the time of its review flag on, and those of others in which its accounts count."""
+        """Review a partition's closed bills from the time of its review flag on.
+
+        Also review the bills of other partitions in which its accounts count.
+        """
         flag = found.of_all
         assert flag is not None, "a load has flagged all accounts"
         with with_deadline(self._seconds):

@@ -1,4 +1,4 @@
-"""Determines which part of an adjustment a sender reports as hourly usage, so that no bill includes that part a second time."""
+"""Finds the part of an adjustment that a sender reports as hourly usage, so that no bill repeats it."""
 
 from __future__ import annotations
 
@@ -85,13 +85,13 @@ class SentParts:
         self._terms_ns = terms_ns
 
     async def settled(self, line: AdjustmentLine, flag: ReviewFlag, bill: BillInfo) -> list[AdjustmentLine]:
-        """Return an adjustment of a bill as open, as settled by a sender, or in two parts; nothing if nothing is due."""
+        """Return a bill's adjustment, if one is due: open, settled by a sender, or in two parts."""
         if difference_of(line.change) or line.withheld:
             return await self._parts(line, await self._with_other_causes(line, flag), bill)
         return await self._moved_parts(line, flag, bill) or [line] * is_due(line)
 
     async def _with_other_causes(self, line: AdjustmentLine, flag: ReviewFlag) -> ReviewFlag:
-        """Return a review flag whose `changed_ns` covers all changes in a line, where that decides what a sender reports.
+        """Return a review flag whose `changed_ns` covers all changes in a line, if a sender's reports need it.
 
         A review starts from the review flags of one partition. The line was read later, and may count
         accounts of other partitions. A review flag that was cleared since that read needs no care: the store
@@ -114,7 +114,7 @@ class SentParts:
     async def _moved_parts(
         self, line: AdjustmentLine, flag: ReviewFlag, bill: BillInfo
     ) -> list[AdjustmentLine]:
-        """Return two opposite parts of an unchanged total, if usage has moved between reportable hours and older ones."""
+        """Return two opposite parts of an unchanged total, if usage moved to or from reportable hours."""
         sender, change = self._sender_of(line), line.change
         if sender is None or not bill.closed_ns or not _adds_events(sender):
             return []
@@ -199,7 +199,7 @@ class SentParts:
         return None
 
     async def _unreported(self, sender: Sender, line: AdjustmentLine, end_ns: int) -> int:
-        """Return by how much the usage in a line's hours before an instant exceeds what was reported of them."""
+        """Return by how much the usage in a line's hours before an instant exceeds their reports."""
         zone, unit = sender.metric.zone, 10**sender.metric.schema.aggregation.more_decimals
         found = 0
         for one, (start_ns, until_ns) in self._pieces(line, (line.change.start_ns, end_ns)):
@@ -221,7 +221,7 @@ class SentParts:
         return total - (await self._sum(code, account, span) if code else 0)
 
     async def _reported_from(self, sender: Sender, account: int, start_ns: int) -> tuple[int, int]:
-        """Return the sum of the reports that cover the rest of an hour, and before it the instant from which they cover it.
+        """Return the instant from which reports cover the rest of an hour, and the sum of these reports.
 
         A sender cuts an hour where a month starts. An hour stays whole if it was reported before the billing
         day was set.
@@ -243,7 +243,7 @@ class SentParts:
         closed_ns: int,
         corrections: set[str],
     ) -> int:
-        """Return by how much a sum of a span has grown since a closing: by events, by voids, and by some corrections."""
+        """Return the growth of a span's sum since a closing: by events, voids and some corrections."""
         found, has_values = 0, sender.metric.schema.aggregation.has_values
         subtracted = sender.voids or withheld_metric(sender.record.metric_code)
         for account, piece in self._pieces(line, span):
