@@ -91,7 +91,7 @@ class SentParts:
         return await self._moved_parts(line, flag, bill) or [line] * is_due(line)
 
     async def _with_other_causes(self, line: AdjustmentLine, flag: ReviewFlag) -> ReviewFlag:
-        """Return a review flag whose `changed_ns` covers all changes in a line, if a sender's reports need it.
+        """Return a review flag whose `changed_ns` covers all of a line's changes, if reports depend on it.
 
         A review starts from the review flags of one partition. The line was read later, and may count
         accounts of other partitions. A review flag that was cleared since that read needs no care: the store
