@@ -387,7 +387,7 @@ def _make_purger(
     """Make the purger, which starts an archiver at the first erasure if the store has none."""
 
     async def make_archiver() -> Archiver:
-        await base.ports.offload(importlib.import_module, "tallymark_store.archive.archiver")  # takes long
+        await base.ports.offload(importlib.import_module, "tallymark_store.archive.archiver")  # a slow import
         return new_archiver()
 
     def run_archiver(archiver: Archiver) -> None:

@@ -97,8 +97,8 @@ class CoordinatorListener:
     def _refuse(self, partition: int, epoch: int, seen: int) -> None:
         message = (
             f"partition {partition}: the leader key has epoch {epoch}, but the log had seen {seen}: the "
-            "coordinator's "
-            f"state was lost; with etcd, run `tallymark cluster recover`; otherwise restore a backup"
+            "coordinator's state was lost; with etcd, run `tallymark cluster recover`; otherwise restore a "
+            "backup"
         )
         _log.critical("%s", message)
         error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), False, message)
@@ -113,7 +113,7 @@ class CoordinatorListener:
             if replica is None:
                 continue
             held = self._store.partitions[partition]
-            if replica.role is Role.DAMAGED:  # the damage was found while the partition was refused
+            if replica.role is Role.DAMAGED:  # the damage was found while the epoch was too low
                 damage = WireError(int(ErrorCode.PARTITION_DAMAGED), False, replica.why)
                 held.error = self._store.damage_error(partition, damage)
                 continue

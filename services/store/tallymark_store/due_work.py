@@ -29,8 +29,8 @@ async def catch_up(parts: StoreParts) -> int:
     await parts.spilling.catch_up()
     await parts.capacity.check_if_due()
     ledgers = (partition.judged.ledger for partition in store.partitions.values())
-    reviews = [ledger.tables.counters.item(LedgerCounters.DUE_NS) for ledger in ledgers if ledger.features]
-    return min([next_ns, *(due_ns for due_ns in reviews if due_ns > now_ns)])
+    checks = [ledger.tables.counters.item(LedgerCounters.DUE_NS) for ledger in ledgers if ledger.features]
+    return min([next_ns, *(due_ns for due_ns in checks if due_ns > now_ns)])
 
 
 def bill_end_after(parts: StoreParts, time_ns: int) -> int:

@@ -28,7 +28,7 @@ from tallymark_runtime.system.system_calls import process_facts
 from tallymark_store.control_groups import own_memory_limit_files
 
 UNBOUNDED = -1  # the value of the setting that means no limit
-SMALL_BYTES = 16 * 1024 * 1024  # with less memory, files are read and written all the time
+SMALL_BYTES = 16 * 1024 * 1024  # below this limit, state is constantly spilled and read back
 UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # the lowest limit for unspillable state
 # Each budget is the spillable memory divided by its divisor.
 _CELLS_DIVISOR = 2
@@ -61,8 +61,8 @@ def available(limits: Sequence[str]) -> int:
 def machine_memory() -> tuple[int, int]:
     """Return the memory in use, without the page cache, and the total memory.
 
-    In a container these are the container's. Otherwise they are the process's use, or 0 if the system doesn't
-    tell, and the machine's size.
+    In a container, both values are the container's. Otherwise they are the process's use (0 if the system
+    doesn't report it) and the machine's memory.
     """
     return memory_use(own_memory_limit_files(), process_facts("status"))
 
@@ -87,8 +87,8 @@ def warning_of(setting: int) -> str:
         return ""
     return (
         f"memory_bytes is {setting}: this little memory makes everything slow, because nearly all data is "
-        "spilled; set at "
-        f"least {SMALL_BYTES} (16 MiB), 0 for half of the machine's memory, or {UNBOUNDED} for no limit"
+        f"spilled; set at least {SMALL_BYTES} (16 MiB), 0 for half of the machine's memory, or {UNBOUNDED} "
+        "for no limit"
     )
 
 

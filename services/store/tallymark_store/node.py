@@ -166,8 +166,7 @@ class StoreNode:
         if any(partition.judged.rules.restored_ns >= 0 for partition in parts.store.partitions.values()):
             ports.report(
                 "a restore was not ended: periods that were open at the backup are not sealed. Resend the "
-                "events from after the "
-                "backup, then run `tallymark cluster end-restore`"
+                "events from after the backup, then run `tallymark cluster end-restore`"
             )
 
     async def _wait_leading(self, parts: StoreParts) -> None:

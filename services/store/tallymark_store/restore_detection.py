@@ -56,8 +56,8 @@ async def begin_life(
             if is_assigned_alone and _is_only_replica(number, own, found, foundings):
                 report(
                     f"partition {number}: the data directory is older than this store's record at the "
-                    "coordinator; there is no "
-                    f"other replica, so the events that were acknowledged later are lost"
+                    "coordinator; there is no other replica, so the events that were acknowledged later "
+                    "are lost"
                 )
                 restored.append(number)
             else:

@@ -48,7 +48,7 @@ __all__ = ["StoreConfig", "StoreService", "serve"]
 _log = logging.getLogger(__name__)
 
 THREADS_MORE: Final = 4  # threads for blocking disk operations, in addition to one per processor
-RECOVERY_THREADS_MAX: Final = 8  # at most one for each processor; each holds one partition's files in memory
+RECOVERY_THREADS_MAX: Final = 8  # startup threads, at most one per processor; each loads one partition
 
 _APPENDS = frozenset({int(FrameType.APPEND), int(FrameType.APPEND_TAKES), int(FrameType.APPEND_LOOK_UPS)})
 

@@ -77,7 +77,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
         DiskError: a disk operation has failed, or another process has locked the directory.
     """
     with contextlib.ExitStack() as resources:
-        ports.disk.lock("LOCK")  # recovery writes; two processes on one log would destroy it
+        ports.disk.lock("LOCK")  # before recovery, which writes: two processes would corrupt one log
         resources.callback(ports.disk.unlock)
         disk, reserve = await _reserve_space(config, ports)
         recovering = await _due_recovery(config, ports, disk)
@@ -99,8 +99,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
             # With a new, empty file, the next start would treat these replicas as removed.
             raise UnavailableError(
                 f"the store's data has no file {REPLICAS}, though its log has records: the epochs that its "
-                "replicas promised are "
-                f"not known; {HOW_TO_REFILL}",
+                f"replicas promised are not known; {HOW_TO_REFILL}",
                 retriable=False,
             )
         if recovering is not None:
@@ -195,8 +194,8 @@ async def check_revision(
             await mark_outdated(coordinator, next(iter(now.results[0]), None))
         raise UnavailableError(
             f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's "
-            "state was "
-            f"lost or belongs to another store; with etcd, {HOW_TO_RECOVER}; otherwise restore a backup",
+            f"state was lost or belongs to another store; with etcd, {HOW_TO_RECOVER}; otherwise restore a "
+            "backup",
             retriable=False,
         )
 
@@ -215,15 +214,13 @@ def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> No
     if config.is_partition_count_set and cluster.partition_count != config.partition_count:
         ports.report(
             f"this cluster was created with {cluster.partition_count} partitions, and keeps them: the "
-            "setting "
-            f"of {config.partition_count} is ignored; `tallymark cluster move` gives a cluster more "
+            f"setting of {config.partition_count} is ignored; `tallymark cluster move` gives a cluster more "
             "partitions"
         )
     if config.is_dedup_window_set and cluster.dedup_window_ns != config.dedup_window_ns:
         ports.report(
             f"this cluster was created to remember event ids for {cluster.dedup_window_ns // 10**9} s, and "
-            "keeps that window: "
-            f"the setting of {config.dedup_window_ns // 10**9} s is ignored"
+            f"keeps that window: the setting of {config.dedup_window_ns // 10**9} s is ignored"
         )
 
 
@@ -243,9 +240,8 @@ async def _wait_for_free_node_id(config: StoreConfig, coordinator: Coordinator, 
     while await coordinator.get(key) is not None:
         if asyncio.get_running_loop().time() > deadline:
             raise UnavailableError(
-                f"the partitions of the node {config.node_id!r} are led by another store with the same name: "
-                "give "
-                f"this store a different node_id",
+                f"the partitions of the node {config.node_id!r} are led by another store with the same "
+                "name: give this store a different node_id",
                 retriable=False,
             )
         await asyncio.sleep(config.lease_ttl_s / 20)

@@ -31,7 +31,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.named_records import named_alerts
 from tallymark_store.partition.partition import Partition
 
-WAITING_MAX: Final = 64  # calls: one from each instance of the alerts role, and those they have given up
+WAITING_MAX: Final = 64  # waiting calls: one per instance of the alerts role, plus abandoned calls
 
 
 class _WaitingCall:

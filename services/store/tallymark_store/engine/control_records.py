@@ -128,7 +128,7 @@ class ControlRecords:
             record = msgspec.structs.replace(record, zone_from_ns=last_ns + 1)
         record = self._with_counting_parts(partition, record)
         self._write(partition, RecordKind.SCHEMA, partition.epoch, encode_record(record), record)
-        if partition.judged.ledger.urgent_recounts:  # a load was applied or reverted
+        if partition.judged.ledger.urgent_recounts:  # the schema applies or reverts a load
             self._on_urgent_recounts(partition)
 
     def _with_counting_parts(self, partition: Partition, record: MetricRecord) -> MetricRecord:
@@ -305,7 +305,7 @@ class ControlRecords:
             return  # another replica's store may run a release that can't read the record
         features, ledger = self._features, partition.judged.ledger
         current = {record.uid: record for record in features.all()}
-        # The catalog has every feature up to this uid.
+        # The catalog is current up to this uid, so a missing feature with a uid up to it was deleted.
         newest = self._catalog.epoch_base + features.revision
         for known in list(ledger.features):
             if not known.deleted and known.uid not in current and known.uid <= newest:

@@ -69,7 +69,7 @@ class Folding:
     Args:
         wal: the log, from which records that aren't in the backlog are read.
         partitions: the store's partitions by number. The store may replace entries.
-        clock: measures slices.
+        clock: measures the duration of slices.
         pause_reading: called with True when the backlog is too large, with False when it has shrunk.
         on_damage: called when a record can't be read for the fold, or for the judge.
         on_failed: called when the fold raises an unexpected error. The store must stop, because its totals
@@ -510,7 +510,7 @@ class Folding:
         return True
 
     def close(self) -> None:
-        """Stop the slices."""
+        """Stop scheduling folds, and cancel the loads of spilled cells."""
         self._closed = True
         self._cancel_timer()
         self._check_pages = None

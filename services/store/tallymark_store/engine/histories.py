@@ -83,8 +83,7 @@ def read(disk: Disk) -> Restored | None:
     except msgspec.DecodeError as error:
         raise UnavailableError(
             f"the store's file {NAME} is invalid: {error}; empty the file if the data directory was "
-            "restored, otherwise "
-            "remove it",
+            "restored, otherwise remove it",
             retriable=False,
         ) from error
 
@@ -148,7 +147,7 @@ class Histories:
         is_doubtful = self._is_host and is_only_member and number in self._had_records
         if restored_ns >= 0 or is_doubtful:
             if self._name and known.history == self._name:
-                return None  # an earlier leadership has written the record
+                return None  # an earlier leadership has already written the record
         elif not known.history_epoch < epoch_base <= partition.epoch:
             return None
         self._name = self._name or new_name(self._rng)

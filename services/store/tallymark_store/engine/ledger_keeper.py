@@ -46,7 +46,7 @@ from tallymark_store.partition.pending_event_records import pending_event_record
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 1.0  # between two polls for due work
+POLL_S: Final = 1.0  # the interval of the timer
 _AGAIN_S: Final = 0.02  # the shorter interval after a poll that has written an alert check
 _PENDING_EVENTS_MAX: Final = 16_384  # pending events in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # the least time between two recounts of a chain for late events
@@ -394,18 +394,18 @@ class LedgerKeeper:
     def _write_due_in(self, partition: Partition) -> bool:
         """Write a partition's due alert check and pending events. Return whether there was an alert check."""
         ledger = partition.judged.ledger
-        review = due_alert_check(ledger, partition.judged.stamp(self._clock.now_ns()))
-        if review is None and not ledger.has_work:
+        check = due_alert_check(ledger, partition.judged.stamp(self._clock.now_ns()))
+        if check is None and not ledger.has_work:
             return False
         try:
             self._led.leading(partition.partition)
-            if review is not None:
-                self._records.append_ledger_change(partition, review)
+            if check is not None:
+                self._records.append_ledger_change(partition, check)
         except TallymarkError as error:  # the log is full or has failed, or the leadership has ended
             _log.info("partition %d: writing a review is delayed: %s", partition.partition, error)
             return False
         self.write_pending(partition)
-        return review is not None
+        return check is not None
 
     def close(self) -> None:
         """Stop the timer."""

@@ -53,9 +53,8 @@ DAMAGED_FILE_ADVICE = (
 )
 DAMAGE_ADVICE = (
     "the files on disk were left unchanged. A partition with replicas on other stores recovers from them "
-    "automatically; if this is "
-    "the only replica, restore the whole data directory from a backup. Until then the partition is "
-    "unavailable"
+    "automatically; if this is the only replica, restore the whole data directory from a backup. Until "
+    "then the partition is unavailable"
 )
 
 

@@ -49,7 +49,7 @@ class Redacted(NamedTuple):
     """A payload in which the events of erased accounts have no id, properties or text."""
 
     built: BuiltPayload
-    is_erased: Mask  # by event
+    is_erased: Mask  # which events belong to erased accounts
 
 
 def has_erased_account(erased: Erased, payload: Bytes, columns: Ints) -> bool:

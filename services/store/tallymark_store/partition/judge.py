@@ -96,7 +96,7 @@ from tallymark_store.wal.pages import PageCheck
 # Of a payload's header: event count, chunk count, encodings, metric count, and bytes of the metric codes.
 _PAYLOAD_SIZES: Final = struct.Struct("<8xIIIH2xI")
 _METRIC_COUNT: Final = slice(20, 22)  # the bytes of the metric count in that header
-_MOMENT: Final = struct.Struct("<6q")  # `tm_moment` in the core
+_MOMENT: Final = struct.Struct("<6q")  # the offsets and times that `core.judge_fresh` needs (`tm_moment`)
 
 _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
@@ -146,7 +146,7 @@ def prepare_fresh(
     if encodings >> 4 * COLUMN_ID:  # the payload has an id column, or a text column
         floor, table_low = judged.times.floor(index, append_ns), judged.dedup.table_low
         if floor < judged.dedup.spilled_end:
-            return None  # the ids may be in a file
+            return None  # earlier ids may be in files, which the fast path can't read
     sealing_ns = judged.rules.sealing_ns(append_ns) if schemas.has_grace else append_ns
     base = index.log_end
     earliest_ns = judged.rules.announced.sealed_ns

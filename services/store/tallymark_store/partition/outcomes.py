@@ -198,5 +198,6 @@ def _encoded(floor: int, end: int, entries: list[_RecordOutcomes]) -> bytes:
     A single call would hold the GIL for up to 60 ms, whereas `join` releases it.
     """
     pieces = [msgspec.msgpack.encode(entry) for entry in entries if entry.base < end]
-    head = msgspec.msgpack.encode((floor, [None] * len(pieces)))  # each None takes one byte
+    # each None is one byte, which is cut off below
+    head = msgspec.msgpack.encode((floor, [None] * len(pieces)))
     return b"".join([head[: len(head) - len(pieces)], *pieces])

@@ -156,7 +156,7 @@ class Partition:
     def can_judge_by_clock(self, now_ns: int) -> bool:
         """Return whether the producer windows have every stored chunk that a client may still retry."""
         if self._led_since_ns == _NEVER:
-            return False  # log time alone decides until the partition is served
+            return False  # before this store leads, only log time decides a chunk's age
         # If the windows may lack chunks of an earlier leadership, those chunks must be too old to be retried.
         return self.judged.keeps_chunks or now_ns - self._led_since_ns > limits.PRODUCER_RETENTION_NS
 

@@ -28,10 +28,10 @@ class Run(NamedTuple):
     """A run whose payloads' columns are located."""
 
     data: Bytes
-    columns: Ints  # a row for each batch
+    columns: Ints  # the column positions, a row for each batch
     batches: Ints  # a row for each batch: its positions in `data`, offset and time (`Batch`)
     end_offset: int
-    append_ns: int  # of the last batch
+    append_ns: int  # the append time of the last batch
     events: int
     payload_bytes: int
     originals: Sequence[Ints] = ()  # for each batch; empty for a run from `of_items`

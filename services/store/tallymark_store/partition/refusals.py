@@ -23,8 +23,8 @@ from tallymark_protocol import limits
 from tallymark_protocol.messages.feature_usage import RefusalDayRow, RefusalRow, RefusalsResult
 from tallymark_protocol.periods.boundaries import DAY_NS
 
-_ROW: Final = struct.Struct("<4q?q")  # the numbers of a `RefusalRow`; a `cap_left` of None is -1
-_DAY: Final = struct.Struct("<3q")  # the numbers of a `RefusalDayRow`
+_ROW: Final = struct.Struct("<4q?q")  # the numeric fields of a `RefusalRow`; -1 stands for no `cap_left`
+_DAY: Final = struct.Struct("<3q")  # the numeric fields of a `RefusalDayRow`
 
 
 class Refusal(NamedTuple):
@@ -162,7 +162,7 @@ class Refusals:
             encoded, type=tuple[int, list[tuple[tuple[int, int], _Refused]]]
         )
         found = cls(since_ns)
-        for key, one in items:  # most rows name the same few caps
+        for key, one in items:  # interning saves memory, because most rows name the same few caps
             found._known[key] = one._replace(
                 caps=(*map(sys.intern, one.caps),), day_caps=(*map(sys.intern, one.day_caps),)
             )

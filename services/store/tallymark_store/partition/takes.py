@@ -43,9 +43,9 @@ from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusal
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
-# An event's reach (`FeatureBalance.draws_on`) is present grants, ended ones, or both. For each reach, these
-# are the reaches of the events that compete for the same amounts.
-_COMPETING_REACHES: Final = {
+# `FeatureBalance.draws_on` says whether an event draws on present grants, on ended grants, or on both. For
+# each value, these are the values of the events that compete for the same amounts.
+_COMPETING_DRAWS: Final = {
     PRESENT: (PRESENT, PRESENT | PAST),
     PAST: (PAST, PRESENT | PAST),
     PRESENT | PAST: (PRESENT, PAST, PRESENT | PAST),
@@ -113,7 +113,7 @@ def raw_events_ns(ledger: Ledger, schemas: SchemaTable, feature_index: int, now_
 def _judge_grant_change(ledger: Ledger, event: SingleEvent, feature_index: int) -> int:
     properties = parse_properties(event.properties)
     if "ends" in properties:
-        return _ACCEPTED  # a reservation may end twice, or have expired before
+        return _ACCEPTED  # the event ends a reservation, which may already have ended or expired
     terms = terms_of(event.value, properties)
     if (
         terms is None
@@ -329,8 +329,8 @@ def _judge_takes(
     only: Container[int] | None = None,
 ) -> list[Remaining]:
     remaining_after: list[Remaining] = []
-    # By account, feature index and reach: the amounts that competing events of this payload have used and
-    # reserved.
+    # By account, feature index and `draws_on`: the amounts that competing events of this payload have used
+    # and reserved.
     taken: dict[tuple[int, int, int], tuple[int, int]] = {}
     known: set[tuple[int, int]] = set()
     if not ledger.sync_metrics(schemas):
@@ -399,9 +399,9 @@ def _judge_takes(
             elif fits and cap is None:
                 uses, reserves = (0, cost) if is_reservation else (cost, 0)
                 used, reserved = used + uses, reserved + reserves
-                for reach in _COMPETING_REACHES[balance.draws_on]:
-                    earlier = taken.get((account, feature_index, reach), (0, 0))
-                    taken[account, feature_index, reach] = (earlier[0] + uses, earlier[1] + reserves)
+                for draws_on in _COMPETING_DRAWS[balance.draws_on]:
+                    earlier = taken.get((account, feature_index, draws_on), (0, 0))
+                    taken[account, feature_index, draws_on] = (earlier[0] + uses, earlier[1] + reserves)
                 if key != (0, 0):
                     known.add(key)
             else:

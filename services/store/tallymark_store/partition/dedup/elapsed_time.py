@@ -17,7 +17,7 @@ class ElapsedTime:
     """A lower bound on elapsed time, computed from the append times of a partition's records."""
 
     def __init__(self) -> None:
-        self.total_ns = 0  # since the first record
+        self.total_ns = 0  # the lower bound on the time since the first record
         self._last_ns = 0  # append time of the last record
         # (append time, `total_ns` at that time) of the first record, and of each record after a step above
         # STEP_NS_MAX. Both values ascend.

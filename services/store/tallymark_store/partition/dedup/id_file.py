@@ -96,12 +96,12 @@ class IdFile:
         self.start = start
         self.end = end
         self.count = count
-        self._entries = entries  # mapped; whole blocks
+        self._entries = entries  # memory-mapped, and padded to whole blocks
         self._fences = fences
         self._checksums = checksums
         self._bits = bits
         self._verified: U8 = np.zeros(len(fences), dtype=np.uint8)
-        self._has_renewals: bool | None = None  # not known yet
+        self._has_renewals: bool | None = None  # None until `has_renewals` has scanned the file
         self._native = core.structures["id_file"](
             entries=self._entries,
             count=self.count,
@@ -410,7 +410,7 @@ def write_id_file(disk: Disk, name: str, entries: npt.NDArray[Any], start: int, 
     """Write and sync the id file for the offsets [start, end). `entries` is unsorted, and not empty.
 
     Raises:
-        DiskError: the disk refuses.
+        DiskError: a disk operation has failed.
     """
     rows = np.ascontiguousarray(entries).view(np.uint64).reshape(-1, ENTRY_WORDS)
     order = _newest_in_order(rows)
@@ -446,7 +446,7 @@ class IdMerge:
     file.
 
     Raises (also of `step`):
-        DiskError: the disk refuses.
+        DiskError: a disk operation has failed.
         IdFileError: one of the files is damaged.
     """
 

@@ -87,8 +87,8 @@ class DedupIndex:
         spilled_end: entries below this offset are in `files` only; exclusive. It only rises.
         has_renewals: whether the table may have renewals.
 
-    `salt` (any 64 bits, random in production) decides where keys lie, so that nobody can choose event ids
-    that collide; no result depends on it. `slots_max` bounds the reserved address range.
+    `salt` (any 64 bits, random in production) seeds the hash of keys, so that nobody can choose event ids
+    that collide. No result depends on it. `slots_max` bounds the reserved address range.
     """
 
     def __init__(self, *, salt: int = 0, slots_max: int = _SLOTS_MAX) -> None:
@@ -384,7 +384,7 @@ class DedupIndex:
         return (a % 2**64) << 64 | b % 2**64
 
     def _pass_over_renewed(self, later: Sequence[IdFile], past: int, words: U64, wants: U8) -> None:
-        """Set `wants` to 0 for a file's entries that later files, or the table below `past`, have renewed."""
+        """Clear `wants` for a file's entries that a later file, or the table below `past`, renews."""
         n = len(wants)
         lo, hi, fingerprints = (words[word::_SLOT_WORDS].copy() for word in range(3))
         verdict, original, chosen = np.zeros(n, np.uint8), np.zeros(n, np.int64), np.zeros(n, np.int64)
@@ -453,7 +453,7 @@ class WindowTimes:
         """Return the first offset in the window that ends at `append_ns`; the log's end if there is none."""
         step = (append_ns - self._window_ns) // self._step_ns
         if index.log_start == 0 and step * self._step_ns <= index.first_append_ns():
-            return 0  # the window has the whole log
+            return 0  # the window covers the whole log
         times = index.column("append_ns")
         row = int(times.searchsorted(step * self._step_ns, side="left"))
         if row == 0 and index.log_start > 0:

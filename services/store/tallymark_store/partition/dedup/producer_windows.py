@@ -52,7 +52,7 @@ UNKNOWN = 3
 
 SHARD_COUNT = 16
 CHUNK_WORDS = 6
-"""The words of a remembered chunk; `tm_chunk` in the core has their names."""
+"""The number of words in a remembered chunk. `tm_chunk` in the core names them."""
 
 _STAMP_BIAS = 2  # a slot stores its first event's offset plus this bias, as its stamp
 
@@ -92,7 +92,7 @@ class ProducerWindows:
     chunks. Followers and recovery only `insert`. `truncate` removes the chunks of truncated records, and
     `advance` allows old chunks to be dropped.
 
-    `salt` (any 64 bits, random in production) decides where entries lie; no result depends on it.
+    `salt` (any 64 bits, random in production) seeds the hash of producers. No result depends on it.
 
     Attributes:
         native: the table, for functions of the core.

@@ -129,7 +129,7 @@ class ShardArena:
         return int(pages.sum()) * mmap.PAGESIZE
 
 
-@functools.lru_cache(maxsize=8)  # two kinds of table in a process
+@functools.lru_cache(maxsize=8)  # a process has only two kinds of table: event ids and chunks
 def _capacities(shards: int, growth: float, slots_max: int) -> tuple[tuple[int, ...], ...]:
     """Return each shard's possible capacities, ascending. All tables of one kind have the same."""
     found = []
