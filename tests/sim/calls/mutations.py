@@ -139,7 +139,7 @@ def _arm_by_voids() -> list[Patch]:
 
 
 def _wait_for_an_event() -> list[Patch]:
-    return [(ledger_keeper, "due_review", lambda *_: None)]
+    return [(ledger_keeper, "due_alert_check", lambda *_: None)]
 
 
 def _bill_voided_overage() -> list[Patch]:
