@@ -106,6 +106,8 @@ async def test_the_disk_tells_which_manifest_it_has_where_publishing_failed(
     await fill(cluster, 0, 2)
     node = cluster.nodes["a"]
     await node.store.wait_applied(node.store.partitions[0])
+    assert node.spilling is not None
+    await node.spilling.catch_up()  # or the day's spill by age could add files after the last checkpoint
     await taker(cluster).take()
     before = node.manifests[0]
     await fill(cluster, 2, 2)
