@@ -138,7 +138,7 @@ class Slice:
         counts = records[:, Record.COUNT]
         events = int(counts.sum())
         names, state = self._names, self._state
-        places: IntArray = np.empty((events, TextSpans.WORDS), np.int64)
+        spans: IntArray = np.empty((events, TextSpans.WORDS), np.int64)
         sets: IntArray = np.empty((events, 2), np.int64)
         memo: IntArray = np.full(int(counts.max(initial=0)), -1, np.int64)
         state[DecodingState.RUN_ROWS] = state[DecodingState.SETS] = 0
@@ -146,7 +146,7 @@ class Slice:
             wide=self._wide,
             narrow=self._narrow,
             capacity=self._wide.shape[1],
-            spans=places,
+            spans=spans,
             sets=sets,
             memo=memo,
             metrics=self._slots,
@@ -156,19 +156,17 @@ class Slice:
         if status != k.DONE:
             why = "it is malformed" if status == k.MALFORMED else "it names a metric that doesn't exist"
             raise MalformedError(why, int(records[state[DecodingState.RECORD], Record.BODY]))
-        places = places[: state[DecodingState.RUN_ROWS]]
-        self._ids.append(self._strings(core.write_ids, data, places, int(state[DecodingState.ID_BYTES])))
-        self._texts.append(
-            self._strings(core.write_texts, data, places, int(state[DecodingState.TEXT_BYTES]))
-        )
+        spans = spans[: state[DecodingState.RUN_ROWS]]
+        self._ids.append(self._strings(core.write_ids, data, spans, int(state[DecodingState.ID_BYTES])))
+        self._texts.append(self._strings(core.write_texts, data, spans, int(state[DecodingState.TEXT_BYTES])))
         self._take_sets(data, sets[: state[DecodingState.SETS]].copy())
 
-    def _strings(self, write: Any, data: ByteArray, places: IntArray, bytes_max: int) -> _Text:
+    def _strings(self, write: Any, data: ByteArray, spans: IntArray, bytes_max: int) -> _Text:
         if not bytes_max:
-            return _Text(np.empty(0, np.uint8), np.zeros(len(places), np.int64))
+            return _Text(np.empty(0, np.uint8), np.zeros(len(spans), np.int64))
         pool: ByteArray = np.empty(bytes_max, np.uint8)
-        ends: IntArray = np.empty(len(places), np.int64)
-        used = write(data, places, len(places), pool, ends)
+        ends: IntArray = np.empty(len(spans), np.int64)
+        used = write(data, spans, len(spans), pool, ends)
         return _Text(pool[:used].copy(), ends)
 
     def _take_sets(self, data: ByteArray, sets: IntArray) -> None:

@@ -171,7 +171,7 @@ class LocalFiles:
 
     async def evict(self, number: int, file: ArchiveFile) -> None:
         """Remove a cached file; the next reader fetches it. Raises DiskError."""
-        assert file.is_remote, "no other place has the file"
+        assert file.is_remote, "remote storage has the file"
         key = Key(number, file.local_name)
         self.cache.forget(key)
         if key in self._evictions:
@@ -191,7 +191,7 @@ class LocalFiles:
 
     def drop(self, number: int, file: ArchiveFile) -> None:
         """Hide a damaged cached file from readers at once. The next reader fetches the file again."""
-        assert file.is_remote, "no other place has the file"
+        assert file.is_remote, "remote storage has the file"
         self.cache.forget(Key(number, file.local_name))
         archive = self._archives.get(number)
         if archive is not None:

@@ -166,7 +166,7 @@ async def test_a_partition_is_archived_when_it_is_due() -> None:
 
 @pytest.mark.ci
 async def test_a_busy_store_is_archived_later_and_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The archiver waits while there is room for the log, goes on where there is none, and catches up in the
+    """The archiver waits while there is space for the log, goes on where there is none, and catches up in the
     end.
     """
     monkeypatch.setattr(slices, "SLICE_EVENTS", 400)
@@ -500,15 +500,17 @@ async def test_archiving_goes_on_after_the_disk_refused(small: None, operation: 
     assert world.manifest().end_offset == world.end  # type: ignore[union-attr]
 
 
-async def test_merges_wait_for_room_and_hold_up_nothing(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_merges_wait_for_space_and_hold_up_nothing(
+    small: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The archiver still archives slices of all partitions, so that the log can be dropped."""
     world = World(2)
     free = world.driver.disk.free_bytes()
     monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: world.driver.wal.segment_bytes)
-    for place in range(4):
+    for index in range(4):
         world.send(6, 0)
         world.send(1, 1)
-        if place < 2:
+        if index < 2:
             await world.archiver.take_all()
         else:
             with pytest.raises(DiskFullError):
@@ -525,7 +527,7 @@ async def test_merges_wait_for_room_and_hold_up_nothing(small: None, monkeypatch
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
 async def test_a_file_that_does_not_fit_on_the_disk_is_removed(small: None, operation: str) -> None:
-    """An incomplete slice or merged file would take room that the log needs."""
+    """An incomplete slice or merged file would take space that the log needs."""
     world = World(2)
     world.send(6, 0)
     world.send(6, 1)

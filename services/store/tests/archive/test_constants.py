@@ -89,7 +89,7 @@ def test_columns_that_are_constant_in_some_files_are_merged(kinds: tuple[Any, ..
         assert events_of(table_of(disk, "m")) == wanted
         # What merges rely on: a column that says nothing is told to do so, in each row group.
         footer: pq.FileMetaData = parquet_files.open_file(disk, "m").metadata
-        places = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
+        indexes = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
         table = table_of(disk, "m")
         at = 0
         for number in range(footer.num_row_groups):
@@ -97,7 +97,7 @@ def test_columns_that_are_constant_in_some_files_are_merged(kinds: tuple[Any, ..
             part = table.slice(at, group.num_rows)
             at += group.num_rows
             for name in ("id_kind", "value_kind", "value"):
-                told = group.column(places[name]).statistics
+                told = group.column(indexes[name]).statistics
                 assert told.null_count == part.column(name).null_count
             for name, kind_name in (("id", "id_kind"), ("value_text", "value_kind")):
                 assert part.column(name).is_null().equals(part.column(kind_name).is_null())

@@ -454,8 +454,8 @@ def test_readers_of_a_store_share_one_budget(monkeypatch: pytest.MonkeyPatch) ->
     log = random_log(4)
     disk = log.archive(random.Random(3), log.fold.applied)
     files = log.manifest.files
-    rooms = reading.ReaderMemory(footers_bytes=1)
-    readers = [ArchiveReader(disk, PARTITION, rooms) for _ in range(2)]
+    memory = reading.ReaderMemory(footers_bytes=1)
+    readers = [ArchiveReader(disk, PARTITION, memory) for _ in range(2)]
     views = [ArchiveView(reader, log.manifest) for reader in readers]
     first = readers[0].map(files[0], views[0]._generation)
     for reader, view in zip(readers, views, strict=True):

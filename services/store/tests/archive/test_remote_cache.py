@@ -1,4 +1,4 @@
-"""Which cached files go when there is no room."""
+"""Which cached files go when there is no space."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from tallymark_runtime.disk import DiskError, MemoryDisk
 from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget
 from tallymark_store.archive import local_files, merge_policy, retention, slices
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive import uploader as keeper_module
+from tallymark_store.archive import uploader as uploader_module
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.partition_archive import PartitionArchive
 from tallymark_store.archive.remote_storage import RemoteStorage
@@ -145,8 +145,8 @@ async def events(world: World) -> list[tuple[int, int, int]]:
 
 
 async def test_final_files_are_uploaded_and_are_read_from_there() -> None:
-    """The disk has files that aren't final, and as many cached ones as there is room for; both places have
-    only listed files.
+    """The disk has files that aren't final, and as many cached ones as there is space for; the disk and
+    remote storage have only listed files.
     """
     world, target = World(), MemoryTarget()
     uploaded(world, target)
@@ -163,7 +163,7 @@ async def test_final_files_are_uploaded_and_are_read_from_there() -> None:
     assert world.archiver.files.fetched_bytes == sum(file.bytes for file in files)
     await uploader(world).run_round()
     assert cached(world) == []
-    # A life later, with room for all: each is fetched once, and is there after another start.
+    # After a restart, with space for all: each is fetched once, and is there after another start.
     uploaded(world, target, 10**9)
     await world.archiver.archives.open_all()
     for _ in range(3):
@@ -176,7 +176,7 @@ async def test_final_files_are_uploaded_and_are_read_from_there() -> None:
 
 
 async def test_the_cache_keeps_what_was_read_last() -> None:
-    """With room for one file, the last read file stays, though it isn't the newest."""
+    """With space for one file, the last read file stays, though it isn't the newest."""
     world, target = World(), MemoryTarget()
     uploaded(world, target, 10**9)
     await filled(world, 12)
@@ -313,7 +313,7 @@ async def test_a_remote_storage_without_the_earlier_files_gets_no_others() -> No
     before = cached(world)
     assert before
     empty = MemoryTarget()
-    uploaded(world, empty)  # with no room for what is here
+    uploaded(world, empty)  # with no space for what is here
     await filled(world, 6)
     assert "same location" in uploader(world).problem
     assert empty.objects == {}
@@ -345,7 +345,7 @@ async def test_a_partition_knows_its_remote_storage_by_the_files_of_other_partit
 
 
 async def test_one_missing_object_of_another_partition_stops_nothing() -> None:
-    """One of the last files in remote storage is enough to know the place."""
+    """One of the last files in remote storage is enough to recognize the location."""
     world, target = World(partitions=2), MemoryTarget()
     uploaded(world, target)
     await filled(world, 12)
@@ -359,7 +359,7 @@ async def test_one_missing_object_of_another_partition_stops_nothing() -> None:
 
 
 async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk refuses while a merge is published: the keeper must not write an older manifest over the new
+    """The disk refuses while a merge is published: the uploader must not write an older manifest over the new
     one.
     """
     world, target = World(), MemoryTarget()
@@ -432,8 +432,8 @@ def dying(patch: pytest.MonkeyPatch, of: Wrong) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(("before", "lose_all"), [(0, True), (1, True), (0, False)])
 async def test_a_crash_during_an_upload(monkeypatch: pytest.MonkeyPatch, before: int, lose_all: bool) -> None:
-    """After a crash at any step, remote storage has all files that the manifest lists there, and both places
-    have no others.
+    """After a crash at any step, remote storage has all files that the manifest lists there, and the disk and
+    remote storage have no others.
     """
     steps, is_over = 0, False
     while not is_over:
@@ -542,7 +542,7 @@ async def test_readers_of_a_file_share_one_fetch(monkeypatch: pytest.MonkeyPatch
 async def test_files_in_remote_storage_are_written_again_when_events_are_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The keeper fetches them while nobody waits. The old object goes once a new manifest is in force."""
+    """The uploader fetches them while nobody waits. The old object goes once a new manifest is in force."""
     target = FolderTarget(tmp_path / "remote")
     monkeypatch.setattr(retention, "DAY_NS", 10**9 * DAY_NS)
     world = Kept()
@@ -584,7 +584,7 @@ async def test_a_snapshot_brings_the_files_in_remote_storage(
 ) -> None:
     """The receiver gets the files' bytes, because remote storage is another folder."""
     monkeypatch.setattr(slices, "SLICE_EVENTS", 200)
-    monkeypatch.setattr(keeper_module, "POLL_S", 0.01)
+    monkeypatch.setattr(uploader_module, "POLL_S", 0.01)
     monkeypatch.setattr(merge_policy, "BASE_ROWS", 300)
     monkeypatch.setattr(merge_policy, "ROWS_MAX", 900)
     cluster = Cluster(

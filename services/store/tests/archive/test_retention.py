@@ -253,8 +253,8 @@ async def test_a_file_is_not_opened_before_it_is_due(monkeypatch: pytest.MonkeyP
     assert not opened
 
 
-async def test_files_are_written_again_once_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until then they aren't read again; files without any event left need no room, and merges go on."""
+async def test_files_are_written_again_once_there_is_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until then they aren't read again; files without any event left need no space, and merges go on."""
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     world = Kept()
     for day in range(2):

@@ -11,41 +11,41 @@ from tallymark_store.archive.shared_cache import CacheBudget, SharedCache
 
 def test_the_least_recently_used_entry_goes() -> None:
     """The entry may be in any cache of the budget."""
-    room = CacheBudget(10)
-    one: SharedCache[str] = SharedCache(room)
-    other: SharedCache[str] = SharedCache(room)
+    budget = CacheBudget(10)
+    one: SharedCache[str] = SharedCache(budget)
+    other: SharedCache[str] = SharedCache(budget)
     one.put("a", "A", 4)
     other.put("a", "B", 4)
     assert one.get("a") == "A"
     one.put("c", "C", 4)
     assert (one.get("a"), one.get("c"), other.get("a")) == ("A", "C", None)
-    assert room.size == 8
-    other.put("d", "D", 100)  # larger than the room: the last one stays
-    assert (len(one), other.get("d"), room.size) == (0, "D", 100)
+    assert budget.size == 8
+    other.put("d", "D", 100)  # larger than the budget: the last one stays
+    assert (len(one), other.get("d"), budget.size) == (0, "D", 100)
 
 
 def test_removed_entries_free_the_budget() -> None:
     """A replaced entry frees its part, too."""
-    room = CacheBudget(10)
-    shelf: SharedCache[str] = SharedCache(room)
+    budget = CacheBudget(10)
+    shelf: SharedCache[str] = SharedCache(budget)
     for name in "abc":
         shelf.put(name, name, 3)
     shelf.put("a", "again", 2)
-    assert room.size == 8
+    assert budget.size == 8
     shelf.drop_others({"a", "b"})
-    assert ("c" in shelf, room.size) == (False, 5)
+    assert ("c" in shelf, budget.size) == (False, 5)
     shelf.drop(["a", "never"])
-    assert (len(shelf), room.size, len(room.order)) == (1, 3, 1)
+    assert (len(shelf), budget.size, len(budget.order)) == (1, 3, 1)
 
 
 @pytest.mark.ci
 def test_entries_go_with_their_cache() -> None:
     """Other caches get their part of the budget."""
-    room = CacheBudget(10)
-    gone: SharedCache[set[int]] = SharedCache(room)
+    budget = CacheBudget(10)
+    gone: SharedCache[set[int]] = SharedCache(budget)
     gone.put("a", {1}, 9)
     del gone
     gc.collect()
-    left: SharedCache[str] = SharedCache(room)
+    left: SharedCache[str] = SharedCache(budget)
     left.put("b", "B", 9)
-    assert (left.get("b"), room.size) == ("B", 9)
+    assert (left.get("b"), budget.size) == ("B", 9)

@@ -198,8 +198,8 @@ async def test_only_missing_files_are_sent(cluster: Cluster) -> None:
     await cluster.start(name)
     await installed(cluster, name)
     (loan,) = sending._loans._loans.values()
-    archived = {file.name: place for place, file in enumerate(loan.files) if file.archived is not None}
-    fetched = {name for name, place in archived.items() if place in asked}
+    archived = {file.name: index for index, file in enumerate(loan.files) if file.archived is not None}
+    fetched = {name for name, index in archived.items() if index in asked}
     assert fetched
     assert not fetched & set(before)
     assert set(archived) == fetched | (set(before) & set(archived))
@@ -275,7 +275,7 @@ def coming_in(cluster: Cluster, name: str) -> list[str]:
 async def test_incoming_files_are_removed_from_a_full_disk(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log needs the room of the incoming checkpoint and archive."""
+    """The log needs the space of the incoming checkpoint and archive."""
     _, name, sequence = await behind(cluster)
     with monkeypatch.context() as patch:
         patch.setattr(snapshots, "BACK_OFF_NS", 10**15)

@@ -200,8 +200,8 @@ def test_own_months_and_distant_times_have_keys_of_their_own() -> None:
 
 
 def unsorted_years() -> Years:
-    """Return a store with three copies of some units: in two files that mix months, and in a file of their
-    month.
+    """Return a store with three copies of some cell groups: in two files that mix months, and in a file of
+    their month.
     """
     years = Years()
     for spill in (years.spill_unsorted, years.spill_unsorted, years.spill_cells):
@@ -213,7 +213,7 @@ def unsorted_years() -> Years:
 
 
 def test_files_that_mix_months_are_sorted_once() -> None:
-    """The newest copy of each unit still counts."""
+    """The newest copy of each cell group still counts."""
     years = unsorted_years()
     assert len(years.fold.state.spilled.unsorted) == 2
     before = years.partitions[0].digest()

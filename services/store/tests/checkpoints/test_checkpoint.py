@@ -115,10 +115,10 @@ def test_many_id_files_are_joined() -> None:
     assert int(joined["offset"].min()) > 0
 
 
-def test_id_files_are_not_joined_where_there_is_no_room() -> None:
+def test_id_files_are_not_joined_where_there_is_no_space() -> None:
     """Up to twice as many files are listed as they are, which can still be sent.
 
-    With room again, they are joined.
+    With space again, they are joined.
     """
     disk = MemoryDisk()
     manifest = None

@@ -76,7 +76,7 @@ def test_every_cut_is_found() -> None:
 
 
 def test_arrays_may_be_read_later() -> None:
-    """An array is read straight to its place, and damage of it is found only then."""
+    """An array is read straight into its destination, and damage of it is found only then."""
     large = np.arange(600_000, dtype=np.int64).reshape(-1, 4)  # several pieces
     whole = encoded({"large": large, "small": b"1"})
 
@@ -85,15 +85,15 @@ def test_arrays_may_be_read_later() -> None:
 
     parts, left = container.read_parts(read, len(whole), later={"large", "no such part"})
     assert (list(parts), list(left)) == (["small"], ["large"])
-    room = np.zeros((len(large) + 1, 4), dtype=np.int64)
-    left["large"].read_to(room[:-1])
-    assert (room[:-1] == large).all()
-    assert not room[-1].any()
+    target = np.zeros((len(large) + 1, 4), dtype=np.int64)
+    left["large"].read_to(target[:-1])
+    assert (target[:-1] == large).all()
+    assert not target[-1].any()
     whole = whole.copy()
     whole[len(whole) // 2] ^= 1
     parts, left = container.read_parts(read, len(whole), later={"large"})
     with pytest.raises(container.ContainerError, match="large"):
-        left["large"].read_to(room[:-1])
+        left["large"].read_to(target[:-1])
     with pytest.raises(container.ContainerError):
         container.read_parts(read, len(whole) - 2, later={"large"})
 

@@ -1,4 +1,4 @@
-"""A store on btrfs or ZFS, where overwriting a prepared segment takes room: on a full disk only events are
+"""A store on btrfs or ZFS, where overwriting a prepared segment takes space: on a full disk only events are
 refused.
 """
 
@@ -39,7 +39,7 @@ def put(wal: Wal, payload: bytes, kind: int = RecordKind.EVENTS) -> None:
 
 
 def fill_up(disk: MemoryDisk) -> None:
-    """Have another process take all free room of the disk."""
+    """Have another process take all free space of the disk."""
     disk.capacity = 0
     disk.capacity = disk._memory.used()
 
@@ -73,8 +73,8 @@ def test_events_are_refused_before_a_write_fails() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC, errno.EDQUOT])
-def test_a_group_that_finds_no_room_is_written_when_there_is_some(number: int) -> None:
-    """Another process took the room after the records were taken.
+def test_a_group_that_finds_no_space_is_written_when_there_is_some(number: int) -> None:
+    """Another process took the space after the records were taken.
 
     But a failed sync is final, whatever its reason.
     """
@@ -98,10 +98,10 @@ def test_a_group_that_finds_no_room_is_written_when_there_is_some(number: int) -
         put(wal, b"z")
 
 
-def test_the_logs_thread_waits_for_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_logs_thread_waits_for_space(monkeypatch: pytest.MonkeyPatch) -> None:
     """No request is answered meanwhile, and none fails.
 
-    Records that never find room are given up at the end.
+    Records that never find space are given up at the end.
     """
     monkeypatch.setattr(threads, "ROOM_RETRY_S", 0.01)
     disk = MemoryDisk(is_copy_on_write=True)
@@ -136,7 +136,7 @@ def test_the_logs_thread_waits_for_room(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 async def test_a_store_starts_on_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The store's first write would fail at every start, until somebody had made room."""
+    """The store's first write would fail at every start, until somebody had freed space."""
     monkeypatch.setattr(reserved, "RESTORE_S", 0.01)
     cluster = Cluster(("a",), replication_factor=1, wal=CONFIG)
     disk = cluster.disks["a"] = MemoryDisk(is_copy_on_write=True)

@@ -73,7 +73,7 @@ async def test_a_refused_checkpoint_is_tried_again_though_no_event_comes(cluster
 async def test_a_partition_whose_checkpoint_is_refused_keeps_no_others_log(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Records that no partition needs are dropped, which makes room on a full disk.
+    """Records that no partition needs are dropped, which frees space on a full disk.
 
     Files of ids are merged, too.
     """
@@ -206,7 +206,7 @@ async def test_a_file_of_ids_that_can_not_be_opened_stops_nothing(
 
 
 def test_a_checkpoint_that_does_not_fit_leaves_nothing_behind() -> None:
-    """Else each attempt would leave more files, and take the room that the log needs."""
+    """Else each attempt would leave more files, and take the space that the log needs."""
     driver = Driver()
     driver.schema(0, metric(5, code="sum", agg_type=AggType.SUM), BASE)
     for sequence in range(3):
@@ -305,7 +305,7 @@ async def with_small_id_files(cluster: Cluster, monkeypatch: pytest.MonkeyPatch)
 async def test_a_merge_of_ids_that_does_not_fit_leaves_nothing_behind(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A merge doesn't begin where the disk has no room for its inputs once more."""
+    """A merge doesn't begin where the disk has no space for its inputs once more."""
     node = await with_small_id_files(cluster, monkeypatch)
     merger, disk = taker(cluster).merger, written_to(node, 0)
     before = disk.list()

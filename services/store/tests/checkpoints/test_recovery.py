@@ -253,7 +253,7 @@ def test_a_log_that_is_gone_is_never_taken_for_a_new_one() -> None:
 
 
 def test_damage_in_the_log_refuses_only_its_partition() -> None:
-    """The error names the file and the place, and the other partition is served as before."""
+    """The error names the file and the position, and the other partition is served as before."""
     driver = filled(checkpoints=False)
     before = state(driver)
     index = driver.partitions[0].index

@@ -290,7 +290,7 @@ def test_a_failing_disk_keeps_no_unfinished_file(operation: str, kind: str) -> N
 
 
 def test_no_file_is_begun_that_may_not_fit() -> None:
-    """Where the disk has too little room, nothing is written. With room again, cells leave memory."""
+    """Where the disk has too little space, nothing is written. With space again, cells leave memory."""
     driver = filled()
     driver.send(3)
     driver.sync()
@@ -348,8 +348,8 @@ def test_a_damaged_file_only_costs_time_where_the_log_is_whole(at: int) -> None:
     driver.crash()
     disk = Driver.checkpoints(driver, 0)
     file = disk.open(name)
-    place = at % file.size()
-    file.write_sync(place, [bytes([file.read(place, 1)[0] ^ 4])])
+    position = at % file.size()
+    file.write_sync(position, [bytes([file.read(position, 1)[0] ^ 4])])
     driver.open()
     assert driver.partitions[0].error is None
     assert driver.partitions[0].digest() == before
@@ -605,9 +605,9 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
         check_files(disk, manifest)
     assert damage_in_use(driver.partitions[0], found.value) is not None
     files = []
-    for place, listed in enumerate(checkpoint.files_of(manifest)):
-        disk.rename(listed, f"in-{place}")
-        files.append((listed, *incoming_checkpoint.measure(disk, f"in-{place}")))
+    for position, listed in enumerate(checkpoint.files_of(manifest)):
+        disk.rename(listed, f"in-{position}")
+        files.append((listed, *incoming_checkpoint.measure(disk, f"in-{position}")))
     transfer: Any = SimpleNamespace(
         number=0, manifest=manifest, offer=SimpleNamespace(files=files, offset=manifest.offset)
     )
@@ -685,7 +685,7 @@ async def test_an_only_copy_counts_rotten_totals_again(
 
 
 async def test_an_only_copy_without_its_whole_log_is_refused(alone: Cluster) -> None:
-    """No other place has the records that were in the rotten files."""
+    """Nothing else has the records that were in the rotten files."""
     node = alone.nodes["a"]
     partition = node.store.partitions[0]
     rot(alone)

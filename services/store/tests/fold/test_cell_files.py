@@ -47,7 +47,9 @@ def make_file(fold: Fold, piece: SpillBatch, name: str = "f") -> SpilledFile:
 
 
 def spill(fold: Fold, fraction: float = 1.0, log_time_ns: int = 0, piece_records: int = 1) -> int:
-    """Move a fraction of the cells from memory to files, the coldest first; return the number of units."""
+    """Move a fraction of the cells from memory to files, the coldest first; return the number of cell
+    groups.
+    """
     cut = cold_groups.coldest(fold, fraction, log_time_ns)
     *_, set_sizes = cold_groups.set_sizes(fold)
     row = evicted = 0
@@ -192,7 +194,7 @@ WIDE = MetricSchema(
 
 @pytest.mark.ci
 def test_a_day_with_many_combinations_returns_from_its_file() -> None:
-    """The day has more combinations than a block holds. Its mark for too many combinations returns, too."""
+    """The day has more combinations than a block holds. Its flag for too many combinations returns, too."""
     folds = Fold(0), Fold(0)
     for fold in folds:
         fold.put_schema(make_record(1, WIDE), 0)
@@ -213,7 +215,7 @@ def test_a_day_with_many_combinations_returns_from_its_file() -> None:
     assert digest_of(folds[0]) == digest_of(folds[1])
 
 
-def test_a_unit_that_changes_while_it_is_written_stays_in_memory() -> None:
+def test_a_cell_group_that_changes_while_it_is_written_stays_in_memory() -> None:
     """Its copy in the file is ignored."""
     log = random_log(560, 300)
     fold, twin = run(Fold(2), log[:-1]), run(Fold(2), log)
@@ -300,8 +302,11 @@ def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyP
         SpilledFile("f", np.zeros(0, dtype=np.uint8), 2)
 
 
-def test_a_damaged_index_of_a_cold_file_hides_no_unit() -> None:
-    """A cold file's index was never verified. A look-up that it misleads fails, and never misses the unit."""
+def test_a_damaged_index_of_a_cold_file_hides_no_cell_group() -> None:
+    """A cold file's index was never verified.
+
+    A look-up that it misleads fails, and never misses the cell group.
+    """
     fold = Fold(0)
     fold.put_schema(make_record(1, MetricSchema(code="m")), 0)
     data, columns = with_columns(build_payload([event(account, "m", time=BASE) for account in range(200)]))
@@ -320,7 +325,7 @@ def test_a_damaged_index_of_a_cold_file_hides_no_unit() -> None:
         assert 0 < failures < 200
 
 
-def test_an_event_for_a_damaged_unit_stops_the_fold() -> None:
+def test_an_event_for_a_damaged_cell_group_stops_the_fold() -> None:
     """A new cell would hide the lost total."""
     fold = Fold(0)
     fold.put_schema(make_record(1, WIDE), 0)

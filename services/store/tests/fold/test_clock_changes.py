@@ -495,7 +495,7 @@ def test_loads_count_by_the_clocks_of_their_metric(seed: int) -> None:
 
 @pytest.mark.ci
 def test_a_full_day_of_a_metric_leaves_the_days_of_its_loads_alone() -> None:
-    """The day is counted from raw events where it has no room for all values.
+    """The day is counted from raw events where it has no space for all values.
 
     Days of a load begin an hour later.
     """

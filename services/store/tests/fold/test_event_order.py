@@ -180,16 +180,23 @@ def fold_in_runs(fold: Fold, entries: list[tuple[Any, ...]], rng: random.Random)
             if not is_batch:
                 run(fold, taken)
                 continue
-            data, places = b"", np.zeros((len(taken), Batch.WORDS), np.int64)
+            data, batches = b"", np.zeros((len(taken), Batch.WORDS), np.int64)
             for row, (_, offset, events, verdicts, append_ns) in enumerate(taken):
-                payload, marks = build_payload(events), bytes(verdicts or [])
+                payload, batch_verdicts = build_payload(events), bytes(verdicts or [])
                 middle = len(data) + len(payload)
-                places[row, :6] = (len(data), len(payload), middle, middle + len(marks), offset, append_ns)
-                data += payload + marks
+                batches[row, :6] = (
+                    len(data),
+                    len(payload),
+                    middle,
+                    middle + len(batch_verdicts),
+                    offset,
+                    append_ns,
+                )
+                data += payload + batch_verdicts
             columns = np.zeros((len(taken), COLUMNS), np.int64)
             buffer = np.frombuffer(data, np.uint8)
-            assert core.locate_run_columns(buffer, len(buffer), places, len(places), columns) == OK
-            fold.apply_run(buffer, columns, places)
+            assert core.locate_run_columns(buffer, len(buffer), batches, len(batches), columns) == OK
+            fold.apply_run(buffer, columns, batches)
     return fold
 
 

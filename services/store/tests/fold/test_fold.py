@@ -177,8 +177,8 @@ def split(log: list[tuple[Any, ...]], rng: random.Random) -> list[tuple[Any, ...
         at = 0
         while at < len(events):
             stop = min(len(events), at + rng.choice([1, 3, 64, 65]))
-            marks = None if verdicts is None else verdicts[at:stop]
-            out.append(("batch", offset + at, events[at:stop], marks, append_ns))
+            batch_verdicts = None if verdicts is None else verdicts[at:stop]
+            out.append(("batch", offset + at, events[at:stop], batch_verdicts, append_ns))
             at = stop
     return out
 
@@ -198,8 +198,8 @@ def run(fold: Fold, log: list[tuple[Any, ...]], *, plain: bool = False) -> Fold:
             continue
         _, offset, events, verdicts, append_ns = entry
         data, columns = with_columns(build_payload(events, plain=plain))
-        marks = None if verdicts is None else np.array(verdicts, dtype=np.uint8)
-        fold.apply(data, columns, marks, offset, append_ns)
+        batch_verdicts = None if verdicts is None else np.array(verdicts, dtype=np.uint8)
+        fold.apply(data, columns, batch_verdicts, offset, append_ns)
     return fold
 
 

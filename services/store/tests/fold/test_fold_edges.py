@@ -507,7 +507,7 @@ def test_300_accounts_in_one_shard_are_restored(
             check_shard(restored.state.cell_index, 300)
 
 
-def test_events_of_eight_new_values_find_room_in_one_shard() -> None:
+def test_events_of_eight_new_values_find_space_in_one_shard() -> None:
     """Each event adds as many values as an event can have, all to the same shard."""
     owners = [values_hashed_to_shard(3, 60, owner) for owner in range(WIDTH)]
     schema = MetricSchema(code="m", filters=[DimensionFilter(key=f"k{d}") for d in range(WIDTH)])
@@ -526,7 +526,7 @@ def test_events_of_eight_new_values_find_room_in_one_shard() -> None:
     assert digest_of(restored) == digest_of(fold) == digest_of(one_by_one)
 
 
-def test_declared_values_of_one_shard_find_room() -> None:
+def test_declared_values_of_one_shard_find_space() -> None:
     """The schema's own values make their shard grow."""
     values = values_hashed_to_shard(0, 100)
     schema = MetricSchema(code="m", filters=[DimensionFilter(key="k", values=values)])

@@ -1,4 +1,4 @@
-"""The marks of accounts whose closed bills may have changed."""
+"""The review flags of accounts whose closed bills may have changed."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tallymark_store.fold.rules import VERSION, RaiseVersion
 LATE = ReviewFlag(50, 50)
 
 
-def test_a_mark_ends_with_the_last_of_its_causes() -> None:
+def test_a_flag_ends_with_the_last_of_its_causes() -> None:
     flags = ReviewFlags()
     for account, until_ns in ((1, 70), (1, 60), (2, 60)):
         flags.flag(account, LATE, 1, until_ns=until_ns)
@@ -24,7 +24,7 @@ def test_a_mark_ends_with_the_last_of_its_causes() -> None:
     assert flags.ends_of([1, 2]) == {}
 
 
-def test_forgetting_keeps_due_marks_and_distrusts_earlier_reads() -> None:
+def test_forgetting_keeps_due_flags_and_distrusts_earlier_reads() -> None:
     flags = ReviewFlags()
     for account in (1, 2):
         flags.flag(account, LATE, 10)
@@ -38,19 +38,19 @@ def test_forgetting_keeps_due_marks_and_distrusts_earlier_reads() -> None:
     assert flags.due(1) == ReviewFlag(40, 40)
 
 
-@pytest.mark.parametrize("marked", [1, None])
+@pytest.mark.parametrize("flagged", [1, None])
 @pytest.mark.parametrize(("read_at", "stays_due"), [(10, True), (11, False)])
 def test_an_adjustment_that_was_computed_before_a_change_is_reviewed_again(
-    marked, read_at, stays_due
+    flagged, read_at, stays_due
 ) -> None:
     """A change at offset 10 takes an earlier one back.
 
-    A review after it finds no difference, and clears the mark.
+    A review after it finds no difference, and clears the flag.
     """
     fold = Fold(0)
     fold.put_rules(RaiseVersion(VERSION), 0, 0)
-    fold.bills.flags.flag(marked, LATE, 10)
+    fold.bills.flags.flag(flagged, LATE, 10)
     line = AdjustmentLine("", TotalChange(1, "calls", 0, 100, None, None, 1, is_sealed=True), "", False, 0)
     fold.put_correction(BillsAdjust(read_at, [1], [line]), 11, 0)
-    fold.put_correction(ReviewFlagsClear(11, marked and [marked]), 12, 0)
+    fold.put_correction(ReviewFlagsClear(11, flagged and [flagged]), 12, 0)
     assert fold.bills.flags.due(1) == (LATE if stays_due else None)

@@ -146,10 +146,10 @@ async def test_a_recount_needs_no_memory(monkeypatch: pytest.MonkeyPatch) -> Non
     """With no memory for cells a recount uses files, and finds the same differences."""
     monkeypatch.setattr(differences, "PASS_CELLS", 5)
     directory = await small(spilled=True)
-    room = MemoryDisk()
-    report = directory.verify(Scratch(room, cell_bytes=0, alert_bytes=0))
+    scratch_disk = MemoryDisk()
+    report = directory.verify(Scratch(scratch_disk, cell_bytes=0, alert_bytes=0))
     assert [finding.sentence for finding in report.findings] == []
-    names = room.at("p-0000").list()
+    names = scratch_disk.at("p-0000").list()
     assert {name.split("-")[0] for name in names} == {"alerts", "cells"}
     assert len(names) < 80  # what is merged is removed
     directory = await small()
@@ -163,8 +163,8 @@ async def test_a_recount_needs_no_memory(monkeypatch: pytest.MonkeyPatch) -> Non
     directory.stop()
     found = [finding.sentence for finding in directory.verify().findings]
     assert len(found) == 2
-    rooms = Scratch(MemoryDisk(), cell_bytes=0, alert_bytes=0)
-    assert [finding.sentence for finding in directory.verify(rooms).findings] == found
+    scratch = Scratch(MemoryDisk(), cell_bytes=0, alert_bytes=0)
+    assert [finding.sentence for finding in directory.verify(scratch).findings] == found
 
 
 def is_meaningless(directory: Directory, name: str, position: int) -> bool:
@@ -376,8 +376,8 @@ async def test_an_archive_with_wrong_events_is_found(recycled: bool, change: str
     else:
         values = table.column("value").to_pylist()
         values[row] += 1
-        place = table.schema.get_field_index("value")
-        table = table.set_column(place, table.schema.field(place), pa.array(values, pa.int64()))
+        index = table.schema.get_field_index("value")
+        table = table.set_column(index, table.schema.field(index), pa.array(values, pa.int64()))
     written = write_file(disk, file.name, [table.unify_dictionaries().combine_chunks()], {})
     fresh = msgspec.structs.replace(file, rows=written.rows, bytes=written.size, crc32c=written.crc32c)
     manifests.publish(disk, msgspec.structs.replace(manifest, files=(fresh, *manifest.files[1:])))
@@ -424,16 +424,16 @@ async def test_events_dropped_after_their_time_are_counted(
     assert [finding.sentence for finding in report.findings] == []
     assert report.counted["archived events"] == manifest.rows
     assert any("compared by event count only" in note for note in report.notes) is recycled
-    for place, item in enumerate(manifest.dropped):
+    for index, item in enumerate(manifest.dropped):
         dropped = list(manifest.dropped)
         for more in (-1, 1):
-            dropped[place] = msgspec.structs.replace(item, events=item.events + more)
+            dropped[index] = msgspec.structs.replace(item, events=item.events + more)
             manifests.publish(disk, msgspec.structs.replace(manifest, dropped=tuple(dropped)))
             report = directory.verify()
             assert any(f"events of metric {item.metric!r}" in found.sentence for found in report.findings)
         # An archive that was put together of two: it says how many at most, and not one more may be missing.
         for more, is_wrong in ((-1, True), (0, False), (1, False)):
-            dropped[place] = msgspec.structs.replace(item, events=item.events + more, is_at_most=True)
+            dropped[index] = msgspec.structs.replace(item, events=item.events + more, is_at_most=True)
             manifests.publish(disk, msgspec.structs.replace(manifest, dropped=tuple(dropped)))
             report = directory.verify()
             assert (report.count > 0) is is_wrong

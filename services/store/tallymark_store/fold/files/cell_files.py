@@ -6,9 +6,12 @@ as anything needs it.
 
 A file's header::
 
-    0 8 bytes magic "TMKCELLS" 40 u64 filter blocks 8 u32 version 48 4 i64 lowest start of days, of periods;
-    highest of both 12 u32 partition 80 u32 CRC-32C of the index 16 u64 records 84 u32 CRC-32C of the filter
-    24 u64 blocks 88 u32 CRC-32C of the header so far 32 u64 units
+    0   8 bytes  magic "TMKCELLS"        40  u64      filter blocks
+    8   u32      version                 48  4 i64    lowest start of days, of periods; highest of both
+    12  u32      partition               80  u32      CRC-32C of the index
+    16  u64      records                 84  u32      CRC-32C of the filter
+    24  u64      blocks                  88  u32      CRC-32C of the header so far
+    32  u64      cell groups
 
 The header is written last, so a file without a header is incomplete.
 """
