@@ -1,4 +1,4 @@
-"""The store's side of `tallymark cluster backup`: pins a partition as of one moment, and serves it in pieces.
+"""The store's side of `tallymark cluster backup`: pins a partition, and serves its files in pieces.
 
 A partition's backup consists of its newest checkpoint, its archive files, and its log from the first
 remaining record to the last record written at that moment, once that record is committed. It therefore
@@ -42,21 +42,20 @@ from tallymark_store.wal import DamagedError
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TOKEN_CHARACTERS_MAX: Final = 64
-# A store may lead all partitions, and each backup borrows all of them at a time. Four backups may run, or
-# have just been killed.
+# A store may lead all partitions, and a backup pins all of them at once. The limit allows for four backups, including killed ones whose pins haven't expired.
 TERMS: Final = Terms(count_max=4 * limits.PARTITIONS_MAX, idle_ns=120_000_000_000)
 
 
 class Backups:
-    """Answers the calls that backups are made by.
+    """Handles the calls of a backup: `StoreBackup` and `StoreBackupRead`.
 
     Args:
-        store: the driver.
+        store: the store whose partitions are backed up.
         disk: the store's folder.
-        loans: keep files and log meanwhile.
-        archiving: has the archive, if there is one.
-        new_token: gives random names.
-        offload: runs what waits for the disk.
+        loans: pins the files and the log during a backup.
+        archiving: provides the archive, if archiving is on.
+        new_token: returns a random backup token.
+        offload: runs blocking disk I/O on a thread.
     """
 
     def __init__(
@@ -78,12 +77,11 @@ class Backups:
 
     @handles
     async def begin(self, call: StoreBackup) -> BackupPlan:
-        """Lend a partition as it is now; or list the checkpoint's files of a loan.
+        """Pin a partition's current files and log. With `is_kept`, list the pinned checkpoint files.
 
         Raises:
-            InvalidRequestError: no new loan can have that name.
-            UnavailableError: this store doesn't lead the partition, lends too much already, or has yet to
-                publish the snapshot that the log begins with.
+            InvalidRequestError: the token is too long or already in use.
+            UnavailableError: this store doesn't lead the partition, has too many pin sets, or hasn't yet published the snapshot at which its log begins.
             DamagedError: a file of the checkpoint is damaged.
             DiskError: a file can't be read.
         """
@@ -95,7 +93,7 @@ class Backups:
         if call.log_from >= 0:
             return await self._lend_log(call)
         partition = self._store.serving(number)
-        start = partition.index.log_start  # checkpoint and archive have the records that were dropped
+        start = partition.index.log_start  # the checkpoint and the archive cover earlier records
         token = call.token or self._new_token()
         loan = self._begin_loan(token, partition, start)
         manifest = loan.manifest
@@ -105,7 +103,7 @@ class Backups:
                     f"partition {number}: its log begins at offset {start}, which no checkpoint reaches yet; "
                     "try again later"
                 )
-            # The archive comes first: it must not reach beyond the log's end.
+            # Pin the archive before choosing the log's end, so that the archive doesn't reach beyond that end.
             archive = (
                 None
                 if self._archiving.archiver is None
@@ -113,9 +111,9 @@ class Backups:
             )
             problem = "" if archive is not None else await self._archive_problem(number, start)
             if archive is not None:
-                archive = archives.all_local(archive)  # the backup gets all files
+                archive = archives.all_local(archive)  # the backup includes files in remote storage
                 loan.files += archived(archive.files)
-            # An ASYNC receipt may be ahead of the commit.
+            # The receipt of an ASYNC append may have been sent before its record was committed.
             await self._store.wait_committed(partition, partition.log_end)
             loan.log_end, digest = partition.high_watermark, ""
             if call.digest:
@@ -149,7 +147,7 @@ class Backups:
         return loan
 
     async def _lend_log(self, call: StoreBackup) -> BackupPlan:
-        """Lend a partition's log from an offset up to its present end. Raises as `begin`."""
+        """Pin a partition's log from an offset to its current end. Raises as `begin`."""
         store = self._store
         if call.is_last:
             await store.moving.renew()
@@ -169,13 +167,13 @@ class Backups:
         return BackupPlan(call.token, call.log_from, loan.log_end, b"", b"", [], now_ns=store.clock.now_ns())
 
     async def _list_checkpoint(self, loan: Loan) -> BackupPlan:
-        """Return the checkpoint's files of a loan. Raises as `begin`."""
+        """Verify and list the checkpoint files of a pin set. Raises as `begin`."""
         await self._loans.check(loan, is_incremental=True)
         files = _listed(file for file in loan.files if file.is_of_checkpoint)
         return BackupPlan(loan.name, loan.log_start, loan.log_end, checkpoint=b"", archive=b"", files=files)
 
     async def _archive_problem(self, number: int, start: int) -> str:
-        """Return why a backup lacks the partition's archive; "" where the partition needs none."""
+        """Return why the backup can't include the partition's archive, or "" if it needs no archive."""
         if self._archiving.archiver is not None:
             return self._archiving.archiver.archives.problem(number) or (
                 "it is not open yet" if start > 0 else ""
@@ -189,11 +187,13 @@ class Backups:
 
     @handles
     async def read(self, call: StoreBackupRead) -> BackupPiece:
-        """Return a piece of a file, or of the log where the call names none; a length of 0 ends the loan.
+        """Return a piece of the named file, or of the log if no file is named.
+
+        A length of 0 releases the pin set.
 
         Raises:
             InvalidRequestError: the backup has no such piece.
-            UnavailableError: the loan has ended; begin again.
+            UnavailableError: the pin set has ended, and the backup must begin again.
             DamagedError: the log is damaged, or a file of the archive is missing or can't be read.
             DiskError: another file can't be read.
         """
@@ -232,8 +232,7 @@ class Backups:
             archive = (
                 None if self._archiving.archiver is None else self._archiving.archiver.archives.get(number)
             )
-            # While the archive's manifest isn't certain, the disk may have another one, which lists a merged
-            # file instead.
+            # A missing file is damage only if the manifest in memory is known to match the disk. Otherwise the manifest on disk may list a merged file in its stead.
             is_listed = (
                 archive is not None
                 and archive.is_certain
@@ -250,7 +249,7 @@ class Backups:
         except DiskError as error:
             if file.archived is None or not error.is_bad_sector:
                 raise
-            # A file with a bad sector is as good as a rotten one, and the rest of the backup is worth having.
+            # Report a bad sector as damage of this one file, so that the backup continues with the other files.
             raise DamagedError(
                 f"partition {number}: the archive's file {file.name} can't be read: {error}",
                 partition=number,
@@ -274,7 +273,10 @@ class Backups:
         return BackupPiece(data, next_offset, next_skip, epoch, append_ns)
 
     def _packed(self, number: int, offset: int, end: int, skip: int, length: int) -> tuple[bytes, int, int]:
-        """Return packed records from an offset on, without the first `skip` bytes, and where the next piece begins."""
+        """Return up to `length` bytes of packed records, and the `offset` and `skip` of the next piece.
+
+        The bytes start `skip` bytes into the record at `offset`.
+        """
         parts: list[bytes] = []
         left = length
         while offset < end and left > 0:
@@ -293,7 +295,7 @@ class Backups:
 
 
 def _gone(number: int) -> UnavailableError:
-    """Return the error for a log that was released, or that a snapshot has replaced."""
+    """Return the error for a pinned log that was released, or replaced by a snapshot."""
     return UnavailableError(
         f"partition {number}: the log of this backup is gone: begin again",
         retriable=False,

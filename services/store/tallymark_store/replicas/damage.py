@@ -1,6 +1,6 @@
-"""Refuses a replica in which a read has found damage.
+"""Takes a replica out of service when a read finds damage in it.
 
-The other replicas bring it back, or it is mended from its log.
+The replica is then restored from the other replicas, or rebuilt from its own log.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from tallymark_store.wal import DamagedError
 
 
 def are_raw_events_lost(store: Store, error: DamagedError) -> bool:
-    """Return whether damage is in the archive of an only replica.
+    """Return whether the damage is in the archive of a partition that has no other replica.
 
-    Its totals are right, so it keeps serving.
+    Such a replica keeps serving, because its totals are still right.
     """
     replica = store.replicas.get(error.partition)
     return isinstance(error, ArchiveDamagedError) and (
@@ -27,11 +27,10 @@ def are_raw_events_lost(store: Store, error: DamagedError) -> bool:
 
 
 def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> None:
-    """Refuse a damaged replica.
+    """Take a damaged replica out of service, unless `are_raw_events_lost`.
 
     Raises:
-        UnavailableError: the replica is being mended, or another replica takes over; the caller may ask
-            again.
+        UnavailableError: the replica is being rebuilt, or another replica takes over. The caller may retry.
     """
     if are_raw_events_lost(store, error):
         return
@@ -43,9 +42,9 @@ def refuse_damaged(store: Store, partition: Partition, error: DamagedError) -> N
 
 @contextlib.contextmanager
 def refusing_damage(store: Store) -> Iterator[None]:
-    """Do `refuse_damaged` for the damage that a block finds.
+    """Call `refuse_damaged` if the block raises DamagedError.
 
-    Raises as that function, or else the block's error.
+    Raises the error of `refuse_damaged`, or else the block's error.
     """
     try:
         yield

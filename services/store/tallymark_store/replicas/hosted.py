@@ -29,21 +29,21 @@ from tallymark_store.replication.ports import DurableState, Member, Membership
 
 _log = logging.getLogger(__name__)
 
-TIDY_S = 1.0  # between two looks whether copies were removed
-WATERMARKS_EVERY = 5  # so many looks later the high watermarks are recorded again
+TIDY_S = 1.0  # seconds between two polls for removed replicas
+WATERMARKS_EVERY = 5  # the high watermarks are saved at every fifth poll
 
 
 class HostedReplicas:
     """The replicas on one store.
 
     Args:
-        store: the driver.
-        coordination: where copies are registered.
-        manifests: of the newest checkpoints.
-        snapshots: bring copies up.
-        node_id: of this store.
-        new_copy_id: gives random ids.
-        report: told, in sentences, what needs attention.
+        store: the store that runs the replicas.
+        coordination: registers the replicas at the coordinator.
+        manifests: the manifest of each partition's newest checkpoint.
+        snapshots: sends and installs snapshots.
+        node_id: this store's id.
+        new_copy_id: returns a random replica id.
+        report: receives messages for the operator.
     """
 
     def __init__(
@@ -65,26 +65,25 @@ class HostedReplicas:
         self._new_copy_id = new_copy_id
         self._report = report
 
-    # ------------------------------------------------------------ beginning
+    # ------------------------------------------------------------ creating
 
     def adopt(self, foundings: dict[int, Membership], older: Collection[int] = ()) -> None:
-        """Take up the copies that recovery has found.
+        """Start the replicas that were found on disk at startup.
 
         Args:
-            foundings: the first members of each partition that is founded.
-            older: partitions whose copies have acknowledged more than this disk has.
+            foundings: by partition, the founding members, if the coordinator has recorded them.
+            older: the partitions whose replicas have acknowledged more records than this disk has.
         """
         store = self._store
         file = store.replicating.file
         if not file.is_new:
             for number in sorted(store.wal.partitions):
                 if number not in file.states and store.wal.log_end(number):
-                    # The copy was removed, and the process ended before its log was emptied.
+                    # The replica was removed, but the process ended before it emptied the replica's log.
                     store.wal.reset(number, 0, epoch=0, append_ns=0)
                     store.forget(number)
         for number, state in sorted(file.states.items()):
-            # A copy that was begun after the log was lost is as good as any: its records lie in the present
-            # log.
+            # Only replicas from before the loss of the log are damaged. A replica that was created later has all its records in the current log.
             damage = ""
             if file.is_lost(number):
                 damage = "its log is gone: a new log replaced it"
@@ -120,10 +119,10 @@ class HostedReplicas:
         self._report(message)
 
     async def take_up(self, number: int) -> None:
-        """Take part in a partition, under a copy id that is durable and registered.
+        """Host a replica of a partition, under a replica id that is durable and registered.
 
         Raises:
-            TallymarkError: the coordinator did not answer, or another change is on its way; call it again.
+            TallymarkError: the coordinator didn't answer, or another change is in progress. Retry.
         """
         async with self._snapshots.installer.changing(number):
             await self._take_up(number)
@@ -137,21 +136,20 @@ class HostedReplicas:
         registered = "" if copy is None or copy.is_removed else copy.copy_id
         replica = store.replicas.get(number)
         if replica is not None:
-            if registered != replica.copy_id:  # the process ended before that
+            if registered != replica.copy_id:  # the process ended before it registered the replica
                 await coordination.register_copy(number, replica.copy_id)
             return
         await coordination.know_foundings()
         founding = coordination.founding(number)
         damage = ""
-        # An earlier attempt may have registered this copy without an answer, or may do so yet.
+        # An earlier attempt may have registered this replica without getting a response, or its request may still arrive.
         begun = store.replicating.file.states.get(number)
         if begun is not None and begun.copy_id == registered:
             state = begun
         elif registered and founding is not None:
-            # The copy that was kept under this id is gone. It isn't replaced before a majority of other
-            # copies is there: perhaps somebody only forgot to mount its disk.
+            # The files of the registered replica are gone. A new replica replaces it only once a majority of the other replicas is reachable, because the disk may just be unmounted.
             state = DurableState(registered, is_damaged=True)
-            store.replicating.persist(number, state)  # the next start knows of the damage from the beginning
+            store.replicating.persist(number, state)  # so that a restart also knows of the damage
             damage = "its files are gone, though the replica is registered"
         else:
             state = begun or DurableState(self._new_copy_id())
@@ -176,12 +174,15 @@ class HostedReplicas:
         item = await self._coordination.registration(number)
         return item is not None and decode_value(ReplicaRecord, item) == ReplicaRecord(copy_id)
 
-    # ------------------------------------------------------------ ending
+    # ------------------------------------------------------------ removing
 
     async def tidy(self) -> None:
-        """For ever: remove copies that nobody wishes, discard removed copies of this node, record watermarks."""
+        """Until the store stops: save high watermarks, and remove replicas that aren't assigned any more.
+
+        A leader flags such replicas as removed, and each store discards its own flagged replicas.
+        """
         turns = 0
-        noted = 0  # the number of this life that the coordinator has surely; 0: none
+        noted = 0  # the last disk version that the coordinator has confirmed, or 0
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TIDY_S):
@@ -210,20 +211,18 @@ class HostedReplicas:
                 _log.warning("removed replicas can't be deleted yet: %s", error)
 
     async def _settle_removal(self, number: int) -> bool:
-        """Discard a copy that a leader has removed, or take the leader's mark back; return False to be called again.
+        """Discard a replica that a leader has flagged as removed, or clear a stale flag.
 
-        The mark says that the copy was no member, by the log of the leader of that epoch, and that nobody
-        wished it here. The mark may be old when it is read: the copy may have become a member again, and its
-        acknowledgements may count. That takes a later wish, or a later leader, whose epoch the copy has
-        promised before it counted. With neither of them nobody counts on the copy, and from that check on it
-        sends nothing more under this id until it is gone.
+        Returns False if the caller must try again.
+
+        The flag says that the replica was neither a member, according to the leader of that epoch, nor assigned to this store. The flag may be stale when it is read: the replica may be a member again, and its acknowledgements may count. That needs either a later assignment, or a later leader whose epoch the replica has promised. Without either, no quorum depends on the replica. After that check the replica sends no more messages under its id.
         """
         store, coordination = self._store, self._coordination
         removal = await coordination.removal(number)
         if removal is None:
             return True
         replica = store.replicas.get(number)
-        if replica is None:  # the copy was discarded before, but the coordinator could not be told
+        if replica is None:  # the replica is already discarded, but is still registered
             return await coordination.unregister_copy(removal)
         if (
             removal.wish is None
@@ -242,19 +241,17 @@ class HostedReplicas:
             store.replicating.speak(number)
         store.forget(number)
         self._report(f"partition {number}: this replica was removed")
-        coordination.tell_leader(number)  # no replica is left that could give up a leader key of this node
+        coordination.tell_leader(number)  # releases this node's leader key, if it holds one
         return await coordination.unregister_copy(removal)
 
     # ------------------------------------------------------------ watermarks
 
     async def save_watermarks(self) -> bool:
-        """Record the high watermarks, if they have risen: a log that ends below its recorded one has lost records.
+        """Save the high watermarks if they have risen, so that a restart can detect a log that lost records.
 
-        The number of this life is raised with them, and the coordinator is told. So a disk that is put back
-        from an image is recognised, also if the image was taken after the last start. The file also keeps
-        earlier releases from a log that follows newer rules (`replication.promises`).
+        Each save raises the disk version, which `tidy` reports to the coordinator. A disk that is restored from an image is thus recognized, even if the image was taken after the last start. The same file stops earlier releases from opening a log with newer rules (`replication.promises`).
 
-        Returns False if the disk has failed, and the process ends.
+        Returns False if the disk has failed, in which case the process exits.
         """
         file = self._store.replicating.file
         states = dict(file.states)
@@ -279,7 +276,7 @@ class HostedReplicas:
 
 
 def checkpointed_memberships(manifest: Manifest | None) -> list[Membership]:
-    """Return the memberships that a checkpoint knows of, ascending; their records lie in the log below it."""
+    """Return the memberships in a checkpoint, oldest first. Their records precede the checkpoint."""
     if manifest is None:
         return []
     return [

@@ -1,11 +1,6 @@
 """Pins a partition's files while another store or a backup reads them in pieces.
 
-One reader's pinned files are a `Loan`. Snapshots (`snapshot_sender`) and backups (`backups`) use separate
-messages, but both pin files here. A loan covers the files of the newest checkpoint, the log from a given
-offset, and optionally archive files. The files are verified before they are read. A backup skips the files
-that its target has, so a file of ended time that this process has verified before is verified again only if
-the backup reads it. A loan ends when its reader releases it, when the reader has been idle for a while, or
-when the replica is discarded.
+One reader's pinned files are a `Loan`. Snapshots (`snapshot_sender`) and backups (`backups`) use separate messages, but both pin files here. A pin set covers the files of the newest checkpoint, the log from a given offset, and optionally archive files. The files are verified before they are read. A backup skips the files that its target already has, so an immutable file that this process has verified before is verified again only if the backup reads it. A pin set ends when its reader releases it, when the reader has been idle for too long, or when the replica is discarded.
 """
 
 from __future__ import annotations
@@ -37,24 +32,24 @@ from tallymark_store.wal import DamagedError
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """Limits of the loans for one purpose."""
+    """The limits on the pin sets of one purpose: backups or snapshots."""
 
-    count_max: int  # at a time
-    idle_ns: int  # a loan ends so long after its reader's last question
+    count_max: int  # the most pin sets that may exist at once
+    idle_ns: int  # a pin set expires this long after its reader's last request
 
 
 class LentFile(NamedTuple):
-    """A file of a loan."""
+    """One file of a pin set."""
 
     name: str
     size: int  # bytes
     crc32c: int
-    archived: ArchiveFile | None = None  # the archive's entry; None: the file is not of the archive
-    content: bytes | None = None  # of a file that is made for the reader; None: it is on the disk
+    archived: ArchiveFile | None = None  # the file's entry in the archive's manifest, if it has one
+    content: bytes | None = None  # the bytes of a file that exists only in memory
 
     @property
     def is_of_checkpoint(self) -> bool:
-        """Whether the file is one of the checkpoint's."""
+        """Whether the file belongs to the checkpoint."""
         return self.archived is None and self.content is None
 
 
@@ -62,14 +57,14 @@ class Loan:
     """The files of one partition that are pinned for one reader.
 
     Attributes:
-        name: by which the reader asks.
-        partition: the copy that the files are of.
-        manifest: of the checkpoint; None: the partition has none.
-        log_start: the log is kept, and may be read, from this offset on; not at all where this is `log_end`.
+        name: identifies the pin set in the reader's requests.
+        partition: the replica that owns the files.
+        manifest: the checkpoint's manifest, or None if the partition has no checkpoint.
+        log_start: the log is pinned from this offset on. No log is pinned if it equals `log_end`.
         log_end: the reader may read the log below this offset.
-        files: the files of the checkpoint, once they were checked, and other files behind them.
-        unchecked: the names of files that were checked for an earlier loan only.
-        is_ready: whether the reader may ask for files.
+        files: the checkpoint's files once they are verified, followed by the other files.
+        unchecked: the names of files that were verified for an earlier pin set, but not for this one.
+        is_ready: whether the reader may request files.
     """
 
     def __init__(
@@ -88,7 +83,7 @@ class Loan:
         self.files: list[LentFile] = []
         self.unchecked: set[str] = set()
         self.is_ready = False
-        self.asked_ns = 0  # when the reader has asked last, or the loan became ready
+        self.asked_ns = 0  # the time of the reader's last request, or of `open`
 
     @property
     def number(self) -> int:
@@ -97,15 +92,15 @@ class Loan:
 
 
 class Loans:
-    """The loans of a store.
+    """All pin sets of a store.
 
     Args:
-        store: whose partitions.
-        manifests: of the newest checkpoints.
-        pins: keep the files, and the log.
-        clock: tells when a reader has asked for nothing in a while.
-        archiving: has the archive's files, if there are any.
-        offload: runs what waits for the disk.
+        store: the store whose partitions are pinned.
+        manifests: the manifest of each partition's newest checkpoint.
+        pins: protects the files and the log from deletion.
+        clock: measures how long a reader has been idle.
+        archiving: provides the archive's files, if archiving is on.
+        offload: runs blocking disk I/O on a thread.
     """
 
     def __init__(
@@ -125,22 +120,21 @@ class Loans:
         self._archiving = archiving
         self._offload = offload
         self._loans: dict[str, Loan] = {}  # by name
-        # By name, the files of cells, alerts and month records that the last check found sound. They never
-        # change.
+        # For each fold, by name, the immutable files (cells, alerts and month records) that passed the last verification.
         self._sound: weakref.WeakKeyDictionary[Fold, dict[str, LentFile]] = weakref.WeakKeyDictionary()
 
-    # ------------------------------------------------------------ beginning
+    # ------------------------------------------------------------ pinning
 
     def begin(self, name: str, partition: Partition, terms: Terms, *, log_start: int) -> Loan | None:
-        """Lend a partition's newest checkpoint; None where there are as many loans as the terms allow.
+        """Pin a partition's newest checkpoint. Return None if the limit of pin sets is reached.
 
-        Next, call `check`, add other files, and call `open`; or `end`, if any of that fails.
+        Next, call `check`, add other files, and call `open`. Call `end` if any of that fails.
 
         Args:
-            name: by which the reader will ask.
-            partition: whose files.
-            terms: limits.
-            log_start: the log is kept from this offset on.
+            name: identifies the pin set in the reader's requests.
+            partition: the replica that owns the files.
+            terms: the limits for this purpose.
+            log_start: the log is pinned from this offset on.
         """
         self.expire()
         if sum(loan.terms is terms for loan in self._loans.values()) >= terms.count_max:
@@ -152,14 +146,13 @@ class Loans:
         return loan
 
     async def check(self, loan: Loan, *, is_incremental: bool = False) -> None:
-        """Check the checkpoint's files, and list them: a copy of damaged files would be as damaged.
+        """Verify and list the checkpoint's files, so that damage isn't copied.
 
-        With `is_incremental`, files that an earlier loan has checked are checked only when they are read.
+        With `is_incremental`, a file that was verified for an earlier pin set is verified only when it is read.
 
         Raises:
-            DamagedError: a file is damaged. Where the copy itself reads from that file, it is refused from
-                now on; else the next checkpoint has new files.
-            UnavailableError: the checkpoint isn't the newest any more; begin again.
+            DamagedError: a file is damaged. If the replica itself reads that file, the replica is taken out of service. Otherwise the next checkpoint replaces the file.
+            UnavailableError: a newer checkpoint has replaced this one, and the reader must begin again.
             DiskError: a file can't be read.
         """
         manifest, number = loan.manifest, loan.number
@@ -186,7 +179,7 @@ class Loans:
         self._sound[fold] = {name: found[name] for name in lasting}
 
     async def _check_again(self, loan: Loan, file: LentFile) -> None:
-        """See that a file still has the bytes that an earlier loan has checked. Raises as `check`."""
+        """Verify that a file still has the size and checksum found earlier. Raises as `check`."""
         with self._told_as_damage(loan):
             found = await self._offload(measure, self._manifests.folder(loan.number), file.name)
             if found != (file.size, file.crc32c):
@@ -212,10 +205,10 @@ class Loans:
             raise DamagedError(f"partition {number}: {error}", partition=number) from None
 
     def open(self, loan: Loan) -> None:
-        """Let the reader ask for files.
+        """Allow the reader to request files.
 
         Raises:
-            UnavailableError: the loan has ended, as the copy was discarded.
+            UnavailableError: the pin set has ended, because the replica was discarded.
         """
         if self._loans.get(loan.name) is not loan:
             raise UnavailableError(f"this replica of partition {loan.number} was discarded")
@@ -225,11 +218,11 @@ class Loans:
     # ------------------------------------------------------------ reading
 
     def get(self, name: str) -> Loan | None:
-        """Return the loan of a name, ready or not."""
+        """Return the pin set with this name, whether or not it is ready."""
         return self._loans.get(name)
 
     def asked(self, name: str, terms: Terms) -> Loan | None:
-        """Return the loan that a reader asks for, and note that it does; None where no loan of these terms is ready."""
+        """Return the ready pin set with this name and purpose, or None, and reset its idle time."""
         loan = self._loans.get(name)
         if loan is None or loan.terms is not terms or not loan.is_ready:
             return None
@@ -237,14 +230,13 @@ class Loans:
         return loan
 
     async def read(self, loan: Loan, file: LentFile, position: int, length: int) -> bytes:
-        """Return a piece of a file, wherever that is by now; it is shorter where the file ends.
+        """Return a piece of a file from memory, disk or remote storage. The last piece may be short.
 
         Raises:
-            FileMissingError: the file is gone. That happens to an archive that is damaged, and made anew from
-                the log.
-            DiskError: it can't be read.
+            FileMissingError: the file is gone, as happens when a damaged archive is rebuilt from the log.
+            DiskError: the file can't be read.
             DamagedError: as in `check`.
-            UnavailableError: it is in remote storage, which doesn't answer.
+            UnavailableError: the file is in remote storage, which doesn't respond.
         """
         data: bytes
         if file.content is not None:
@@ -257,24 +249,24 @@ class Loans:
             return data
         assert self._archiving.archiver is not None, "only an archive's files are listed as such"
         disk = self._archiving.archiver.archives.folder(loan.number)
-        for _ in range(2):  # the file may get another name between the question and the answer
+        for _ in range(2):  # the file may be renamed between the look-up and the read
             with contextlib.suppress(FileMissingError):
                 async with self._archiving.archiver.files.local_copy(loan.number, file.archived) as name:
                     data = await self._offload(read_piece, disk, name, position, length)
                     return data
         raise FileMissingError("open", file.name, errno.ENOENT)
 
-    # ------------------------------------------------------------ ending
+    # ------------------------------------------------------------ unpinning
 
     def release_log(self, loan: Loan) -> None:
-        """Keep the log no longer for a loan whose reader has it: all partitions share the log, and it takes the most room."""
+        """Unpin the log once the reader has it: all partitions share the log, so pinning it costs most."""
         loan.log_start = loan.log_end
         if self._loans.get(loan.name) is loan:
             files = [] if loan.manifest is None else checkpoint.files_of(loan.manifest)
             self._pins.pin(loan, loan.number, files)
 
     def end(self, loan: Loan) -> None:
-        """Keep a loan's files no longer."""
+        """Unpin all files of a pin set."""
         if self._loans.get(loan.name) is loan:
             del self._loans[loan.name]
         self._pins.unpin(loan)
@@ -282,25 +274,25 @@ class Loans:
             self._archiving.archiver.snapshots.unpin(loan)
 
     def expire(self) -> None:
-        """End the loans whose readers have asked for nothing in a while."""
+        """End the pin sets whose readers have been idle for too long."""
         now_ns = self._clock.monotonic_ns()
         for loan in list(self._loans.values()):
             if loan.is_ready and now_ns - loan.asked_ns > loan.terms.idle_ns:
                 self.end(loan)
 
     def forget(self, number: int) -> None:
-        """End the loans of a partition, whose copy and files were discarded."""
+        """End the pin sets of a partition whose replica was discarded."""
         for loan in [loan for loan in self._loans.values() if loan.number == number]:
             self.end(loan)
 
 
 def archived(files: Iterable[ArchiveFile]) -> list[LentFile]:
-    """Return an archive's files as files of a loan."""
+    """Return the entries of an archive's manifest as files of a pin set."""
     return [LentFile(file.name, file.bytes, file.crc32c, archived=file) for file in files]
 
 
 def made(name: str, content: bytes) -> LentFile:
-    """Return a file that is made for the reader."""
+    """Return a file that exists only in memory."""
     return LentFile(name, len(content), int(google_crc32c.value(content)), content=content)
 
 

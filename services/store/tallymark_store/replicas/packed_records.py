@@ -1,4 +1,4 @@
-"""The format of log records in a backup, in transit and on disk: a header, then the payload exactly as it was logged.
+"""The format of log records in a backup: a header, then the payload exactly as it was logged.
 
 ::
 
@@ -25,7 +25,7 @@ _HEAD: Final = struct.Struct("<IIIB7xqqqqq")
 
 
 def pack_record(meta: RecordMeta, payload: bytes) -> bytes:
-    """Return a record's head and payload."""
+    """Return a record's header followed by its payload."""
     packed = bytearray(
         _HEAD.pack(
             0,
@@ -45,10 +45,10 @@ def pack_record(meta: RecordMeta, payload: bytes) -> bytes:
 
 
 def unpack_records(partition: int, data: memoryview) -> Iterator[tuple[RecordMeta, bytes]]:
-    """Yield the records that were packed one after the other.
+    """Yield the records of a run of packed records.
 
     Raises:
-        RemoteProtocolError: they are damaged.
+        RemoteProtocolError: a record is truncated or damaged.
     """
     at = 0
     while at < len(data):

@@ -22,7 +22,7 @@ from tallymark_store.replication.coordination import Coordination
 
 _log = logging.getLogger(__name__)
 
-RETRY_S: Final = 0.2  # between attempts
+RETRY_S: Final = 0.2  # seconds between two attempts
 
 
 class Placement:
@@ -49,11 +49,11 @@ class Placement:
         self._replication_factor = replication_factor
         self._assigned: dict[
             int, int
-        ] = {}  # by partition, the revision of the assignment that was taken up last
+        ] = {}  # by partition, the revision of the last handled assignment
         self._background = Background()
 
     async def run(self) -> None:
-        """Follow the assignments for ever."""
+        """Watch the assignments, and host each newly assigned partition. Runs until it is cancelled."""
         changed = self._coordination.changed
         try:
             while not self.is_complete:
@@ -69,7 +69,7 @@ class Placement:
             while True:
                 changed.clear()
                 try:
-                    # Each partition has a task of its own: one that is held up holds up no other.
+                    # Each partition gets its own task, so that a blocked partition doesn't delay the others.
                     for number in self._newly_assigned():
                         self._background.spawn(self._take_up(number))
                 except TallymarkError as error:
@@ -79,7 +79,7 @@ class Placement:
             self._background.cancel()
 
     async def _take_up(self, number: int) -> None:
-        """Take up a partition; try until it is done."""
+        """Host a partition, and retry until that succeeds."""
         while True:
             try:
                 await self._copies.take_up(number)
@@ -97,7 +97,7 @@ class Placement:
         return found
 
     async def _establish(self) -> None:
-        """Have all partitions assigned and founded, as far as that is possible now. Raises TallymarkError."""
+        """Write the assignments and founding members that can be written now. Raises TallymarkError."""
         if not await establish_assignments(
             self._coordinator, self._partition_count, self._replication_factor
         ):

@@ -28,7 +28,7 @@ from tallymark_store.replicas.transfers import GivenUpError, Transfer, piece_cou
 from tallymark_store.replication.messages import Ask
 from tallymark_store.replication.ports import ReplicaConfig
 
-_SYNC_PIECES: Final = 8  # of a file between two syncs, so that the log's own syncs get their turn
+_SYNC_PIECES: Final = 8  # pieces between two syncs; small syncs don't starve the log's syncs
 _ARCHIVE_MANIFEST: Final = incoming_archive.staged_name("offered")
 
 
@@ -36,11 +36,11 @@ class Fetcher:
     """Fetches the files of snapshots.
 
     Args:
-        store: sends the messages.
-        archiving: takes the archive's files, if there are any.
-        clock: for waiting times.
-        config: times and rates.
-        offload: runs what waits for the disk.
+        store: sends the requests.
+        archiving: receives the archive's files, if archiving is on.
+        clock: measures timeouts.
+        config: the timeouts and the transfer rate.
+        offload: runs blocking disk I/O on a thread.
     """
 
     def __init__(
@@ -57,25 +57,24 @@ class Fetcher:
         self._clock = clock
         self._config = config
         self._offload = offload
-        # Snapshots whose files have room on the disk, and what tells that a piece has come, or that they were
-        # dropped.
+        # The transfers that passed the check for disk space. Each event is set when a piece arrives or the transfer is dropped.
         self._running: dict[Transfer, asyncio.Event] = {}
 
     def wake(self, transfer: Transfer) -> None:
-        """Have `fetch` look at a snapshot again: a piece has come, or the snapshot was dropped."""
+        """Wake `fetch`, because a piece has arrived or the transfer was dropped."""
         if transfer in self._running:
             self._running[transfer].set()
 
     async def fetch_checkpoint(self, transfer: Transfer, disk: Disk) -> None:
-        """Have all files of the checkpoint in the partition's folder, synced. Raises as `fetch`."""
+        """Fetch the checkpoint's files into the partition's folder, and sync them. Raises as `fetch`."""
         sizes = enumerate(size for _, size, _ in transfer.offer.files)
         await self.fetch(transfer, disk, {place: (incoming_name(place), size) for place, size in sizes})
 
     async def fetch_archive(self, transfer: Transfer) -> None:
-        """Have the archive's files here that belong to the snapshot, and a note that they are whole.
+        """Fetch the snapshot's archive files, and record durably that they are complete.
 
         Raises:
-            ArchiveError: the files are damaged, or make no sense.
+            ArchiveError: the files are damaged or inconsistent.
             DiskError, GivenUpError: as `fetch`.
         """
         archiver, offer, number = self._archiving.archiver, transfer.offer, transfer.number
@@ -86,7 +85,7 @@ class Fetcher:
             return
         disk = archiver.archives.folder(number)
         size, crc = offer.archive
-        first = len(offer.files)  # place of the archive's manifest; its files follow
+        first = len(offer.files)  # the index of the archive's manifest; the archive's files follow
         await self.fetch(transfer, disk, {first: (_ARCHIVE_MANIFEST, size)})
         manifest = await self._offload(_offered_archive, disk, size, crc, number, offer.offset)
         missing = await archiver.snapshots.files_to_fetch(number, manifest, offer.offset)
@@ -101,18 +100,17 @@ class Fetcher:
         transfer.check()
 
     async def fetch(self, transfer: Transfer, disk: Disk, wanted: Mapping[int, tuple[str, int]]) -> None:
-        """Have files of a snapshot here, synced.
+        """Fetch some files of a snapshot, and sync them.
 
         Args:
-            transfer: the snapshot.
-            disk: the folder that the files go into.
-            wanted: by place in the offer, a file's name here, and its size.
+            transfer: the snapshot's download.
+            disk: the folder that receives the files.
+            wanted: each file's local name and size, by its index in the offer.
 
         Raises:
-            DiskFullError: there is no room for the files beside the log and other snapshots that are coming
-                in.
-            DiskError: the disk refuses.
-            GivenUpError: the snapshot isn't wanted any more, or nothing has come for long.
+            DiskFullError: the files don't fit beside the log and other incoming snapshots.
+            DiskError: a write has failed.
+            GivenUpError: the snapshot isn't needed any more, or the sender has stopped sending.
         """
         if wanted:
             free_bytes = await self._offload(disk.free_bytes)
@@ -130,8 +128,8 @@ class Fetcher:
     async def _write_pieces(
         self, transfer: Transfer, disk: Disk, wanted: Mapping[int, tuple[str, int]]
     ) -> None:
-        left = {place: piece_count(size) for place, (_, size) in wanted.items()}  # pieces of each file
-        files: dict[int, File] = {}  # open, as they have some pieces; no more files than pieces are asked for
+        left = {place: piece_count(size) for place, (_, size) in wanted.items()}  # missing pieces, by file
+        files: dict[int, File] = {}  # the partly written files; the request window bounds their number
         try:
             while transfer.left:
                 await self._wait_pieces(transfer)
@@ -152,7 +150,7 @@ class Fetcher:
                 await self._offload(file.close)
 
     async def _wait_pieces(self, transfer: Transfer) -> None:
-        """Ask for pieces, and wait a short while until one has come."""
+        """Request pieces, and wait briefly for one to arrive."""
         for place in transfer.to_ask(self._clock.monotonic_ns()):
             self._ask(transfer, place.file, place.position)
         if not transfer.arrived and not transfer.is_dropped:
@@ -172,7 +170,7 @@ class Fetcher:
 
     @contextlib.asynccontextmanager
     async def keeping(self, transfer: Transfer) -> AsyncIterator[None]:
-        """Have the other store keep what it has offered, and its log from there on, for the time of a block."""
+        """Send keep-alives during the block, so that the sender keeps its files and log pinned."""
 
         async def keep() -> None:
             while True:
@@ -187,7 +185,7 @@ class Fetcher:
 
 
 def _offered_archive(disk: Disk, size: int, crc: int, number: int, offset: int) -> archives.Manifest:
-    """Return the archive's manifest that has come in."""
+    """Read and verify the fetched manifest of the archive."""
     file = disk.open(_ARCHIVE_MANIFEST)
     try:
         data = file.read(0, size).tobytes()

@@ -37,7 +37,7 @@ from tallymark_store.replication.ports import Member, Membership
 
 _log = logging.getLogger(__name__)
 
-_ROOM_S: Final = 1.0  # between two looks whether the log has room
+_ROOM_S: Final = 1.0  # seconds between two attempts while the log is full
 _ROOM_TRIES: Final = 30
 
 
@@ -45,13 +45,13 @@ class Installer:
     """Replaces replicas' logs and states with snapshots.
 
     Args:
-        store: the driver.
+        store: the store that runs the replicas.
         manifests: publishes the checkpoints.
-        archiving: publishes the archives, if there are any.
-        salt: of this process's tables.
-        dedup_window_ns: of the partitions.
-        id_bytes: how much memory a partition's event ids may take when it begins; None: no bound.
-        offload: runs what waits for the disk, or takes long.
+        archiving: publishes the archives, if archiving is on.
+        salt: the seed of this process's hash tables.
+        dedup_window_ns: how long a partition remembers event ids.
+        id_bytes: the memory that a partition's event ids may take when it is loaded, or None for no limit.
+        offload: runs blocking I/O and slow work on a thread.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class Installer:
         self._changing: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def changing(self, number: int) -> asyncio.Lock:
-        """Return the lock that is held while a partition's copy is taken up, removed, or replaced by a snapshot."""
+        """Return the lock that is held while a replica is created, removed or replaced by a snapshot."""
         return self._changing[number]
 
     # ------------------------------------------------------------ files
@@ -83,7 +83,7 @@ class Installer:
     async def clear(self, transfer: Transfer) -> None:
         """Remove the files of an earlier incoming snapshot.
 
-        A snapshot that the copy has begun with is published first.
+        If that snapshot is already installed but not yet published, publish it first.
         """
         number = transfer.number
         async with self._manifests.lock:
@@ -93,21 +93,19 @@ class Installer:
             await self._offload(incoming_checkpoint.clear, self._manifests.folder(number))
 
     async def clear_archive(self, number: int) -> None:
-        """Remove the files that came in of an archive, which another try would go on with."""
+        """Remove the partly fetched archive files, from which a retry would otherwise resume."""
         if self._archiving.archiver is not None:
             await self._offload(incoming_archive.clear, self._archiving.archiver.archives.folder(number))
 
     # ------------------------------------------------------------ installing
 
     async def install(self, transfer: Transfer) -> None:
-        """Install a snapshot whose files are here.
-
-        Where the log has no room for it, this is tried again for a while.
+        """Install a fetched snapshot. Retry for a while if the log is full.
 
         Raises:
-            CheckpointError, RemoteProtocolError: the files are no checkpoint of this partition at the offset.
-            DiskError: the disk refuses.
-            GivenUpError: the copy doesn't need the snapshot any more, or the log got no room for it.
+            CheckpointError, RemoteProtocolError: the files aren't this partition's checkpoint at the offset.
+            DiskError: a read or a write has failed.
+            GivenUpError: the replica doesn't need the snapshot any more, or the log stayed full.
         """
         disk = self._manifests.folder(transfer.number)
         partition: Partition = await self._offload(self._load, transfer, disk)
@@ -120,10 +118,10 @@ class Installer:
         raise GivenUpError("the log has no space to install the snapshot")
 
     def _load(self, transfer: Transfer, disk: Disk) -> Partition:
-        """Return the state of a snapshot, beside the copy's present one."""
+        """Load a snapshot into a new `Partition`, without touching the replica's current state."""
         manifest = transfer.manifest
         incoming_checkpoint.check_offered(disk, transfer.offer)
-        # The sender may have reckoned the checksums of files that had rotted.
+        # Check the files' own checksums too: the offer's checksums may be those of damaged files.
         check_files(disk, incoming_checkpoint.staged(manifest))
         partition = Partition(
             transfer.number,
@@ -132,7 +130,7 @@ class Installer:
             salt=self._salt,
         )
         restore(partition, disk, incoming_checkpoint.staged(manifest), self._salt, self._id_bytes)
-        # The open files get the names that publishing will give them.
+        # Give the open files the names that they will have once they are published.
         for cells, name in zip(partition.fold.state.spilled.files, manifest.cell_files, strict=True):
             cells.name = name
         for alerts, name in zip(partition.fold.alerts.files.files, manifest.alert_files, strict=True):
@@ -149,10 +147,10 @@ class Installer:
         return partition
 
     async def _try(self, transfer: Transfer, disk: Disk, partition: Partition) -> bool:
-        """Install a loaded snapshot; return False where the log has no room now."""
+        """Install a loaded snapshot. Return False if the log is full."""
         async with self._manifests.lock, self.changing(transfer.number):
             is_complete = await self._offload(incoming_checkpoint.is_complete, disk, transfer.manifest)
-            # No await from here to the exchange, so that these answers still hold.
+            # No await from here to `_replace`, so that these checks still hold there.
             transfer.check()
             if not self._is_wanted(transfer):
                 await self._offload(incoming_checkpoint.clear, disk)
@@ -171,7 +169,7 @@ class Installer:
             return True
 
     def _is_wanted(self, transfer: Transfer) -> bool:
-        """Return whether the copy still lacks what the snapshot has."""
+        """Return whether the replica still lacks the records that the snapshot covers."""
         store, number, offer = self._store, transfer.number, transfer.offer
         replica = store.replicas.get(number)
         return (
@@ -181,16 +179,16 @@ class Installer:
         )
 
     def _replace(self, transfer: Transfer, partition: Partition) -> None:
-        """Replace log and state, all at once.
+        """Replace the replica's log and state in one step.
 
         Raises:
-            BackpressureError: the log has no room; nothing has changed.
+            BackpressureError: the log is full. Nothing has changed.
         """
         number, offer, store = transfer.number, transfer.offer, self._store
         replica = store.replicas[number]
         members = tuple(Member(*pair) for pair in offer.members)
         store.replicating.logs[number].reset(offer.offset, epoch=offer.last_epoch, append_ns=offer.append_ns)
-        self._manifests.forget(number)  # its checkpoint is of the log that is gone
+        self._manifests.forget(number)  # the old checkpoint belongs to the discarded log
         store.partitions[number] = partition
         store.progress.end_generation(number)
         if self._archiving.archiver is not None:
@@ -201,13 +199,12 @@ class Installer:
         _log.info("partition %d: installed the snapshot of offset %d", number, offer.offset)
 
     async def _publish(self, transfer: Transfer, partition: Partition) -> None:
-        """Publish the snapshot, once the log that begins with it is on the disk."""
+        """Publish the snapshot once the reset of the log is durable."""
         number = transfer.number
         try:
             await publish_snapshot(
                 self._store, self._manifests, self._archiving, partition, transfer.manifest
             )
         except (DiskError, checkpoint.CheckpointError) as error:
-            # Whoever writes or removes checkpoint files next publishes first (`publish_late`), and so does a
-            # start.
+            # The next change of checkpoint files retries the publication (`publish_late`), and so does a restart.
             _log.warning("partition %d: the snapshot is installed, but was not published: %s", number, error)

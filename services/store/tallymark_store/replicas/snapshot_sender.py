@@ -1,8 +1,6 @@
-"""Sends snapshots: a leader offers its newest checkpoint to a replica that is behind the start of the leader's log.
+"""Sends snapshots: a leader offers its newest checkpoint to a replica that its log no longer reaches.
 
-The files stay pinned (`loans`) while the receiver requests them, and the receiver sets the pace. If there is
-an archive, its files below the checkpoint's offset are sent too, and events that the archive still lacks are
-archived first.
+The files stay pinned (`pin_sets`) while the receiver requests them, and the receiver sets the rate. If there is an archive, its files below the checkpoint's offset are sent too, and events that the archive still lacks are archived first.
 """
 
 from __future__ import annotations
@@ -26,22 +24,22 @@ _log = logging.getLogger(__name__)
 
 PIECE_BYTES: Final = 512 * 1024
 TERMS: Final = Terms(count_max=8, idle_ns=30_000_000_000)
-_READS_MAX: Final = 16  # pieces that are read at a time
+_READS_MAX: Final = 16  # the most concurrent reads of pieces
 
 
 class Sending:
     """Offers snapshots, and sends their pieces.
 
     Args:
-        store: the driver.
-        manifests: of the newest checkpoints.
-        loans: keep the files meanwhile.
-        archiving: has the archive whose files go along, if there is one.
-        spawn: runs something to its end.
+        store: the store that runs the replicas.
+        manifests: the manifest of each partition's newest checkpoint.
+        loans: pins the files while they are sent.
+        archiving: provides the archive's files, if archiving is on.
+        spawn: runs a coroutine as a background task.
 
     Attributes:
-        sent: snapshots whose checkpoint was sent to its last piece.
-        sent_bytes: of pieces.
+        sent: the number of snapshots whose checkpoint was sent completely.
+        sent_bytes: the total size of all sent pieces.
     """
 
     def __init__(
@@ -61,13 +59,13 @@ class Sending:
         self._spawn = spawn
         self._offered: dict[
             tuple[int, str], str
-        ] = {}  # by partition and node, the snapshot that it was offered
+        ] = {}  # by partition and node, the name of the offered snapshot
         self._reads = 0
 
     def offer(self, number: int, to: str, epoch: int) -> None:
-        """Offer a node a partition's newest checkpoint, or the snapshot that it is getting. Never waits.
+        """Offer a node the snapshot that it is already fetching, or else the newest checkpoint.
 
-        A snapshot is prepared first. The leader calls this again until the node has one.
+        Never waits: the first call only starts preparing the snapshot. The leader repeats the call until the node has installed a snapshot.
         """
         replica = self._store.replicas.get(number)
         if replica is None or replica.epoch != epoch:
@@ -97,7 +95,7 @@ class Sending:
         self._store.replicating.send(number, to, offer)
 
     def _lend(self, number: int, copy_id: str) -> Loan | None:
-        """Return the loan of the newest checkpoint, which may be in preparation."""
+        """Return the pin set of the newest checkpoint, which may not be ready yet."""
         partition = self._store.partitions[number]
         manifest = self._manifests.get(number)
         if manifest is None:
@@ -123,15 +121,15 @@ class Sending:
             _log.warning("partition %d: its checkpoint cannot be sent: %s", loan.number, error)
             self._loans.end(loan)
         except BaseException:
-            self._loans.end(loan)  # else the log would be kept for it for ever
+            self._loans.end(loan)  # otherwise the log would stay pinned for ever
             raise
 
     def on_ask(self, sender: str, message: Ask) -> None:
-        """Send a piece of a snapshot that is lent. Never waits."""
+        """Send the requested piece of a pinned snapshot. Never waits."""
         loan = self._loans.asked(message.snapshot, TERMS)
         if loan is None or loan.number != message.partition or self._reads >= _READS_MAX:
             return
-        if not 0 <= message.file < len(loan.files):  # -1: the snapshot is still wanted
+        if not 0 <= message.file < len(loan.files):  # the index -1 is a keep-alive
             return
         file = loan.files[message.file]
         if message.position % PIECE_BYTES or not 0 <= message.position < file.size:
@@ -145,7 +143,7 @@ class Sending:
             data = await self._loans.read(loan, file, ask.position, length)
         except UnavailableError as error:
             _log.warning("partition %d: a piece of its archive cannot be sent now: %s", loan.number, error)
-            return  # the other store asks again
+            return  # the receiver repeats its request
         except DiskError as error:
             _log.warning("partition %d: its checkpoint cannot be sent: %s", loan.number, error)
             self._loans.end(loan)
@@ -162,7 +160,7 @@ class Sending:
 
 
 def _split(loan: Loan) -> tuple[list[LentFile], list[LentFile]]:
-    """Return a snapshot's files of the checkpoint, and of the archive: its manifest, and the files that this lists."""
+    """Return a snapshot's checkpoint files, and its archive files with the archive's manifest first."""
     for place, file in enumerate(loan.files):
         if file.content is not None:
             return loan.files[:place], loan.files[place:]

@@ -1,4 +1,4 @@
-"""Coordinates snapshots, which bring a leader's checkpoint to a replica that is behind the start of the leader's log.
+"""Coordinates snapshots, which bring a checkpoint to a replica that the leader's log no longer reaches.
 
 The replicas decide which node is offered a snapshot (`offer`) and which offer is useful (`install`).
 `snapshot_sender` is the leader's side; `snapshot_fetcher` and `snapshot_installer` are the receiver's side.
@@ -34,31 +34,31 @@ from tallymark_store.replication.ports import ReplicaConfig
 
 _log = logging.getLogger(__name__)
 
-BACK_OFF_NS = 1_000_000_000  # after the first snapshot that could not be installed; doubled each time
+BACK_OFF_NS = 1_000_000_000  # the pause after a failed snapshot; each further failure doubles it
 BACK_OFF_NS_MAX = 60_000_000_000
 
 
 class Snapshots:
-    """Sends and takes snapshots, for all partitions of a store. `start` it once the archive is open.
+    """Sends and receives snapshots for all partitions of a store. `start` it once the archive is open.
 
     Args:
-        store: the driver.
+        store: the store that runs the replicas.
         manifests: publishes the checkpoints.
-        loans: keep files that are sent.
-        clock: for waiting times.
-        archiving: archives go along with snapshots, if there are any.
-        on_erasure: has the store turn its archive on, soon.
-        config: of the replicas: times, and the rate at which copies are brought up.
-        salt: of this process's tables.
-        dedup_window_ns: of the partitions.
-        id_bytes: how much memory a partition's event ids may take when it begins; None: no bound.
-        offload: runs what waits for the disk, or takes long.
+        loans: pins the files that are sent.
+        clock: measures timeouts.
+        archiving: provides the archive, whose files are part of a snapshot if archiving is on.
+        on_erasure: asks the store to turn archiving on.
+        config: the timeouts, and the rate at which replicas catch up.
+        salt: the seed of this process's hash tables.
+        dedup_window_ns: how long a partition remembers event ids.
+        id_bytes: the memory that a partition's event ids may take when it is loaded, or None for no limit.
+        offload: runs blocking I/O and slow work on a thread.
 
     Attributes:
-        sending: the end that has files which others lack.
-        installer: puts snapshots in place.
-        installed: snapshots that have come in and are in force, since the start.
-        received_bytes: of pieces.
+        sending: the leader's side, which offers snapshots.
+        installer: installs fetched snapshots.
+        installed: the number of snapshots installed since the start.
+        received_bytes: the total size of all received pieces.
     """
 
     def __init__(
@@ -97,17 +97,17 @@ class Snapshots:
         self._config = config
         self._fetcher = Fetcher(store, archiving=archiving, clock=clock, config=config, offload=offload)
         self._transfers: dict[int, Transfer] = {}  # by partition
-        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # files of a partition
-        # By partition: how often in a row no snapshot could be installed, and until when none is taken.
+        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # guards each partition's incoming files
+        # By partition: the number of consecutive failed snapshots, and the time until which offers are ignored.
         self._failed: dict[int, tuple[int, int]] = {}
         self._is_running = False
 
     def is_receiving(self) -> bool:
-        """Return whether a snapshot is coming in."""
+        """Return whether a snapshot is being received."""
         return bool(self._transfers) or any(lock.locked() for lock in self._coming.values())
 
     def start(self) -> None:
-        """Take part: from now on the replicas' offers are sent and taken."""
+        """Begin to send and accept offers of snapshots."""
         self._is_running = True
 
     def halt(self) -> None:
@@ -116,14 +116,14 @@ class Snapshots:
         self._background.cancel()
 
     async def close(self) -> None:
-        """Give up the snapshots that are on their way."""
+        """Abandon the transfers in progress, and wait for their tasks to end."""
         self.halt()
         await self._background.close()
 
-    # ------------------------------------------------------------ what replicas and messages ask for
+    # ------------------------------------------------------------ requests from replicas and peers
 
     def offer(self, number: int, to: str, epoch: int) -> None:
-        """Offer a node the newest checkpoint of a partition, or the snapshot that it is getting.
+        """Offer a node the snapshot that it is already fetching, or else the newest checkpoint.
 
         Never waits.
         """
@@ -131,7 +131,7 @@ class Snapshots:
             self.sending.offer(number, to, epoch)
 
     def take(self, sender: str, message: Ask | Piece) -> None:
-        """Take a message about the bytes of a snapshot. Never waits."""
+        """Handle a request for a piece of a snapshot, or a received piece. Never waits."""
         if not self._is_running:
             return
         if isinstance(message, Ask):
@@ -143,18 +143,17 @@ class Snapshots:
             self._fetcher.wake(transfer)
 
     def install(self, number: int, leader: str, offer: Offer) -> None:
-        """Fetch and install a snapshot, unless it is on its way already. Never waits.
+        """Fetch and install a snapshot, unless it is already being fetched. Never waits.
 
         Raises:
-            RemoteProtocolError: the offer makes no sense.
+            RemoteProtocolError: the offer is invalid.
         """
         manifest = incoming_checkpoint.manifest_of(offer)
         now_ns = self._clock.monotonic_ns()
         if not self._is_running or (number in self._failed and now_ns < self._failed[number][1]):
             return
         if offer.has_erasure and self._archiving.archiver is None:
-            # The coordinator's news of the erasure is late. Without an archive, this replica would lose the
-            # raw events below the snapshot. The offer is repeated.
+            # This store hasn't yet learned of the erasure from the coordinator. Without an archive, this replica would lose the raw events below the snapshot. The leader repeats the offer.
             self._on_erasure()
             return
         before = self._transfers.get(number)
@@ -166,7 +165,7 @@ class Snapshots:
         self._background.spawn(self._run(transfer))
 
     def forget(self, number: int) -> None:
-        """Drop the snapshot for a copy that was discarded, and stop sending the copy's files."""
+        """Stop receiving and sending the snapshots of a discarded replica."""
         transfer = self._transfers.get(number)
         if transfer is not None:
             self._drop(transfer)
@@ -184,7 +183,7 @@ class Snapshots:
 
     async def _run(self, transfer: Transfer) -> None:
         number = transfer.number
-        # One at a time: a snapshot that was dropped has to let go of the files first.
+        # One transfer at a time: a dropped transfer must close its files before the next one starts.
         async with self._coming[number]:
             if transfer.is_dropped:
                 return
@@ -204,8 +203,7 @@ class Snapshots:
                 if isinstance(error, DiskFullError):
                     await self._give_room_back(transfer)
             except Exception:
-                # The files make no sense, or there is a defect: without a pause they would be fetched again
-                # and again.
+                # The files are invalid, or the code has a defect. Back off, or the files would be fetched in a tight loop.
                 _log.exception("partition %d: no snapshot was installed", number)
                 self._back_off(transfer)
             finally:
@@ -218,23 +216,23 @@ class Snapshots:
         await self._fetcher.fetch_checkpoint(transfer, self._manifests.folder(number))
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(self._fetcher.keeping(transfer))
-            if self._archiving.archiver is not None:  # this copy archives nothing meanwhile
+            if self._archiving.archiver is not None:  # this replica's archiving pauses meanwhile
                 await stack.enter_async_context(self._archiving.archiver.snapshots.receiving(number))
             await self._fetcher.fetch_archive(transfer)
             transfer.is_here = True
             await self.installer.install(transfer)
 
     async def _give_room_back(self, transfer: Transfer) -> None:
-        """Remove the files that have come in: the log needs the room.
+        """Delete the fetched files, because the log needs the disk space.
 
-        The next try removes what can't be removed now.
+        The next attempt deletes any file that can't be deleted now.
         """
         with contextlib.suppress(GivenUpError, DiskError, TallymarkError):
             await self.installer.clear(transfer)
             await self.installer.clear_archive(transfer.number)
 
     def _back_off(self, transfer: Transfer) -> None:
-        """Take no snapshot of a partition for a while, the longer the more often that has failed."""
+        """Ignore a partition's offers for a time that doubles with each consecutive failure."""
         if transfer.is_dropped:
             return
         failures, _ = self._failed.get(transfer.number, (0, 0))

@@ -16,9 +16,9 @@ from tallymark_store.replicas.snapshot_sender import PIECE_BYTES
 from tallymark_store.replication.messages import Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig
 
-WINDOW: Final = 4  # pieces that were asked for and aren't written yet
-_SILENCE_LEASES: Final = 5  # lease times without a piece, after which a snapshot is given up
-_BURST_NS: Final = 250_000_000  # a rate that wasn't used is saved up for no longer than this
+WINDOW: Final = 4  # the most pieces that are requested but not yet written
+_SILENCE_LEASES: Final = 5  # a transfer is abandoned after this many lease times without a piece
+_BURST_NS: Final = 250_000_000  # the rate limit saves unused capacity for at most this long
 
 
 class GivenUpError(Exception):
@@ -26,9 +26,9 @@ class GivenUpError(Exception):
 
 
 class Place(NamedTuple):
-    """The place of a piece."""
+    """Identifies a piece of a snapshot by its file and byte position."""
 
-    file: int  # place of the file in the offer
+    file: int  # the file's index in the offer
     position: int
 
 
@@ -44,21 +44,21 @@ def _places(sizes: Mapping[int, int]) -> Iterator[Place]:
 
 
 class Transfer:
-    """A snapshot that another store has offered, and whose files are fetched.
+    """The download of a snapshot that another store has offered.
 
     Args:
-        leader: the node that has offered it.
-        offer: its offer.
-        manifest: of the checkpoint.
-        config: times and rates.
+        leader: the node that has offered the snapshot.
+        offer: the leader's offer.
+        manifest: the checkpoint's manifest.
+        config: the timeouts and the transfer rate.
         now_ns: the monotonic time.
 
     Attributes:
-        left: pieces that are expected and not written yet.
-        arrived: pieces that have come and are not written yet.
-        heard_ns: when a piece has come last, or the same offer again.
-        is_dropped: the snapshot is not wanted any more.
-        is_here: all files have come, and the rest is this store's own work.
+        left: the number of expected pieces that aren't written yet.
+        arrived: the received pieces that aren't written yet.
+        heard_ns: when the last piece, or a repeat of the offer, arrived.
+        is_dropped: the snapshot isn't needed any more.
+        is_here: all files have arrived, and only the installation remains.
     """
 
     def __init__(
@@ -72,11 +72,11 @@ class Transfer:
         self.heard_ns = now_ns
         self.is_dropped = self.is_here = False
         self._config = config
-        self._sizes: dict[int, int] = {}  # of expected files, by their places in the offer
-        self._places: Iterator[Place] = iter(())  # of pieces that weren't asked for yet
-        self._asked: dict[Place, int] = {}  # when; pieces that have not come
-        self._allowance_bytes = 0  # that may be asked for now; negative: a debt
-        self._allowance_ns = now_ns  # when that was counted
+        self._sizes: dict[int, int] = {}  # the sizes of the expected files, by index in the offer
+        self._places: Iterator[Place] = iter(())  # the pieces that aren't requested yet
+        self._asked: dict[Place, int] = {}  # when each outstanding piece was requested
+        self._allowance_bytes = 0  # the token bucket of the rate limit; negative after a large piece
+        self._allowance_ns = now_ns  # when the bucket was last refilled
 
     @property
     def number(self) -> int:
@@ -84,17 +84,17 @@ class Transfer:
         return self.offer.partition
 
     def expect(self, sizes: Mapping[int, int], now_ns: int) -> None:
-        """Fetch these files next: their sizes, by their places in the offer."""
+        """Set the files to fetch next. `sizes` has each file's size by its index in the offer."""
         self._sizes = dict(sizes)
         self._places = _places(self._sizes)
         self.left = sum(piece_count(size) for size in sizes.values())
-        self.heard_ns = now_ns  # nothing was asked for before
+        self.heard_ns = now_ns  # the timeout starts now, with the first request
 
     def _piece_bytes(self, place: Place) -> int:
         return min(PIECE_BYTES, self._sizes[place.file] - place.position)
 
     def to_ask(self, now_ns: int) -> list[Place]:
-        """Return the pieces to ask for now, as far as window and rate go; also those that should have come."""
+        """Return the pieces to request now: overdue pieces, and new ones that window and rate allow."""
         rate = self._config.catch_up_bytes_per_s
         elapsed_ns = min(now_ns - self._allowance_ns, _BURST_NS)
         self._allowance_ns = now_ns
@@ -103,7 +103,7 @@ class Transfer:
         places = [
             place for place, asked_ns in self._asked.items() if now_ns - asked_ns >= self._config.resend_ns
         ]
-        # A debt is paid first, so that a piece may be larger than the rest of the allowance.
+        # The bucket may go negative, so that a piece can be larger than the remaining tokens.
         while len(self._asked) + len(self.arrived) < WINDOW and self._allowance_bytes >= 0:
             following = next(self._places, None)
             if following is None:
@@ -115,7 +115,7 @@ class Transfer:
         return places
 
     def take(self, piece: Piece, now_ns: int) -> bool:
-        """Take a piece that has come; return whether it was asked for, and is whole."""
+        """Accept a received piece. Return False if it wasn't requested or is damaged."""
         place = Place(piece.file, piece.position)
         if (
             piece.snapshot != self.offer.snapshot
@@ -130,25 +130,25 @@ class Transfer:
         return True
 
     def check(self) -> None:
-        """See that the snapshot is still wanted, after an await. Raises GivenUpError."""
+        """Raise GivenUpError if the transfer was dropped. Call this after each await."""
         if self.is_dropped:
             raise GivenUpError("the snapshot is not needed any more")
 
     def is_silent(self, now_ns: int) -> bool:
-        """Return whether nothing has come for so long that the snapshot is given up."""
+        """Return whether the sender has been silent for so long that the transfer must be abandoned."""
         return now_ns - self.heard_ns > _SILENCE_LEASES * self._config.lease_ns
 
     def hear(self, offer: Offer, now_ns: int) -> bool:
-        """Take note of another offer; return whether its snapshot is fetched instead of this one.
+        """Handle a further offer, and return whether its snapshot replaces this transfer.
 
-        It is where it comes from a newer epoch, or where nothing has come of this one for a lease time.
+        It does if the offer has a newer epoch, or if this transfer has received nothing for a lease time.
         """
         if (offer.snapshot, offer.files, offer.archive) == (
             self.offer.snapshot,
             self.offer.files,
             self.offer.archive,
         ):
-            self.heard_ns = now_ns  # the next piece may have to come from the archive's remote storage first
+            self.heard_ns = now_ns  # the sender is alive, and may be waiting for remote storage
         if self.is_here or offer.snapshot == self.offer.snapshot:
             return False
         return offer.epoch > self.offer.epoch or now_ns - self.heard_ns > self._config.lease_ns

@@ -28,11 +28,11 @@ class Background:
             _log.error("a background task failed", exc_info=error)
 
     def cancel(self) -> None:
-        """Cancel all tasks; they end in the next turns of the loop."""
+        """Cancel all tasks. They end in the next iterations of the event loop."""
         for task in list(self._tasks):
             task.cancel()
 
     async def close(self) -> None:
-        """Cancel all tasks, and wait for their ends."""
+        """Cancel all tasks, and wait until they have ended."""
         self.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

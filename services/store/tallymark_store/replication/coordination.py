@@ -61,45 +61,45 @@ from tallymark_store.replication.ports import Member, Membership
 
 _log = logging.getLogger(__name__)
 
-RETRY_S: Final = 0.2  # between attempts
+RETRY_S: Final = 0.2  # seconds between two attempts
 
 
 class RecordNews(Protocol):
-    """Hears of changed records: `coordinator_listener.CoordinatorListener`."""
+    """Is notified of changed coordinator records; see `coordinator_listener.CoordinatorListener`."""
 
     def on_leader(self, partition: int, holder: str, epoch: int) -> None:
-        """Take the node that holds the leader key since this epoch; "": the key is gone."""
+        """Handle a new holder of the leader key, with its epoch. "" means that the key was deleted."""
         ...
 
     def on_assigned(self, partition: int, nodes: tuple[str, ...]) -> None:
-        """Take the nodes that shall hold the partition."""
+        """Handle a new assignment: the nodes that should host the partition."""
         ...
 
     def on_founded(self, partition: int, membership: Membership) -> None:
-        """Take the first members of the partition."""
+        """Handle the partition's founding members."""
         ...
 
     def on_registered(self, partition: int, nodes: frozenset[str]) -> None:
-        """Take the nodes whose copies are registered, and not removed."""
+        """Handle a change of the nodes that have a registered replica which isn't flagged as removed."""
         ...
 
     def on_epoch_base(self, base: int) -> None:
-        """Take the number that new epochs are counted from."""
+        """Handle a new epoch base: the number from which new epochs are counted."""
         ...
 
 
 class Removal(NamedTuple):
-    """A leader's mark on a registration of this node: the replica must be discarded."""
+    """A registration of this node that a leader has flagged as removed."""
 
     item: KeyValue
     copy: ReplicaRecord
     wish: (
         KeyValue | None
-    )  # an assignment without this node, older than the mark; None: the mark does not stand
+    )  # the older assignment without this node; None if the flag is stale
 
 
 class _Followed(Catalog):
-    """Follows a prefix whose keys begin with a partition's number."""
+    """Watches a prefix whose keys begin with a partition's number."""
 
     def __init__(
         self,
@@ -114,11 +114,11 @@ class _Followed(Catalog):
         self._deleted = deleted
 
     def on_put(self, item: KeyValue) -> None:
-        """Tell of a key that was set."""
+        """Call the callback for a key that was set."""
         self._tell(self._put, item)
 
     def on_delete(self, item: KeyValue) -> None:
-        """Tell of a key that was deleted."""
+        """Call the callback for a key that was deleted."""
         self._tell(self._deleted, item)
 
     def _tell(self, callback: Callable[[int, KeyValue], None], item: KeyValue) -> None:
@@ -132,30 +132,29 @@ class _Followed(Catalog):
 
 
 class _FollowedBase(Catalog):
-    """Follows the epoch base."""
+    """Watches the epoch base."""
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[int], None]) -> None:
         super().__init__(coordinator, EPOCH_BASE)
         self._on_change = on_change
 
     def on_put(self, item: KeyValue) -> None:
-        """Tell of another base."""
+        """Call the callback with the new epoch base."""
         self._on_change(decode_value(EpochBase, item).base)
 
 
 class Coordination:
-    """Follows the records, and registers this node's replicas. `start` it, `close` it.
+    """Watches the partition records, and registers this node's replicas. `start` it, and `close` it.
 
     Args:
-        coordinator: of the cluster.
-        node_id: of this store.
-        partition_count: of the cluster.
-        news: hears of changes.
+        coordinator: the cluster's coordinator.
+        node_id: this store's id.
+        partition_count: the number of partitions in the cluster.
+        news: is notified of each change.
 
     Attributes:
-        changed: set when an assignment or a registration of a copy has changed; whoever waits for it clears
-            it.
-        removed: set when a leader has marked a copy of this node as removed; whoever waits for it clears it.
+        changed: is set when an assignment or a replica's registration changes. The waiter clears it.
+        removed: is set when a leader flags a replica of this node as removed. The waiter clears it.
     """
 
     def __init__(
@@ -168,7 +167,7 @@ class Coordination:
         self._partition_count = partition_count
         self._news = news
         self._background = Background()
-        self._registered: dict[int, frozenset[str]] = {}  # nodes with a copy, by partition
+        self._registered: dict[int, frozenset[str]] = {}  # by partition, the nodes that have a replica
         self._leaders = _Followed(
             coordinator,
             LEADERS,
@@ -189,14 +188,14 @@ class Coordination:
         )
 
     async def start(self) -> None:
-        """Follow the records; return once all that there are now are known."""
+        """Start the watches, and return once all existing records are loaded."""
         for followed in self._followed:
             await followed.start()
         for partition in range(self._partition_count):
-            self.tell_leader(partition)  # no news comes of a key that is not there
+            self.tell_leader(partition)  # a watch doesn't report absent keys
 
     async def close(self) -> None:
-        """Stop following."""
+        """Stop the watches."""
         await self._background.close()
         for followed in self._followed:
             await followed.close()
@@ -204,15 +203,15 @@ class Coordination:
     # ------------------------------------------------------------ leaders
 
     def has_leader(self, partition: int) -> bool:
-        """Return whether somebody has the partition's leader key, as far as this store knows."""
+        """Return whether any node holds the partition's leader key, as far as this store knows."""
         return self._leaders.item(leader_key(partition)) is not None
 
     async def know_leaders(self) -> None:
-        """Know every leader key that there is now. Raises TallymarkError."""
+        """Wait until the watch has all current leader keys. Raises TallymarkError."""
         await self._leaders.catch_up()
 
     def tell_leader(self, partition: int) -> None:
-        """Tell again who holds the leader key: for a replica that has just been made."""
+        """Notify the listener again of the leader key's holder, for a replica that was just created."""
         item = self._leaders.item(leader_key(partition))
         if item is None:
             self._news.on_leader(partition, "", 0)
@@ -220,7 +219,7 @@ class Coordination:
             self.tell_key(partition, item)
 
     def tell_key(self, partition: int, item: KeyValue) -> None:
-        """Tell who holds a leader key that was read."""
+        """Notify the listener of the holder of this leader key."""
         self._news.on_leader(partition, decode_value(Leader, item).node_id, epoch_of(item))
 
     # ------------------------------------------------------------ members
@@ -230,12 +229,12 @@ class Coordination:
         self.changed.set()
 
     def assignment(self, partition: int) -> tuple[str, ...]:
-        """Return the nodes that shall hold a partition, as far as this store knows."""
+        """Return the nodes that should host a partition, as far as this store knows."""
         item = self._assignments.item(assignment_key(partition))
         return () if item is None else decode_value(Assignment, item).nodes
 
     def own_assignments(self) -> dict[int, int]:
-        """Return the partitions that this node shall hold, with the revisions of their assignments."""
+        """Return the partitions that this node should host, with the revisions of their assignments."""
         found = {}
         for partition in range(self._partition_count):
             item = self._assignments.item(assignment_key(partition))
@@ -244,16 +243,16 @@ class Coordination:
         return found
 
     async def know_assignments(self) -> None:
-        """Know every assignment that there is now. Raises TallymarkError."""
+        """Wait until the watch has all current assignments. Raises TallymarkError."""
         await self._assignments.catch_up()
 
     def founding(self, partition: int) -> Membership | None:
-        """Return the first members of a partition; None where this store knows of none."""
+        """Return a partition's founding members, or None if this store doesn't know them."""
         item = self._foundings.item(founding_key(partition))
         return None if item is None else founding_of(item)
 
     async def know_foundings(self) -> None:
-        """Know every founding that there is now. Raises TallymarkError."""
+        """Wait until the watch has all current founding records. Raises TallymarkError."""
         await self._foundings.catch_up()
 
     def _copy_put(self, partition: int, item: KeyValue) -> None:
@@ -275,13 +274,13 @@ class Coordination:
             self._news.on_registered(partition, after)
 
     def registered(self, partition: int) -> frozenset[str]:
-        """Return the nodes whose copies are registered, and not removed, as far as this store knows."""
+        """Return the nodes with a registered replica that isn't removed, as far as this store knows."""
         return self._registered.get(partition, frozenset())
 
     # ------------------------------------------------------------ registrations of this node
 
     async def note_life(self, number: int) -> None:
-        """Write down the number of this store's life, which its disk has by now."""
+        """Record this store's disk version at the coordinator. The disk must already have it."""
         await self._coordinator.put(life_key(self._node_id), msgspec.msgpack.encode(Life(number)))
 
     async def registration(self, partition: int) -> KeyValue | None:
@@ -291,14 +290,13 @@ class Coordination:
     async def register_new_copy(
         self, partition: int, copy_id: str, before: KeyValue | None, *, is_founded: bool
     ) -> bool:
-        """Register a copy that has just begun; return False if a record has changed since it was read.
+        """Register a new replica. Return False if a record has changed since the caller read it.
 
         Args:
-            partition: its number.
-            copy_id: of the copy.
-            before: the registration that it replaces.
-            is_founded: whether the caller has read the partition's founding. If not, the founding may come to
-                name this copy.
+            partition: the partition's number.
+            copy_id: the new replica's id.
+            before: the registration to replace, if any.
+            is_founded: whether the caller has read the partition's founding record. If it hasn't, that record must still be absent, because it may later name this replica.
 
         Raises:
             TallymarkError: the coordinator did not answer.
@@ -311,12 +309,12 @@ class Coordination:
         return (await self._coordinator.txn(compares, [put])).succeeded
 
     async def register_copy(self, partition: int, copy_id: str) -> None:
-        """Register this node's copy. Raises TallymarkError."""
+        """Register this node's replica. Raises TallymarkError."""
         key = copy_key(partition, self._node_id)
         await self._coordinator.put(key, msgspec.msgpack.encode(ReplicaRecord(copy_id)))
 
     def register_copy_soon(self, partition: int, copy_id: str) -> None:
-        """Register this node's copy in the background; try until that is done."""
+        """Register this node's replica in the background, and retry until that succeeds."""
 
         async def register() -> None:
             while True:
@@ -330,17 +328,16 @@ class Coordination:
 
         self._background.spawn(register())
 
-    # ------------------------------------------------------------ removed copies
+    # ------------------------------------------------------------ removed replicas
 
     async def remove_copies(self, partition: int, *, epoch: int, members: Membership) -> None:
-        """As leader, have nodes discard copies that are neither members nor assigned. Raises TallymarkError.
+        """As leader, flag the replicas that are neither members nor assigned as removed.
 
-        The leader marks the registration of such a copy, which names the copy. A registration that is gone
-        says nothing: the coordinator's state may be older than the copy.
+        The flag is set in the replica's registration, which has the replica id. Deleting the registration wouldn't do: a registration is also missing when the coordinator's state is older than the replica.
 
-        The marks are set only if the leader key still is that of this epoch, and the assignment still is the
-        one that this node's replica knows. So neither another leader nor this one can have made the copy a
-        member since.
+        The flags are set only if the leader key is still that of this epoch, and the assignment is still the one that this node knows. No leader can then have made the replica a member again.
+
+        Raises TallymarkError.
         """
         staying = {member.node_id for member in members.members}
         if self.registered(partition) <= staying:
@@ -364,10 +361,10 @@ class Coordination:
         if marks:
             await self._coordinator.txn(
                 compares, marks
-            )  # where this fails, the next call looks at all of it again
+            )  # if the comparison fails, the next call tries again
 
     def removed_copies(self) -> list[int]:
-        """Return the partitions in which this node's registration is marked, as far as this store knows."""
+        """Return the partitions whose replica on this node is flagged as removed, by the last watch."""
         found = []
         for partition in range(self._partition_count):
             if self._node_id in self.registered(partition):
@@ -378,29 +375,29 @@ class Coordination:
         return found
 
     async def removal(self, partition: int) -> Removal | None:
-        """Read the mark on this node's registration; None where there is none. Raises TallymarkError."""
+        """Read this node's registration; None unless it is flagged as removed. Raises TallymarkError."""
         item = await self.registration(partition)
         if item is None or not decode_value(ReplicaRecord, item).is_removed:
             return None
         wish = await self._coordinator.get(assignment_key(partition))
         stands = (
             wish is not None
-            # Under a later assignment, the copy may have become a member again.
+            # Under a later assignment, the replica may have become a member again.
             and wish.mod_revision < item.mod_revision
             and self._node_id not in decode_value(Assignment, wish).nodes
         )
         return Removal(item, decode_value(ReplicaRecord, item), wish if stands else None)
 
     async def confirm_removal(self, removal: Removal) -> bool:
-        """Return whether a mark still stands, and its assignment has not changed. Raises TallymarkError."""
+        """Return whether the removal flag and its assignment are both unchanged. Raises TallymarkError."""
         if removal.wish is None:
             return False
         compares = [unchanged(removal.item), unchanged(removal.wish)]
-        # With a read in it: a member that is behind may answer a transaction without one.
+        # The transaction includes a read, because a lagging etcd member may answer one that has no operations.
         return (await self._coordinator.txn(compares, [Get(removal.item.key)])).succeeded
 
     async def take_back_removal(self, removal: Removal, copy_id: str) -> bool:
-        """Register this copy in place of a mark that does not stand; return whether that was done.
+        """Replace a stale removal flag with this replica's registration, and return whether that succeeded.
 
         Raises TallymarkError.
         """
@@ -408,7 +405,7 @@ class Coordination:
         return (await self._coordinator.txn([unchanged(removal.item)], [put])).succeeded
 
     async def unregister_copy(self, removal: Removal) -> bool:
-        """Delete the registration of a discarded copy; return whether that was done.
+        """Delete the registration of a discarded replica, and return whether that succeeded.
 
         Raises TallymarkError.
         """
@@ -416,6 +413,6 @@ class Coordination:
 
 
 def founding_of(item: KeyValue) -> Membership:
-    """Return the first members of a partition, by the coordinator's record. Raises RemoteProtocolError."""
+    """Decode a partition's founding members from the coordinator's record. Raises RemoteProtocolError."""
     founding = decode_value(Founding, item)
     return Membership(tuple(Member(node, copy_id) for node, copy_id in founding.members))

@@ -1,4 +1,4 @@
-"""Drives all replicas of a store: feeds them messages, time, syncs and key changes, and executes their effects.
+"""Drives a store's replicas: feeds them messages, time, syncs and key changes, and runs their effects.
 
 Calls into a replica go through `call`, one at a time: a call's effects are executed before the next call. The
 messages of one event loop iteration are grouped by peer and sent together at its end (`wire`). A single timer
@@ -57,16 +57,16 @@ from tallymark_store.wal import DamagedError, LogFailedError, Wal
 
 _log = logging.getLogger(__name__)
 
-RETRY_NS = 1_000_000_000  # between two attempts to empty a log that has no room for the record
+RETRY_NS = 1_000_000_000  # the pause between two attempts to reset a log that is too full for the reset record
 _TIMER_MIN_S = 0.001
-_OUTBOX_MAX = 100_000  # messages to one peer in one turn; far more than any turn makes
+_OUTBOX_MAX = 100_000  # the most messages to one peer in one loop iteration; never reached in practice
 
 
 class Identity(msgspec.Struct, frozen=True):
     """The identity of a store."""
 
     node_id: str
-    instance: str  # of this process life
+    instance: str  # identifies this run of the process
     cluster_id: str
 
 
@@ -74,7 +74,7 @@ class Leadership(Protocol):
     """What the store does when a leadership begins or ends: `store.Store`."""
 
     def begin_epoch(self, partition: Partition, epoch: int) -> None:
-        """Bring the judge's state to the log's end, then append the epoch start."""
+        """Advance the judge's state to the log's end, then append the epoch start record."""
         ...
 
     def append_membership(self, partition: Partition, epoch: int, membership: Membership) -> None:
@@ -82,11 +82,11 @@ class Leadership(Protocol):
         ...
 
     def serve(self, partition: Partition, epoch: int) -> None:
-        """Take appends and reads."""
+        """Begin to accept appends and reads."""
         ...
 
     def step_down(self, partition: Partition, epoch: int, reason: str) -> None:
-        """Take no more appends, refuse those that wait, and take the judge's state back."""
+        """Stop accepting appends, fail the waiting appends, and roll the judge's state back."""
         ...
 
     def discarded(self, partition: Partition, copy_id: str) -> None:
@@ -94,27 +94,27 @@ class Leadership(Protocol):
         ...
 
     def raise_rules(self, partition: Partition) -> None:
-        """Have a partition that is led here follow the newest rules that every store with a copy knows."""
+        """As the partition's leader, switch to the newest rules version that all its stores support."""
         ...
 
     def log_failed(self, error: BaseException) -> None:
-        """End the process: the disk's content is unknown."""
+        """End the process, because the disk's content is unknown."""
         ...
 
     def damage_error(self, number: int, error: WireError) -> WireError:
-        """Return the error for requests to a damaged copy."""
+        """Return the error for requests to a damaged replica."""
         ...
 
 
 class Commits(Protocol):
-    """What the store does with the log while it is written and committed: `committer.Committer`."""
+    """The store's callbacks for syncing and committing the log: `committer.Committer`."""
 
     def sync_soon(self) -> None:
         """Sync what was written to the log."""
         ...
 
     def committed(self, partition: Partition, high_watermark: int) -> None:
-        """Answer what waits: everything below is committed."""
+        """Answer the requests that wait for records below the new high watermark."""
         ...
 
 
@@ -126,26 +126,26 @@ class SnapshotPort(Protocol):
         ...
 
     def install(self, number: int, leader: str, offer: Offer) -> None:
-        """Get a snapshot, and put it in the place of log and state. The replica asks again and again."""
+        """Fetch a snapshot, and replace the log and state with it. The replica repeats this call."""
         ...
 
     def take(self, sender: str, message: Ask | Piece) -> None:
-        """Take a message about the bytes of a snapshot."""
+        """Handle a request for a piece of a snapshot, or a received piece."""
         ...
 
     def forget(self, number: int) -> None:
-        """Drop what is on its way to a copy that was discarded, and stop sending its files."""
+        """Stop receiving and sending the snapshots of a discarded replica."""
         ...
 
 
 class Replicating:
-    """All replicas of a process. Part of `store.Store`.
+    """Drives all replicas of a process. Part of `store.Store`.
 
     Attributes:
-        replicas: by partition; of the partitions with a copy here.
-        logs: their logs.
-        fitness: whether this store can lead as well as others.
-        identity: of this store.
+        replicas: this store's replicas, by partition.
+        logs: the replicas' logs, by partition.
+        fitness: decides whether this store is fit to lead.
+        identity: this store's node id, instance and cluster id.
     """
 
     def __init__(
@@ -169,10 +169,10 @@ class Replicating:
         self.identity = identity
         self.keys = keys
         self.file = file
-        self.heard_ns: dict[int, int] = {}  # by partition, when a leader was last heard of
+        self.heard_ns: dict[int, int] = {}  # by partition, when the leader's last message arrived
         self.grown: dict[
             int, None
-        ] = {}  # partitions to whose logs a leader has appended since the last `flush`; in order
+        ] = {}  # the partitions with appends since the last `flush`, in order
         self.fitness = Fitness(
             wal, clock, self.replicas, node_id=identity.node_id, lease_ns=config.lease_ns, call=self.call
         )
@@ -191,11 +191,11 @@ class Replicating:
         self._outbox: dict[str, list[Outgoing]] = {}
         self._outbox_due = False
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_ns = 2**63 - 1  # when it fires
-        self._silent: set[int] = set()  # partitions whose replicas neither get nor send messages
-        self._reset_due: dict[int, str] = {}  # discarded copies whose log could not be reset yet
-        self._let_go: dict[int, None] = {}  # those of them whose other state is gone
-        self._emptying: set[int] = set()  # discarded copies whose log's reset is not synced yet
+        self._timer_ns = 2**63 - 1  # when the timer fires
+        self._silent: set[int] = set()  # partitions whose replicas neither receive nor send messages
+        self._reset_due: dict[int, str] = {}  # by partition, the new id of a discarded replica whose log isn't reset yet
+        self._let_go: dict[int, None] = {}  # the partitions in `_reset_due` whose state in memory is already dropped
+        self._emptying: set[int] = set()  # partitions whose log is reset, but not synced yet
         self._closed = False
 
     # ------------------------------------------------------------ replicas
@@ -209,7 +209,7 @@ class Replicating:
         earlier: Sequence[Membership] = (),
         is_damaged: bool,
     ) -> None:
-        """Make the replica of a recovered copy; `earlier` memberships are those that a checkpoint knows."""
+        """Create the state machine of a replica on disk. `earlier` has its checkpoint's memberships."""
         log = self.logs[number] = WalLog(self._wal, number, self._commits.sync_soon)
         history = [founding] if founding is not None else []
         history += [m for m in earlier if (m.offset >= 0 or not history) and m.offset < log.log_start]
@@ -233,7 +233,7 @@ class Replicating:
         self._arm(number)
 
     def silence(self, number: int) -> None:
-        """Cut a replica off: it neither gets nor sends messages, and doesn't try to lead, until `speak`."""
+        """Isolate a replica until `speak`: it exchanges no messages, and doesn't run for leader."""
         self._silent.add(number)
 
     def speak(self, number: int) -> None:
@@ -241,9 +241,9 @@ class Replicating:
         self._silent.discard(number)
 
     def remove(self, number: int) -> bool:
-        """Remove a partition's replica, and empty its log; return False where the log has no room for that record now.
+        """Remove a partition's replica, and reset its log. Return False if the log is too full for that.
 
-        The caller forgets the other state of the partition.
+        The caller drops the partition's other state.
         """
         try:
             self.logs[number].reset()
@@ -264,22 +264,22 @@ class Replicating:
         return True
 
     def persist(self, number: int, state: DurableState | None) -> None:
-        """Make a copy's state durable.
+        """Make a replica's state durable. None deletes the state.
 
         Raises:
-            DiskError: it may or may not be durable; the process must end.
+            DiskError: the state may or may not be durable, and the process must end.
         """
         known = self.file.states.get(number)
         if state is not None and known is not None:
             if known.copy_id == state.copy_id:
-                # The store saves high watermarks, too, without the replica: the higher one stays.
+                # The store also saves high watermarks without asking the replica, so keep the higher one.
                 state = msgspec.structs.replace(
                     state,
                     high_watermark=max(state.high_watermark, known.high_watermark),
                     is_damaged=state.is_damaged or known.is_damaged,
                 )
             else:
-                # Until the log is empty on disk, its bytes are those of the discarded copy.
+                # Until the log's reset is durable, the disk still has the discarded replica's records.
                 state = msgspec.structs.replace(state, is_damaged=True)
         self._save(number, state)
 
@@ -293,7 +293,7 @@ class Replicating:
     # ------------------------------------------------------------ calls and effects
 
     def call(self, number: int, method: Callable[..., None], *args: Any) -> None:
-        """Call a method of a partition's replica, with the time as its last argument; carry out the effects."""
+        """Call a replica's method with the current time as its last argument, and run its effects."""
         if self._calling:
             self._calls.append((number, method, args))
             return
@@ -314,20 +314,20 @@ class Replicating:
             method(*args, self._clock.monotonic_ns())
             replica = self.replicas.get(number)
             if replica is None:
-                return  # the copy was removed meanwhile
+                return  # the replica was removed meanwhile
             effects, replica.effects = replica.effects, []
             for effect in effects:
                 _HANDLERS[type(effect)](self, number, effect)
         except DamagedError as error:
             self._damaged(number, error.message)
         except LogFailedError:
-            return  # the store has been told, and ends
+            return  # the store already knows of the failure, and exits
         except RemoteProtocolError as error:
             _log.warning("partition %d: a message was dropped: %s", number, error.message)
         except Exception as error:
             self._leadership.log_failed(
                 error
-            )  # a defect of this program: its state can't be trusted any more
+            )  # after a programming error the state can't be trusted
             raise
         self._arm(number)
 
@@ -337,7 +337,7 @@ class Replicating:
             self._calls.appendleft((number, replica.damaged, (reason,)))
 
     def send(self, number: int, to: str, message: AnyMessage) -> None:
-        """Send a message about a partition, with the others of this turn of the loop."""
+        """Queue a message about a partition. It is sent at the end of this loop iteration."""
         self._on_send(number, Send(to, message, []))
 
     def _on_send(self, number: int, effect: Send) -> None:
@@ -357,7 +357,7 @@ class Replicating:
 
     def _on_create_key(self, number: int, effect: CreateKey) -> None:  # noqa: ARG002
         if number in self._silent or self.fitness.clock_fault(number):
-            # The replica would give the key up again, so it gets none, as if the coordinator were away.
+            # The replica would only resign again, so refuse the key as if the coordinator were unreachable.
             self._calls.append((number, self.replicas[number].key_refused, ()))
             return
         self.keys.create(number)
@@ -379,18 +379,16 @@ class Replicating:
         replica = self.replicas[number]
         try:
             self._leadership.append_membership(self._partitions[number], replica.epoch, effect.membership)
-            # The membership is in force from its append. At the end of this turn another node may lead
-            # already, and this replica would not look for the record.
+            # A membership takes effect when it is appended, so notify the replica at once. By the end of this loop iteration another node may lead, and this replica would never notice the record.
             self._call(number, replica.appended, ())
         except (BackpressureError, UnavailableError) as error:
-            # The replica finds no such record in the log, and asks again later.
+            # The replica won't find the record in the log, and proposes the change again later.
             _log.warning("partition %d: its members cannot be changed now: %s", number, error.message)
             self.grown[number] = None
             self._commits.sync_soon()
 
     def _on_truncated(self, number: int, effect: Truncated) -> None:
-        # Only the log itself has records above the high watermark: neither the fold nor the judge's state
-        # does.
+        # Nothing to undo: at a follower, neither the fold nor the judge's state has records above the high watermark.
         partition = self._partitions[number]
         assert effect.log_end >= partition.high_watermark, "committed records are never cut off"
         assert partition.judged.end <= effect.log_end, "only a leader's judge is ahead of the high watermark"
@@ -407,7 +405,7 @@ class Replicating:
             partition.error = self._leadership.damage_error(number, error)
         self._wal.mark_damaged(number)
         self._commits.sync_soon()
-        # The log's own mark comes with its next marker, which waits until the log is idle.
+        # Persist the damage here too: the log records it only in its next marker, which waits until the log is idle.
         state = self.file.states.get(number)
         if state is not None and state.copy_id == self.replicas[number].copy_id:
             is_only = self.replicas[number].state.is_only
@@ -421,9 +419,9 @@ class Replicating:
 
     @property
     def discarded(self) -> Collection[int]:
-        """Partitions with a discarded copy whose log has no room for the record that empties it.
+        """The partitions whose replica is discarded, but whose log is too full for the reset record.
 
-        Nobody needs that log.
+        Their records may be deleted.
         """
         return self._reset_due.keys()
 
@@ -433,7 +431,7 @@ class Replicating:
         self._reset(number)
 
     def _reset(self, number: int) -> bool:
-        """Empty the log of a discarded copy; return whether it is empty."""
+        """Reset the log of a discarded replica, and return whether that succeeded."""
         try:
             if number not in self._let_go:
                 self._leadership.discarded(self._partitions[number], self._reset_due[number])
@@ -449,7 +447,7 @@ class Replicating:
         return True
 
     def _emptied(self, number: int) -> None:
-        """Trust the new copy: the log of the discarded one is empty on disk."""
+        """Clear the new replica's damage flag, now that the reset of the old log is durable."""
         self._emptying.discard(number)
         state = self.file.states.get(number)
         if state is not None and state.copy_id == self.replicas[number].copy_id:
@@ -458,7 +456,7 @@ class Replicating:
     # ------------------------------------------------------------ the log
 
     def flush(self) -> None:
-        """Send the followers the records of this turn of the loop."""
+        """Send the followers the records that were appended in this loop iteration."""
         grown, self.grown = self.grown, {}
         for number in grown:
             replica = self.replicas.get(number)
@@ -468,7 +466,10 @@ class Replicating:
             self.flush_outbox()
 
     def synced(self, log_ends: Mapping[int, tuple[int, int]]) -> None:
-        """Tell the replicas what of the log is on disk: by partition the last synced group with a record, and its log end."""
+        """Notify the replicas of a sync of the log.
+
+        `log_ends` has, by partition, the last synced group with one of its records, and its log end there.
+        """
         for number, (group, end) in log_ends.items():
             if number in self.replicas:
                 self.call(number, self._synced, number, group, end)
@@ -476,8 +477,7 @@ class Replicating:
             self.flush_outbox()
 
     def _synced(self, number: int, group: int, end: int, now_ns: int) -> None:
-        # The log's index is read only now: a discarded copy's log may have been emptied just before this
-        # call.
+        # Read the log's index only now: a discarded replica's log may have been reset just before this call.
         replica = self.replicas.get(number)
         durable_end = self._wal.partitions[number].durable_end(group, end)
         if replica is None or durable_end is None:
@@ -489,10 +489,10 @@ class Replicating:
     # ------------------------------------------------------------ messages
 
     def on_bundle(self, sender: str, data: bytes) -> None:
-        """Take a bundle of another store.
+        """Handle a bundle of messages from another store.
 
         Raises:
-            RemoteProtocolError: the bundle makes no sense, or is not meant for this store.
+            RemoteProtocolError: the bundle is malformed, or is not addressed to this store.
         """
         bundle = wire.decode(data)
         identity = self.identity
@@ -523,7 +523,7 @@ class Replicating:
         self.replicas[number].outdated = self.fitness.outdated(version) if version > 1 else frozenset()
 
     def flush_outbox(self) -> None:
-        """Send the waiting messages, one bundle a peer."""
+        """Send the queued messages, as one bundle for each peer."""
         self._outbox_due = False
         if not self._outbox or self._closed:
             return
@@ -541,7 +541,7 @@ class Replicating:
     # ------------------------------------------------------------ time
 
     def _arm(self, number: int) -> None:
-        """Set the timer for this replica's next deadline, if it fires later."""
+        """Move the timer forward to this replica's next deadline, if that is earlier."""
         replica = self.replicas.get(number)
         if replica is None or self._closed:
             return
@@ -560,10 +560,9 @@ class Replicating:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._timer_ns = 0  # nothing is armed while this goes on
+        self._timer_ns = 0  # keeps `_arm` from setting the timer during this method
         now_ns = self._clock.monotonic_ns()
-        # Replicas that are due soon tick along. So all replicas fall into step, and their heartbeats share
-        # bundles.
+        # Also tick the replicas that are due soon. That aligns all replicas' ticks, so that their heartbeats share bundles.
         soon_ns = now_ns + self._config.heartbeat_ns // 4
         self.fitness.consider(now_ns)
         for number in sorted(self.replicas):
@@ -610,8 +609,7 @@ _HANDLERS: dict[type, Callable[[Replicating, int, Any], None]] = {
 }
 
 
-# Methods that take news of the coordinator. They don't touch the log, and are called only once with each
-# piece of news.
+# The methods that handle coordinator events. They run even while a log's reset is pending, because they don't touch the log, and an event isn't repeated.
 _NEWS = (
     Replica.key_created,
     Replica.key_refused,

@@ -10,7 +10,7 @@ from tallymark_store.replication.ports import DurableState, Membership
 
 
 class Send(NamedTuple):
-    """Send a message to a node, with the records that belong to it."""
+    """Send a message and its records to a node."""
 
     to: str  # node id
     message: AnyMessage
@@ -18,7 +18,7 @@ class Send(NamedTuple):
 
 
 class Persist(NamedTuple):
-    """Make this durable before any later effect."""
+    """Make this state durable before any later effect."""
 
     state: DurableState
 
@@ -34,19 +34,19 @@ class DeleteKey(NamedTuple):
 
 
 class BeginEpoch(NamedTuple):
-    """Bring the judge's state to the log's end, append the epoch start record, then call `appended`."""
+    """Advance the judge's state to the log's end, append the epoch start record, then call `appended`."""
 
     epoch: int
 
 
 class Serve(NamedTuple):
-    """The epoch start is committed: take appends and reads."""
+    """The epoch start record is committed: accept appends and reads."""
 
     epoch: int
 
 
 class StepDown(NamedTuple):
-    """Take no more appends, refuse those that wait for a commit, and take the judge's state back to the applied offset."""
+    """Stop accepting appends, fail the uncommitted ones, and roll the judge back to the applied offset."""
 
     epoch: int
     reason: str
@@ -59,19 +59,19 @@ class AppendMembership(NamedTuple):
 
 
 class Truncated(NamedTuple):
-    """The log was cut at `log_end`, above the high watermark: forget the records behind it."""
+    """The log was truncated at `log_end`, above the high watermark: forget the later records."""
 
     log_end: int
 
 
 class Committed(NamedTuple):
-    """All records below are committed, and in this replica's log."""
+    """All records below the high watermark are committed, and are in this replica's log."""
 
     high_watermark: int
 
 
 class Discarded(NamedTuple):
-    """Discard the replica, whose new id is persisted: reset the log, forget all state, register the new replica id."""
+    """Discard the replica: reset its log, drop its state, and register its new, already persisted id."""
 
     copy_id: str
 
@@ -79,7 +79,7 @@ class Discarded(NamedTuple):
 class OfferSnapshot(NamedTuple):
     """Offer a node the newest checkpoint.
 
-    The replica asks again and again, until the node's log can take its records.
+    The replica repeats this effect until the node can follow its log again.
     """
 
     to: str
@@ -87,9 +87,9 @@ class OfferSnapshot(NamedTuple):
 
 
 class Install(NamedTuple):
-    """Get this checkpoint from the leader, put it in the place of log and state, then call `installed`.
+    """Fetch this checkpoint from the leader, replace the log and state with it, then call `installed`.
 
-    The replica asks again with each offer. Until `installed` it stays as it is.
+    The replica repeats this effect with each offer, and doesn't change until `installed` is called.
     """
 
     leader: str
@@ -97,7 +97,7 @@ class Install(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """This replica can't be trusted: it counts for nothing from now on, also after a restart."""
+    """This replica is damaged: it no longer counts for any quorum, even after a restart."""
 
     reason: str
 
@@ -123,13 +123,13 @@ Effect = (
 class Role(enum.Enum):
     """The role of a replica. See docs/internals/replication.md for the transitions."""
 
-    # Obeys the leader that has its promise; also a learner, and a copy without any contact.
+    # Follows the leader whose epoch it has promised. Learners and isolated replicas have this role too.
     FOLLOWER = "follower"
-    CANDIDATE = "candidate"  # has the key; gathers promises, fetches what it lacks
-    STARTING = "starting"  # has a majority; its epoch start is not committed yet
+    CANDIDATE = "candidate"  # holds the leader key; collects promises and fetches missing records
+    STARTING = "starting"  # was elected; its epoch start record is not committed yet
     LEADER = "leader"
-    DAMAGED = "damaged"  # counts for nothing until a leader has it begin anew
+    DAMAGED = "damaged"  # counts for no quorum until a leader tells it to rebuild
 
 
 LEADING: Final = (Role.STARTING, Role.LEADER)
-"""The roles in which a replica appends to its log by itself."""
+"""The roles in which a replica appends new records to its log."""

@@ -1,4 +1,4 @@
-"""Leader election: when a replica competes for the leader key, and how a candidate with a majority becomes the leader.
+"""Leader election: when a replica competes for the leader key, and how a candidate becomes the leader.
 
 The key determines the epoch, the promises fence off all lower epochs, and the most advanced log in a majority
 contains every committed record.
@@ -15,7 +15,7 @@ from tallymark_store.replication.replica_state import NEVER, ReplicaState, parti
 
 
 def tick_candidacy(replica: ReplicaState, now_ns: int) -> None:
-    """Try for the leader key, or go on as a candidate, where the time has come."""
+    """Compete for the leader key, or continue a candidacy, if a deadline has passed."""
     if replica.is_only_and_damaged:
         return
     if (
@@ -23,8 +23,7 @@ def tick_candidacy(replica: ReplicaState, now_ns: int) -> None:
         and replica.key_holder == replica.node_id
         and not replica.creating_key
     ):
-        # The key is of an earlier life, or its deletion failed while the coordinator was away: nobody leads
-        # by it.
+        # The key is stale: an earlier process created it, or its deletion failed while the coordinator was unreachable.
         if now_ns >= replica.resumed_key_ns:
             replica.resumed_key_ns = now_ns + replica.config.lease_ns // 2
             replica.effects.append(DeleteKey(replica.key_epoch))
@@ -57,7 +56,7 @@ def _tick_candidate(replica: ReplicaState, now_ns: int) -> None:
 
 
 def on_hand_over(replica: ReplicaState, sender: str, message: HandOver, now_ns: int) -> None:
-    """Take the invitation of a leader that hands over."""
+    """Handle a leader's invitation to take over the leadership."""
     if message.epoch != replica.promised or sender != replica.leader:
         return
     replica.invited_until_ns = now_ns + replica.config.lease_ns
@@ -66,14 +65,14 @@ def on_hand_over(replica: ReplicaState, sender: str, message: HandOver, now_ns: 
 
 
 def key_created(replica: ReplicaState, epoch: int, now_ns: int) -> None:
-    """Become a candidate: `CreateKey` succeeded, at this revision."""
+    """Become a candidate, because `CreateKey` has succeeded with this epoch."""
     replica.creating_key = False
     replica.key_holder, replica.key_epoch = replica.node_id, epoch
     if replica.role is not Role.FOLLOWER or not replica.is_member:
         replica.effects.append(DeleteKey(epoch))
         return
     if epoch <= replica.promised:
-        # Some replica was promised more: only a key that is created later can be above it.
+        # This replica has promised an epoch that is at least as high. Only a later key can get a higher epoch.
         replica.why = f"the epoch {epoch} of the key is not above the promised {replica.promised}"
         replica.not_before_ns = now_ns + waiting_times.KEY_REFUSED_NS
         replica.effects.append(DeleteKey(epoch))
@@ -91,16 +90,16 @@ def key_created(replica: ReplicaState, epoch: int, now_ns: int) -> None:
 
 
 def key_refused(replica: ReplicaState, now_ns: int) -> None:
-    """Try again later: `CreateKey` did not succeed. Another node has the key, or the coordinator is away."""
+    """Schedule a retry of `CreateKey`: another node holds the key, or the coordinator is unreachable."""
     replica.creating_key = False
     replica.not_before_ns = max(replica.not_before_ns, now_ns + waiting_times.KEY_REFUSED_NS)
     replica.consider_candidacy(now_ns)
 
 
 def key_changed(replica: ReplicaState, holder: str, epoch: int, now_ns: int) -> None:
-    """Note that a node holds the leader key since this revision, its epoch; holder "": nobody does, as of it.
+    """Record that `holder` has held the leader key since `epoch`. "" means that the key was deleted.
 
-    The driver also calls this at the start, with what is there, and after its watch had to begin anew.
+    The driver also calls this with the current key at startup, and whenever its watch restarts.
     """
     if epoch < replica.key_epoch:
         return  # a late message about an earlier key
@@ -130,7 +129,7 @@ def _announce(replica: ReplicaState, now_ns: int) -> None:
 
 
 def on_promised(replica: ReplicaState, sender: str, message: Promised, now_ns: int) -> None:
-    """Take a member's answer to an announcement."""
+    """Handle a member's response to this candidate's announcement."""
     if replica.role is not Role.CANDIDATE or message.epoch != replica.epoch:
         return
     if not message.granted:
@@ -142,17 +141,17 @@ def on_promised(replica: ReplicaState, sender: str, message: Promised, now_ns: i
             )
         return
     if not replica.membership.has(sender, message.copy_id):
-        return  # a copy that is no member, such as a wiped one, never votes
+        return  # a non-member, such as a wiped replica, has no vote
     before = replica.promises.get(sender)
     if sender == replica.fetching and before is not None and message.log_start > before.log_start:
-        replica.fetching = ""  # that replica has dropped the records that it was asked for
+        replica.fetching = ""  # the sender has since dropped the requested records
         replica.fetch_due_ns = NEVER
     replica.promises[sender] = message
     _evaluate(replica, now_ns)
 
 
 def _evaluate(replica: ReplicaState, now_ns: int) -> None:
-    """With promises from a majority, fetch the records that the own log lacks, then begin to lead."""
+    """Once a majority has promised, fetch the records that this log lacks, then become the leader."""
     while replica.role is Role.CANDIDATE and not replica.fetching:
         membership = replica.membership
         if not membership.has(replica.node_id, replica.copy_id):
@@ -203,7 +202,7 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
 def _begin(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: int) -> None:
     known = max((promise.high_watermark for _, promise in granted), default=0)
     if known > replica.log.log_end:
-        # A majority lacks committed records: going on would lose them silently.
+        # The majority lacks committed records, and leading would lose them silently.
         replica.fault(
             f"the log of a majority ends at {replica.log.log_end}, below the committed offset {known}", now_ns
         )
@@ -219,15 +218,15 @@ def _begin(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: i
 def on_fetched(
     replica: ReplicaState, sender: str, message: Fetched, records: list[Record], now_ns: int
 ) -> None:
-    """Take records that the log lacks."""
+    """Append the records that this candidate has fetched from a more advanced member."""
     if replica.role is not Role.CANDIDATE or message.epoch != replica.epoch or sender != replica.fetching:
         return
     base = message.base
     if base > replica.log.log_end or replica.log.epoch_before(base) < 0:
-        return  # of an earlier request; the present one is repeated
+        return  # a response to an earlier request; the timer repeats the current one
     replica.check_records(records, base, replica.log.epoch_before(base), replica.epoch)
     if not records:
-        return  # the timer asks again
+        return  # the timer repeats the request
     end = replica.log.log_end
     if not follower.take(replica, records, base, now_ns):
         return

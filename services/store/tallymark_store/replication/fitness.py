@@ -24,19 +24,19 @@ _NEVER = 2**63 - 1
 
 
 class Fitness:
-    """Judges whether this store and others are fit to lead. Part of `driver.Replicating`.
+    """Decides whether this store and its peers are fit to lead. Part of `driver.Replicating`.
 
     Args:
         wal: the store's log.
-        clock: of the store.
-        replicas: by partition; may change.
-        node_id: of this store.
-        lease_ns: for how long the log may lack room, or its disk hang.
+        clock: the store's clock.
+        replicas: the driver's replicas by partition, as a live mapping.
+        node_id: this store's id.
+        lease_ns: how long the log may be full, or its disk may hang, before a leader hands over.
         call: calls a replica's method: `Replicating.call`.
 
     Attributes:
-        peers: what other stores have said of their clocks and their room.
-        rules_known: by store, the newest rules that it last said to know; another mapping after each change.
+        peers: what the other stores have reported about their clocks and free space.
+        rules_known: by store, the newest rules version that it supports. Each change replaces the mapping.
     """
 
     def __init__(
@@ -57,18 +57,18 @@ class Fitness:
         self._call: Callable[[int, Callable[..., None], Any], None] = call
         self.peers = PeerStates()
         self._synced_end = wal.synced_end
-        self._synced_ns = clock.monotonic_ns()  # when the log was idle last, or that rose
-        self._lacks_room = False  # the log takes no more, or won't for long
+        self._synced_ns = clock.monotonic_ns()  # when the log was last idle or last finished a sync
+        self._lacks_room = False  # the log is full, or its disk hangs
         self._lacks_since_ns = _NEVER
-        self._some_differ = False  # some peer's clock is far away, or somebody lacks room
+        self._some_differ = False  # at the last check, some store had a skewed clock or a full log
         self.rules_known: Mapping[str, int] = {}
 
     def standing(self) -> Standing:
-        """Return what this store tells others of itself now."""
+        """Return the status that this store sends with each bundle."""
         return Standing(self._clock.now_ns(), self._lacks_room, RULES_VERSION)
 
     def heard(self, sender: str, standing: Standing) -> None:
-        """Note what another store tells of itself."""
+        """Record the status that another store has sent."""
         self.peers.heard(
             sender,
             wall_ns=standing.wall_ns,
@@ -80,20 +80,23 @@ class Fitness:
             self.rules_known = {**self.rules_known, sender: standing.rules_version}
 
     def outdated(self, version: int) -> frozenset[str]:
-        """Return the stores that last said that they don't know the rules of a version."""
+        """Return the stores that don't support this rules version, according to their last status."""
         return frozenset(store for store, known in self.rules_known.items() if known < version)
 
     def _differences(self, replica: Replica, wall_ns: int, now_ns: int) -> list[int]:
-        """Return by how much the other members' clocks are ahead of this node's, where that is known."""
+        """Return how far the other members' clocks are ahead of this node's, where that is known."""
         members = [member.node_id for member in replica.membership.members if member.node_id != self._node_id]
         return list(self.peers.differences(members, wall_ns, now_ns).values())
 
     def clock_differences(self) -> dict[str, int]:
-        """Return by how much other stores' clocks are ahead of this node's, of stores that were heard of lately."""
+        """Return how far each recently heard store's clock is ahead of this node's."""
         return self.peers.all_differences(self._clock.now_ns(), self._clock.monotonic_ns())
 
     def clock_fault(self, number: int, wall_ns: int | None = None) -> str:
-        """Return why this node's clock, now or at `wall_ns`, must not stamp a partition's records; "" where it may."""
+        """Return why this node's clock is too skewed to timestamp a partition's records, or "".
+
+        `wall_ns` is the clock's reading, by default the current one.
+        """
         now_ns = self._clock.monotonic_ns()
         wall_ns = self._clock.now_ns() if wall_ns is None else wall_ns
         replica = self._replicas.get(number)
@@ -103,11 +106,9 @@ class Fitness:
         return _clock_words(by_ns, "a majority of members")
 
     def may_begin(self, number: int, *, must_decide: bool) -> bool:
-        """Return whether this node's clock may stamp the record that begins an epoch; False where that isn't known yet.
+        """Return whether this node's clock may timestamp an epoch start record; False while undecided.
 
-        The rule is stricter than for a leader: nothing is stamped yet, and the clock of a node that has just
-        started may be wrong by any time. Where some members' clocks differ and others weren't heard of, the
-        node waits for these, until it `must_decide`. Where the clock must not stamp, the replica resigns.
+        The rule is stricter than for an established leader, because the clock of a node that has just started may be wrong by any amount. If some members' clocks differ and other members haven't reported yet, the node waits for those members unless it `must_decide`. If the clock is unfit, the replica resigns.
         """
         replica = self._replicas[number]
         members = len(replica.membership.members)
@@ -124,10 +125,9 @@ class Fitness:
         return True
 
     def rules_version(self, number: int, *, has_events: bool = True) -> int:
-        """Return the newest log rules that every store with a copy of a partition knows; 0 where a store is silent.
+        """Return the newest rules version that all of a partition's stores support; 0 if one is silent.
 
-        A store that is about to get a copy counts as well: it will need the whole log. A log without events
-        waits for no silent store: its first events would follow rules by which they use up no feature.
+        A store that is about to get a replica counts too, because it will need the whole log. A log without events ignores silent stores: under the oldest rules its first events would draw on no feature.
         """
         replica, now_ns = self._replicas[number], self._clock.monotonic_ns()
         nodes = {member.node_id for member in replica.membership.members} | set(replica.followers)
@@ -136,7 +136,7 @@ class Fitness:
         return min([RULES_VERSION, *(version for version in known if version or has_events)])
 
     def others_have_room(self, number: int) -> bool:
-        """Return whether some other member of a partition has room in its log, by its last message."""
+        """Return whether another member of the partition last reported free space in its log."""
         now_ns = self._clock.monotonic_ns()
         members = self._replicas[number].membership.members
         return any(
@@ -145,7 +145,7 @@ class Fitness:
         )
 
     def consider(self, now_ns: int) -> None:
-        """Give up leaderships that this node can't exercise, and tell the others which members are unfit."""
+        """Give up the leaderships for which this node is unfit, and tell its leaders the unfit members."""
         self._consider_room(now_ns)
         some_differ = self._lacks_room or not self.peers.all_are_alike(self._clock.now_ns(), now_ns)
         if not some_differ and not self._some_differ:
@@ -163,7 +163,7 @@ class Fitness:
                     self._hand_over_for_room(number, replica, now_ns)
 
     def _consider_room(self, now_ns: int) -> None:
-        """Find out whether the log has no room, or its disk hangs: then its buffer fills up."""
+        """Update `_lacks_room`. A hanging disk counts as full, because the log's buffer then fills up."""
         end = self._wal.synced_end
         if self._wal.idle or end != self._synced_end:
             self._synced_end, self._synced_ns = end, now_ns
@@ -171,7 +171,7 @@ class Fitness:
         self._lacks_since_ns = min(self._lacks_since_ns, now_ns) if self._lacks_room else _NEVER
 
     def _unfit_members(self, replica: Replica, now_ns: int) -> frozenset[str]:
-        """Return the members that would give the leadership up again: their log is full, or their clock is wrong."""
+        """Return the members that couldn't keep the leadership, because of a full log or a skewed clock."""
         nodes = [member.node_id for member in replica.membership.members]
         found = self.peers.differences(nodes, self._clock.now_ns(), now_ns)
         if self._node_id in nodes:
@@ -184,7 +184,7 @@ class Fitness:
         return frozenset(unfit)
 
     def _hand_over_for_room(self, number: int, replica: Replica, now_ns: int) -> None:
-        """Hand over to a member with all records and room: this log has had no room for a lease time."""
+        """Hand over to a caught-up member with free space, since this log has been full for a lease time."""
         if not replica.accepts_appends:
             return  # the leadership is being handed over
         best, best_end = "", -1

@@ -1,4 +1,4 @@
-"""The follower role: accepts records from a leader, promises epochs to candidates, and installs snapshots."""
+"""The follower role: accepts a leader's records, promises epochs to candidates, and installs snapshots."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from tallymark_store.replication.replica_state import ReplicaState, parting_poin
 
 
 def on_announce(replica: ReplicaState, sender: str, message: Announce, now_ns: int) -> None:
-    """Answer a candidate."""
+    """Answer a candidate's announcement: promise its epoch, or refuse."""
     granted = replica.role is not Role.DAMAGED and replica.may_promise(message.epoch, message.instance)
     if granted:
         if replica.role is not Role.FOLLOWER and replica.epoch == message.epoch:
-            return  # an epoch is one node's: this is no message of ours
+            return  # this replica holds that epoch, so no other node can send messages in it
         replica.promise(message.epoch, message.instance, now_ns)
-        # The leader before is deposed; records of its epoch are refused from now on.
+        # The previous leader is deposed: records of its epoch are refused from now on.
         replica.leader = sender
     _send_promised(replica, sender, message.epoch, granted=granted)
 
@@ -53,7 +53,7 @@ def _send_promised(replica: ReplicaState, to: str, epoch: int, *, granted: bool)
 
 
 def on_fetch(replica: ReplicaState, sender: str, message: Fetch, now_ns: int) -> None:
-    """Send records to a candidate whose epoch this copy has promised, and whose log lacks them."""
+    """Send a candidate the records that it lacks, if this replica has promised its epoch."""
     if replica.role is Role.DAMAGED or message.epoch != replica.promised or sender != replica.leader:
         return
     base = parting_point(
@@ -62,10 +62,10 @@ def on_fetch(replica: ReplicaState, sender: str, message: Fetch, now_ns: int) ->
     if base < replica.log.log_start:
         _send_promised(
             replica, sender, message.epoch, granted=True
-        )  # it does not know yet that this was dropped
+        )  # tells the candidate that the log now starts later
         return
     if base > replica.log.log_end or replica.log.epoch_before(base) < 0:
-        return  # it knows more than this log, so it lacks nothing
+        return  # the candidate's log is ahead of this one
     records = replica.read(base, replica.config.message_bytes, now_ns)
     replica.send(
         sender,
@@ -77,12 +77,12 @@ def on_fetch(replica: ReplicaState, sender: str, message: Fetch, now_ns: int) ->
 def on_append(
     replica: ReplicaState, sender: str, message: Append, records: list[Record], now_ns: int
 ) -> None:
-    """Take a leader's records, and what it has committed."""
+    """Handle a leader's records and high watermark."""
     if replica.role is Role.DAMAGED or not replica.may_promise(message.epoch, message.instance):
         _refuse(replica, sender, message, is_obeyed=False)
         return
     if replica.epoch == message.epoch:
-        return  # an epoch is one node's: this is no message of ours
+        return  # this replica holds that epoch, so no other node can send messages in it
     replica.check_records(records, message.base, message.prev_epoch, message.epoch)
     replica.promise(message.epoch, message.instance, now_ns)
     replica.leader = sender
@@ -106,12 +106,12 @@ def on_append(
 
 
 def take(replica: ReplicaState, records: list[Record], base: int, now_ns: int) -> bool:
-    """Bring the log into line with a leader's records from `base` on; return False where that is impossible."""
+    """Make the log match a leader's records from `base` on. Return False if that is impossible."""
     log = replica.log
     at = base
-    fresh = 0  # the first record that isn't in this log
+    fresh = 0  # the index of the first record that this log lacks
     for record in records:
-        # One leader wrote an epoch: a record of it that ends where this one does is this one.
+        # An epoch has one leader, so two records with the same epoch and end offset are identical.
         if record.end > log.log_end or log.epoch_before(record.end) != record.meta.epoch:
             break
         at = record.end
@@ -124,7 +124,7 @@ def take(replica: ReplicaState, records: list[Record], base: int, now_ns: int) -
             return False
         replica.append(records[fresh:])
     except BackpressureError:
-        # There is no room now. Records that were written count, and the leader sends the others again later.
+        # The log is full. The records that were written count, and the leader resends the others later.
         if log.log_end >= at and _is_written(replica, records, log.log_end):
             replica.verified_end = max(replica.verified_end, log.log_end)
         return True
@@ -138,7 +138,7 @@ def _is_written(replica: ReplicaState, records: list[Record], end: int) -> bool:
 
 
 def acknowledge(replica: ReplicaState) -> None:
-    """Tell the leader up to where its records are on disk."""
+    """Tell the leader the offset below which its records are on this replica's disk."""
     if replica.leader and replica.verified_epoch == replica.promised:
         match_end = min(replica.durable_end, replica.verified_end)
         replica.acknowledged_end = match_end
@@ -170,10 +170,9 @@ def _refuse(replica: ReplicaState, sender: str, message: Append, *, is_obeyed: b
 
 
 def lacks(replica: ReplicaState, offset: int, epoch: int) -> bool:
-    """Return whether this copy needs a checkpoint of the log below `offset`, where a record of `epoch` ends.
+    """Return whether this replica needs the snapshot at `offset`, whose last record has `epoch`.
 
-    One leader wrote an epoch: a log with that record is the same up to there. In a log without it, all
-    committed records lie below `offset`, and later leaders have overwritten the records above.
+    An epoch has one leader, so a log with that record is identical up to `offset`, and needs no snapshot. A log without that record loses nothing by the snapshot: its committed records lie below `offset`, and later leaders have overwritten its records above.
     """
     return (
         replica.role is Role.FOLLOWER
@@ -183,30 +182,30 @@ def lacks(replica: ReplicaState, offset: int, epoch: int) -> bool:
 
 
 def on_offer(replica: ReplicaState, sender: str, message: Offer, now_ns: int) -> None:
-    """Take the offer of a snapshot, if the log needs one."""
+    """Handle the offer of a snapshot: install the snapshot if this log needs it."""
     if replica.role is Role.DAMAGED or not replica.may_promise(message.epoch, message.instance):
-        return  # its appends are answered
+        return  # the leader learns of the refusal from its next `Append`
     if replica.epoch == message.epoch:
-        return  # an epoch is one node's: this is no message of ours
+        return  # this replica holds that epoch, so no other node can send messages in it
     replica.promise(message.epoch, message.instance, now_ns)
     replica.leader = sender
     replica.leader_end = max(replica.leader_end, message.offset)
     if lacks(replica, message.offset, message.last_epoch):
         replica.effects.append(Install(sender, message))
     elif replica.role is Role.FOLLOWER and message.offset > replica.high_watermark:
-        # This log has all these records. They are committed, which the leader couldn't know of this copy.
+        # This log already has all the snapshot's records, and the offer proves that they are committed.
         replica.commit(message.offset)
 
 
 def installed(replica: ReplicaState, offset: int, membership: Membership, now_ns: int) -> None:
-    """Go on from a snapshot: it has taken the place of log and state, and `Install` is done.
+    """Continue from a snapshot that has replaced the log and state, which completes `Install`.
 
-    The log is empty and begins at `offset`, where `membership` is in force. Only if `lacks` still says so.
+    The log is empty and begins at `offset`, where `membership` is in force. The driver installs a snapshot only while `lacks` is true.
     """
     assert replica.role is Role.FOLLOWER, "only followers install snapshots"
     assert replica.log.log_start == replica.log.log_end == offset, "the log begins at the snapshot"
     assert offset > replica.high_watermark, "a high watermark never falls"
-    # Until the emptied log is synced, the disk has the old one, which counts up to its high watermark.
+    # Until the log's reset is synced, the disk has the old log, which is valid up to the old high watermark.
     replica.durable_end = min(replica.durable_end, replica.high_watermark)
     replica.high_watermark = offset
     replica.verified_epoch = replica.verified_end = 0
@@ -219,14 +218,14 @@ def installed(replica: ReplicaState, offset: int, membership: Membership, now_ns
 
 
 def on_rebuild(replica: ReplicaState, message: Rebuild) -> None:
-    """Begin anew, as another copy: a leader with a majority does without this damaged one."""
+    """Discard this damaged replica and start empty under a new id, as a leader with a quorum demands."""
     if (
         replica.role is not Role.DAMAGED
         or message.copy_id != replica.copy_id
         or message.epoch < replica.promised
     ):
         return
-    # The promises stay: the node gave them, whichever copy it has.
+    # The promises stay, because they bind the node, whatever its replica id.
     replica.state = msgspec.structs.replace(
         replica.state, copy_id=replica.new_copy_id(), high_watermark=0, is_damaged=False, is_only=False
     )

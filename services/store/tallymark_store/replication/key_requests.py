@@ -14,7 +14,7 @@ class CreateKey(NamedTuple):
     """Create the leader key of a partition."""
 
     partition: int
-    waits: bool = False  # for a moment, and then only if nobody has the key
+    waits: bool = False  # wait briefly first, and skip the request if the key then has a holder
 
 
 class DeleteKey(NamedTuple):
@@ -37,7 +37,7 @@ Request = CreateKey | DeleteKey | RegisterCopy
 class KeyRequests:
     """A queue of requests.
 
-    A replica waits for one key before it asks for the next one, which bounds the queue.
+    A replica has at most one `CreateKey` outstanding, which bounds the queue.
 
     Attributes:
         epoch_base: new epochs are counted from this number, as far as this store knows.
@@ -52,13 +52,13 @@ class KeyRequests:
         self._queue.put_nowait(CreateKey(partition, waits))
 
     def delete(self, partition: int, epoch: int) -> None:
-        """Ask to delete the leader key that was created at this epoch; it is tried until the key is gone."""
+        """Request the deletion of the leader key of this epoch. It is retried until the key is gone."""
         self._queue.put_nowait(DeleteKey(partition, epoch))
 
     def register_copy(self, partition: int, copy_id: str) -> None:
-        """Ask to register a copy that has begun anew; it is tried until that is done."""
+        """Request the registration of a rebuilt replica. It is retried until it succeeds."""
         self._queue.put_nowait(RegisterCopy(partition, copy_id))
 
     async def next(self) -> Request:
-        """Wait for the next request, and take it out."""
+        """Wait for the next request, and remove it from the queue."""
         return await self._queue.get()

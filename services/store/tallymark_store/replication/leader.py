@@ -8,15 +8,15 @@ from tallymark_store.replication.messages import Append, Appended, Mismatch, Pro
 from tallymark_store.replication.progress import Progress
 from tallymark_store.replication.replica_state import ReplicaState, parting_point
 
-_BURST_NS = 250_000_000  # no longer than this a learner's unused rate is saved up
+_BURST_NS = 250_000_000  # a learner's rate limit saves unused capacity for at most this long
 _PASSIVE = (Role.FOLLOWER, Role.DAMAGED)
 
 _Read = dict[
     int, tuple[list[Record], int]
-]  # by offset: the records of a message from there on, and their bytes
+]  # by start offset: the records of one message, and their size
 
 
-# ------------------------------------------------------------ the own log
+# ------------------------------------------------------------ the leader's log
 
 
 def appended(replica: ReplicaState, now_ns: int) -> None:
@@ -28,7 +28,10 @@ def appended(replica: ReplicaState, now_ns: int) -> None:
 
 
 def synced(replica: ReplicaState, durable_end: int, now_ns: int) -> None:
-    """Commit, or acknowledge: everything of this log below `durable_end` is on disk, earlier truncations included."""
+    """Handle a sync: a leader advances its commit, and a follower acknowledges.
+
+    The log below `durable_end` is on disk, and so are all earlier truncations.
+    """
     replica.durable_end = durable_end
     if replica.role in LEADING:
         _advance_commit(replica, now_ns)
@@ -36,7 +39,7 @@ def synced(replica: ReplicaState, durable_end: int, now_ns: int) -> None:
         follower.acknowledge(replica)
 
 
-# ------------------------------------------------------------ beginning
+# ------------------------------------------------------------ becoming the leader
 
 
 def lead(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: int) -> None:
@@ -61,18 +64,18 @@ def lead(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: int
 
 
 def replicate_all(replica: ReplicaState, now_ns: int) -> None:
-    """Send all followers what they lack."""
-    read: _Read = {}  # followers side by side are sent the same
+    """Send each follower the records that it lacks."""
+    read: _Read = {}  # followers at the same offset share one read of the log
     for progress in replica.followers.values():
         _replicate(replica, progress, now_ns, read)
 
 
 def _replicate(replica: ReplicaState, progress: Progress, now_ns: int, read: _Read | None = None) -> None:
-    """Send what this follower lacks, as far as its window goes."""
+    """Send a follower the records that it lacks, as far as its window of unacknowledged bytes allows."""
     if progress.is_damaged or (progress.is_probing and progress.in_flight):
         return
     if progress.node_id in replica.outdated:
-        return  # it would cut the connection, and with it what it gets of other partitions
+        return  # a store that can't read the records would drop the link, which all partitions share
     if progress.next_offset < replica.log.log_start:
         _bring_in(replica, progress, now_ns)
         return
@@ -103,10 +106,9 @@ def _replicate(replica: ReplicaState, progress: Progress, now_ns: int, read: _Re
 
 
 def _bring_in(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
-    """Offer a snapshot to a follower whose next record is no longer in this log, again and again until it has one.
+    """Offer a snapshot, at intervals, to a follower whose next record was dropped from this log.
 
-    A follower that hasn't said that it is so far behind gets no offer, but is asked: it may have more records
-    than it has acknowledged.
+    The offer waits until the follower has confirmed that it is so far behind, because it may have more records than it has acknowledged.
     """
     if not progress.is_behind:
         return
@@ -116,9 +118,9 @@ def _bring_in(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
 
 
 def _may_send(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
-    """Return whether a learner may be sent more now.
+    """Return whether a learner's rate limit allows another message now.
 
-    It gets a bounded rate, in bursts of a quarter second.
+    The limit is a token bucket that holds a quarter of a second's bytes.
     """
     rate = replica.config.catch_up_bytes_per_s
     elapsed_ns = min(now_ns - progress.allowance_ns, _BURST_NS)
@@ -126,7 +128,7 @@ def _may_send(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
     progress.allowance_bytes = min(
         progress.allowance_bytes + rate * elapsed_ns // 1_000_000_000, rate * _BURST_NS // 1_000_000_000
     )
-    # Debt is paid first: a message may be larger than what is left.
+    # The bucket may go negative, so that a message can be larger than the remaining tokens.
     return progress.allowance_bytes > 0 or not progress.sent_ns
 
 
@@ -152,7 +154,7 @@ def _send_append(
 
 
 def on_appended(replica: ReplicaState, sender: str, message: Appended, now_ns: int) -> None:
-    """Take a follower's acknowledgement."""
+    """Handle a follower's acknowledgement."""
     progress = _heard(replica, sender, message.epoch, message.copy_id, now_ns)
     if progress is None:
         return
@@ -170,7 +172,7 @@ def on_appended(replica: ReplicaState, sender: str, message: Appended, now_ns: i
             progress.rewind(progress.match_end)
         _advance_commit(replica, now_ns)
     elif progress.next_offset < replica.log.log_start <= progress.match_end:
-        progress.rewind(progress.match_end)  # by a late message it seemed further behind than it is
+        progress.rewind(progress.match_end)  # a late message had made the follower seem further behind
     if replica.role in LEADING:
         _replicate(replica, progress, now_ns)
         if replica.target == sender:
@@ -180,7 +182,7 @@ def on_appended(replica: ReplicaState, sender: str, message: Appended, now_ns: i
 
 
 def on_mismatch(replica: ReplicaState, sender: str, message: Mismatch, now_ns: int) -> None:
-    """Take a follower's answer that it can't take the records."""
+    """Handle a follower's rejection of an `Append`."""
     if not message.is_obeyed and not message.is_damaged and message.epoch == replica.epoch and replica.epoch:
         replica.step_down(f"{sender} has promised epoch {message.promised}", now_ns)
         return
@@ -191,7 +193,7 @@ def on_mismatch(replica: ReplicaState, sender: str, message: Mismatch, now_ns: i
         and progress.copy_id not in ("", message.copy_id)
         and now_ns - progress.heard_ns <= replica.config.lease_ns
     ):
-        return  # a late message of a copy that was discarded since
+        return  # a late message from a replica that has since been discarded
     progress = _heard(replica, sender, message.epoch, message.copy_id, now_ns)
     if progress is None:
         return
@@ -200,12 +202,12 @@ def on_mismatch(replica: ReplicaState, sender: str, message: Mismatch, now_ns: i
         membership_changes.consider_rebuild(replica, progress, now_ns)
         return
     if progress.is_probing and message.base != progress.probe_base:
-        return  # the answer to an earlier message: several were on their way
+        return  # the response to an earlier message that was still in flight
     point = parting_point(
         replica.tail(), replica.log.log_end, message.tail, message.log_end, message.high_watermark
     )
     if progress.is_probing and point == progress.probe_base:
-        return  # the timer asks again
+        return  # the timer repeats the request
     progress.is_probing = True
     progress.is_behind = point < replica.log.log_start
     progress.equal_end = progress.next_offset = min(point, replica.log.log_end)
@@ -213,7 +215,7 @@ def on_mismatch(replica: ReplicaState, sender: str, message: Mismatch, now_ns: i
 
 
 def _probe(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
-    """Send one message, with or without records, and wait for its answer."""
+    """Send a single `Append`, with or without records, to find where the follower's log matches."""
     progress.rewind(progress.next_offset)
     _replicate(replica, progress, now_ns)
     if not progress.in_flight and progress.next_offset >= replica.log.log_start:
@@ -221,7 +223,10 @@ def _probe(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
 
 
 def _heard(replica: ReplicaState, sender: str, epoch: int, copy_id: str, now_ns: int) -> Progress | None:
-    """Note that a follower has answered; None where the answer is to an earlier leadership, or of a discarded copy."""
+    """Record a follower's response, and return its progress.
+
+    Returns None for a response to an earlier epoch, or from a discarded replica.
+    """
     progress = replica.followers.get(sender)
     if progress is None or epoch != replica.epoch or copy_id in progress.discarded:
         return None
@@ -281,7 +286,7 @@ def next_deadline(replica: ReplicaState) -> int:
 
 
 def tick_leader(replica: ReplicaState, now_ns: int) -> None:
-    """Send again what was lost, and make the changes that are due; step down where no majority answers."""
+    """Resend lost messages and make due membership changes, or step down if no majority responds."""
     if not _hears_majority(replica, now_ns):
         replica.step_down(
             "no majority responded within the lease time",
@@ -307,7 +312,7 @@ def _tick_follower(replica: ReplicaState, progress: Progress, now_ns: int) -> No
     config = replica.config
     wait_ns = progress.resend_ns or config.resend_ns
     if progress.in_flight and now_ns - progress.progress_ns >= wait_ns:
-        # Lost on the way, or the follower is slow: wait longer each time.
+        # The message was lost, or the follower is slow: resend, with exponential backoff.
         progress.resend_ns = min(wait_ns * 2, config.lease_ns)
         progress.progress_ns = now_ns
         known = max(progress.match_end, progress.equal_end)
@@ -317,7 +322,7 @@ def _tick_follower(replica: ReplicaState, progress: Progress, now_ns: int) -> No
         return
     is_out_of_reach = progress.next_offset < replica.log.log_start
     if (is_out_of_reach or not progress.is_probing) and progress.next_offset < replica.log.log_end:
-        _replicate(replica, progress, now_ns)  # a learner whose allowance was used up; or a snapshot is due
+        _replicate(replica, progress, now_ns)  # resumes a rate-limited learner, or offers a snapshot
     if now_ns - progress.sent_ns >= config.heartbeat_ns:
         if progress.is_probing or progress.is_damaged:
             base = progress.next_offset

@@ -30,46 +30,48 @@ from tallymark_store.replication.key_requests import CreateKey, KeyRequests, Reg
 
 _log = logging.getLogger(__name__)
 
-RETRY_S: Final = 0.2  # between attempts
-CALL_S: Final = 5.0  # for one call
-# Leader keys that are being created at once. More calls would delay the news of other stores' keys, and
-# replicas without that news ask again.
+RETRY_S: Final = 0.2  # seconds between two attempts
+CALL_S: Final = 5.0  # the timeout of one call to the coordinator
+# The most leader keys that are created concurrently. More calls would delay the watch events about other stores' keys, and replicas that miss those events request their keys again.
 CREATING_MAX: Final = 16
 
 
 class KeyNews(Protocol):
-    """Hears what becomes of the keys: `coordinator_listener.CoordinatorListener`."""
+    """Is notified of the results of key requests; see `coordinator_listener.CoordinatorListener`."""
 
     def seen(self, partition: int) -> int:
         """Return the highest epoch or metric uid in a partition's log."""
         ...
 
     def on_created(self, partition: int, epoch: int, seen: int) -> None:
-        """Take the epoch of a key that was created, when the log had seen `seen`; epoch 0: no key was created."""
+        """Handle the result of creating a key. The epoch is 0 if no key was created.
+
+        `seen` is the result of `seen` from before the request.
+        """
         ...
 
     def on_leader(self, partition: int, holder: str, epoch: int) -> None:
-        """Take the node that holds a leader key; "": the key is gone."""
+        """Handle a new holder of a leader key. "" means that the key was deleted."""
         ...
 
     def on_lease_lost(self) -> None:
-        """Take notice that all keys under the lease are gone, or may be."""
+        """Handle the loss of the lease: all keys attached to it may be gone."""
         ...
 
 
 class LeasedKeys:
-    """Keeps a lease, and creates and deletes keys under it. `start` it, `close` it.
+    """Keeps a lease, and creates and deletes the keys attached to it. `start` it, and `close` it.
 
     Args:
-        coordinator: of the cluster.
-        coordination: knows the leader keys that are there.
-        identity: of this store.
+        coordinator: the cluster's coordinator.
+        coordination: watches the existing leader keys.
+        identity: this store's identity.
         node: this store's registration.
-        sources: of metrics.
+        sources: the catalog of derived metrics, which a new leader refreshes.
         moving: says when the cluster is closed for a move.
         lease: renews the lease.
-        requests: what replicas ask for.
-        news: hears the results.
+        requests: the queue of the replicas' requests.
+        news: is notified of the results.
     """
 
     def __init__(
@@ -106,7 +108,7 @@ class LeasedKeys:
         self._background.spawn(self._carry_out())
 
     async def close(self) -> None:
-        """Stop, and give the lease back: the coordinator deletes all keys under it."""
+        """Stop, and revoke the lease, so that the coordinator deletes all keys attached to it."""
         lease = self._lease.lease
         await self._background.close()
         self._lease.lease = 0
@@ -126,7 +128,7 @@ class LeasedKeys:
             reason = await self._lease.keep()
             _log.warning("the lease of this store is lost: %s", reason)
             self._news.on_lease_lost()
-            # The coordinator may have its keys for a while yet; this store doesn't rely on them any more.
+            # The coordinator may keep the lease's keys for a while, so revoke it. This store no longer relies on them.
             self._background.spawn(self._revoke(lease))
             while True:
                 try:
@@ -136,11 +138,11 @@ class LeasedKeys:
                 except (TallymarkError, TimeoutError) as error:
                     _log.warning("a lease could not be acquired: %s", str(error) or "timed out")
                     await asyncio.sleep(RETRY_S)
-            # Replicas lead under the new lease already: it is renewed, however long the registration takes.
+            # Register in the background: replicas already lead under the new lease, so its renewal must not wait.
             self._background.spawn(self._register_again(self._lease.lease))
 
     async def _register_again(self, lease: int) -> None:
-        """Register under a new lease; try until that is done, or the lease is lost."""
+        """Register under a new lease, and retry until that succeeds or the lease is lost."""
         while self._lease.lease == lease:
             try:
                 async with asyncio.timeout(CALL_S):
@@ -161,7 +163,7 @@ class LeasedKeys:
     # ------------------------------------------------------------ leader keys
 
     async def _carry_out(self) -> None:
-        """Begin with each request as it comes."""
+        """Start a task for each request as it arrives."""
         while True:
             request = await self._requests.next()
             if isinstance(request, CreateKey):
@@ -188,32 +190,29 @@ class LeasedKeys:
     async def _create_now(self, partition: int) -> None:
         lease = self._lease.lease
         epoch = 0
-        seen = self._news.seen(partition)  # before the call: the log may get later epochs while it lasts
+        seen = self._news.seen(partition)  # read before the call, during which the log may get later epochs
         if self._lease.is_valid:
             leader = Leader(self._identity.node_id, self._node.address, self._identity.instance)
             try:
                 async with asyncio.timeout(CALL_S):
                     created = await create_leader_key(self._coordinator, partition, leader, lease)
                     if created:
-                        # The leader before knew from some offset on which events count for a second metric.
-                        # No event may count for one metric only because a new leader has yet to hear of the
-                        # second.
+                        # The previous leader may already have copied events to a derived metric. Refresh the sources first, so that the new leader doesn't leave a gap in that metric.
                         await self._sources.renew()
                         # A move may have copied the last records of the previous leader.
                         await self._moving.renew()
                     else:
-                        await self._coordination.know_leaders()  # else the replica would ask again
+                        await self._coordination.know_leaders()  # otherwise the replica would request the key again
                     epoch = created
             except (TallymarkError, TimeoutError) as error:
-                # The key may be there all the same. Then this store sees it and deletes it, or it ends with
-                # its lease.
+                # The key may exist all the same. This store then sees it and deletes it, or it expires with the lease.
                 _log.warning("the leader key of partition %d could not be created: %s", partition, error)
             except Exception:
-                # A defect. The replica would wait for its answer for ever, and give no key up meanwhile.
+                # A programming error. Answer anyway: the replica would otherwise wait for ever, and release no key meanwhile.
                 self._news.on_created(partition, 0, seen)
                 raise
             if lease != self._lease.lease:
-                epoch = 0  # the key was created under a lease that is over
+                epoch = 0  # the key is attached to a lease that was lost meanwhile
         self._news.on_created(partition, epoch, seen)
 
     async def _delete(self, partition: int, epoch: int) -> None:

@@ -22,27 +22,27 @@ from tallymark_runtime.disk import BytesLike
 
 _log = logging.getLogger(__name__)
 
-UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024  # in a link: further bundles are dropped
-CONNECT_S: Final = 2.0  # for one attempt
+UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024  # a link with more unsent bytes drops further bundles
+CONNECT_S: Final = 2.0  # the timeout of one attempt to connect
 BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
-POLL_S: Final = 1.0  # how often a link's address is compared with where its node is registered
-# Stores answer no bundle, so a link asks for signs of life all the time.
+POLL_S: Final = 1.0  # how often a link checks whether its node's address has changed
+# Bundles get no responses, so a link pings continually to detect a dead peer.
 OPTIONS: Final = LinkOptions(ping_after_s=1.0, silence_max_s=3.0, pings_always=True)
 
 _REPLICATE: Final = int(FrameType.REPLICATE)
 
 
 class Peers:
-    """The links of a store; the `Transport` port.
+    """A store's links to its peers. Implements the `Transport` port.
 
     Args:
-        node_id: this store's.
-        address_of: returns where a node is reached now; None where it is not registered.
-        rng: for the jitter of reconnecting.
+        node_id: this store's id.
+        address_of: returns a node's current address, or None if the node isn't registered.
+        rng: randomizes the pauses between attempts to connect.
 
     Attributes:
-        dropped: bundles that were not sent, since the start.
+        dropped: the number of bundles that were dropped since the start.
     """
 
     def __init__(self, node_id: str, address_of: Callable[[str], str | None], rng: random.Random) -> None:
@@ -55,7 +55,7 @@ class Peers:
         self._closed = False
 
     def send(self, node_id: str, parts: Sequence[BytesLike]) -> bool:
-        """Send a bundle; see the port."""
+        """Send a bundle; see `ports.Transport`."""
         link = self._links.get(node_id)
         if link is not None and link.is_open and link.unwritten_bytes <= UNSENT_BYTES_MAX:
             try:
@@ -72,7 +72,7 @@ class Peers:
         return False
 
     def unsent_bytes(self) -> dict[str, int]:
-        """Return how many bytes wait in each link that is up, by node id."""
+        """Return the unsent bytes of each open link, by node id."""
         return {node_id: link.unwritten_bytes for node_id, link in self._links.items()}
 
     async def _keep(self, node_id: str) -> None:
@@ -100,7 +100,7 @@ class Peers:
             self._tasks.pop(node_id, None)
 
     async def _connect(self, node_id: str, address: str) -> Link | None:
-        """Connect to a node; None where it is not reached, or another node has its address."""
+        """Connect to a node. Return None if it is unreachable, or another node answers at its address."""
         try:
             link = await open_link(
                 address, self._hello, owner=LinkOwner(), options=OPTIONS, timeout_s=CONNECT_S
@@ -126,7 +126,7 @@ class Peers:
                 pass
 
     async def close(self) -> None:
-        """Cut all links."""
+        """Close all links."""
         self._closed = True
         tasks = list(self._tasks.values())
         for task in tasks:

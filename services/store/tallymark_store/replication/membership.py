@@ -22,10 +22,10 @@ def encode_members(members: tuple[Member, ...]) -> bytes:
 
 
 def decode_members(data: bytes) -> tuple[Member, ...]:
-    """Read a membership record's payload.
+    """Decode a membership record's payload.
 
     Raises:
-        RemoteProtocolError: the bytes are none.
+        RemoteProtocolError: the payload is malformed.
     """
     try:
         pairs = msgspec.msgpack.decode(data, type=list[tuple[str, str]])
@@ -39,22 +39,21 @@ def decode_members(data: bytes) -> tuple[Member, ...]:
 class ReplicaView(NamedTuple):
     """A node's replica, as the leader knows it."""
 
-    copy_id: str  # "" while it was not heard of
-    is_alive: bool  # heard of within a lease time, undamaged
+    copy_id: str  # "" until the replica has responded
+    is_alive: bool  # is undamaged, and has responded within a lease time
     has_caught_up: bool
 
 
 def next_membership(
     membership: Membership, wish: tuple[str, ...], own_node: str, copies: Mapping[str, ReplicaView]
 ) -> tuple[Member, ...] | None:
-    """Return the members after the next change of one copy; None where no change is due, or safe now.
+    """Return the members after adding or removing one replica; None if no change is due and safe.
 
-    A change is proposed only if a majority of the members after it is alive and has caught up, so that the
-    change itself can be committed. The leader never removes itself: it hands the leadership over first.
+    A change is proposed only if a majority of the resulting members is alive and has caught up, so that the change itself can be committed. The leader never removes itself: it hands the leadership over first.
     """
     members = membership.members
     nodes = {member.node_id for member in members}
-    # A copy that was discarded can never count again: its place is given up first.
+    # A discarded replica never returns, so remove it from the members first.
     for member in members:
         view = copies.get(member.node_id)
         if member.node_id != own_node and view is not None and view.copy_id not in ("", member.copy_id):
@@ -66,7 +65,7 @@ def next_membership(
     if wish and all(node in nodes for node in wish):
         surplus = [m for m in members if m.node_id not in wish and m.node_id != own_node]
         if surplus:
-            # A member that isn't ready goes first: without it, fewer of the others make a majority.
+            # Remove a member that isn't ready first, which leaves more ready members for the quorum.
             leaving = min(surplus, key=lambda member: _is_ready(member, own_node, copies))
             return _if_safe(tuple(m for m in members if m != leaving), own_node, copies)
     return None

@@ -1,4 +1,4 @@
-"""Changes that a leader initiates: adding or removing a member, handing over leadership, or rebuilding a damaged replica."""
+"""Changes that a leader initiates: membership changes, hand-overs, and rebuilds of damaged replicas."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from tallymark_store.replication.progress import Progress
 from tallymark_store.replication.replica_state import NEVER, ReplicaState
 from tallymark_store.wal import RecordKind
 
-_TURN_NS = 20_000_000  # between the hand-overs of two partitions to their preferred leaders
+_TURN_NS = 20_000_000  # staggers the partitions' hand-overs to their preferred leaders
 _CAUGHT_UP_BYTES = 1024 * 1024  # a learner that lacks no more than this may become a member
 
 
-# ------------------------------------------------------------ the other copies
+# ------------------------------------------------------------ followers
 
 
 def update_followers(replica: ReplicaState, now_ns: int) -> None:
-    """Send the log to every node that is a member or shall be one."""
+    """Track the progress of every other node that is a member or is assigned, and of no other node."""
     wanted = {member.node_id for member in replica.membership.members} | set(replica.wish)
     wanted.discard(replica.node_id)
     for node in sorted(wanted - replica.followers.keys()):
@@ -29,7 +29,7 @@ def update_followers(replica: ReplicaState, now_ns: int) -> None:
 
 
 def is_alive(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
-    """Return whether a copy has answered within a lease time, and is undamaged."""
+    """Return whether a follower is undamaged, and has responded within a lease time."""
     return (
         not progress.is_damaged
         and progress.heard_ns > 0
@@ -38,9 +38,9 @@ def is_alive(replica: ReplicaState, progress: Progress, now_ns: int) -> bool:
 
 
 def member_copies(replica: ReplicaState) -> list[Progress]:
-    """Return the other members' known copies.
+    """Return the progress of the followers that are members.
 
-    Another copy on a member's node is none of them: it commits nothing.
+    A replica with a different id on a member's node isn't a member, and counts for no quorum.
     """
     found = []
     for member in replica.membership.members:
@@ -54,9 +54,9 @@ def member_copies(replica: ReplicaState) -> list[Progress]:
 
 
 def is_settled(replica: ReplicaState, progress: Progress) -> bool:
-    """Return whether this follower's copy needs no change of the members.
+    """Return whether this follower gives no reason to change the membership.
 
-    `tick` finds other reasons for one.
+    This is a quick check; `tick` finds the other reasons.
     """
     membership, wish = replica.membership, replica.wish
     return (
@@ -81,7 +81,7 @@ def consider_membership(replica: ReplicaState, now_ns: int) -> None:
         replica.membership_due = Membership(members, replica.log.log_end)
         replica.effects.append(AppendMembership(replica.membership_due))
     elif replica.wish and replica.node_id not in replica.wish:
-        # All other copies are as wished: the next leader removes this one.
+        # Only this replica remains to be removed. Hand over, so that the next leader removes it.
         ready = [
             node
             for node in replica.wish
@@ -108,12 +108,12 @@ def _has_caught_up(replica: ReplicaState, progress: Progress) -> bool:
 
 
 def note_own_membership(replica: ReplicaState, now_ns: int) -> None:
-    """Take the new membership into force if its record is among those that the driver has appended."""
+    """Put the proposed membership into force if the driver has appended its record."""
     due = replica.membership_due
     if due is None:
         return
     replica.membership_due = None
-    at = due.offset  # or a little behind: a new leader writes changes of metrics first
+    at = due.offset  # the record may come later: a new leader writes metric changes first
     while at < replica.log.log_end and (found := replica.read(at, 1, now_ns)):
         if found[0].meta.kind == RecordKind.MEMBERSHIP:
             replica.history.append(Membership(due.members, at))
@@ -123,9 +123,9 @@ def note_own_membership(replica: ReplicaState, now_ns: int) -> None:
 
 
 def consider_rebuild(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
-    """Let a damaged copy begin anew, if a majority of members has all committed records without it.
+    """Tell a damaged replica to rebuild, if a majority of the members has all committed records.
 
-    Before that, its bytes may be the only other copy of acknowledged events: better damaged than gone.
+    Until then the damaged replica is kept, because it may hold the only other copy of acknowledged events.
     """
     if replica.role is not Role.LEADER:
         return
@@ -145,9 +145,9 @@ def consider_rebuild(replica: ReplicaState, progress: Progress, now_ns: int) -> 
 
 
 def hand_over(replica: ReplicaState, target: str, now_ns: int) -> None:
-    """Give the leadership to this member once it has everything; until then refuse appends.
+    """Hand the leadership to this member once it has all records, and refuse appends until then.
 
-    After a lease time the leader gives up, and takes appends again.
+    After a lease time the leader gives up, and accepts appends again.
     """
     progress = replica.followers.get(target)
     if replica.role is not Role.LEADER or replica.target or progress is None:
@@ -174,15 +174,14 @@ def consider_preference(replica: ReplicaState, now_ns: int) -> None:
         replica.preferred_since_ns = NEVER
         return
     replica.preferred_since_ns = min(replica.preferred_since_ns, now_ns)
-    # Partitions take turns: among many hand-overs at once, other members would get the keys before the
-    # preferred leader.
+    # Stagger the partitions: during many simultaneous hand-overs, other members would win the keys before the preferred leader.
     wait_ns = replica.config.preference_ns + replica.partition * _TURN_NS
     if now_ns - replica.preferred_since_ns >= wait_ns:
         hand_over(replica, preferred.node_id, now_ns)
 
 
 def consider_hand_over(replica: ReplicaState, now_ns: int) -> None:
-    """Step down as soon as the target has all records and they are committed; give up after a lease time."""
+    """Step down once the target has all records and they are committed. Give up after a lease time."""
     progress = replica.followers.get(replica.target)
     if progress is None or now_ns > replica.target_until_ns:
         replica.target = ""

@@ -1,4 +1,4 @@
-"""An in-memory implementation of the `Log` port, for tests and as a readable reference for the port's semantics."""
+"""An in-memory implementation of the `Log` port, for tests and as a reference for its semantics."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ class MemoryLog:
     """One partition's records in a list.
 
     Attributes:
-        records: in order, tiling [log_start, log_end).
-        room: how many more records it takes; None: as many as come.
+        records: the records in order, which cover [log_start, log_end) without gaps.
+        room: how many more records the log accepts, or None for no limit.
         is_damaged: reads raise DamagedError.
     """
 
@@ -21,7 +21,7 @@ class MemoryLog:
         self.room: int | None = None
         self.is_damaged = False
         self._start = start
-        self._start_epoch = start_epoch  # of the record that ended at the start
+        self._start_epoch = start_epoch  # the epoch of the record that ended at the log's start
 
     @property
     def log_start(self) -> int:
@@ -30,7 +30,7 @@ class MemoryLog:
 
     @property
     def start_epoch(self) -> int:
-        """Of the record that ended at `log_start`."""
+        """The epoch of the record that ended at `log_start`."""
         return self._start_epoch
 
     @property
@@ -55,14 +55,14 @@ class MemoryLog:
         return next((record.meta.epoch for record in self.records if record.end == offset), -1)
 
     def trim(self, offset: int) -> None:
-        """Forget the records below a boundary."""
+        """Drop the records below an offset, which must lie between two records."""
         epoch = self.epoch_before(offset)
         assert epoch >= 0, "a log is trimmed between records"
         self.records = [record for record in self.records if record.end > offset]
         self._start, self._start_epoch = offset, epoch
 
     def reset(self, log_start: int = 0, *, epoch: int = 0) -> None:
-        """Forget everything: an empty log, undamaged, from `log_start` on, where a record of this epoch ended."""
+        """Make the log empty and undamaged. It restarts at `log_start`, after a record of `epoch`."""
         self.records = []
         self.is_damaged = False
         self._start, self._start_epoch = log_start, epoch

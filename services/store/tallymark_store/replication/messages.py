@@ -14,25 +14,25 @@ import msgspec
 from tallymark_runtime.disk import BytesLike
 from tallymark_store.wal import RecordMeta
 
-Tail = list[tuple[int, int]]  # (epoch, end offset of its last record here), ascending in both
-# In a tail; where logs parted earlier, the leader goes on from the follower's high watermark.
+Tail = list[tuple[int, int]]  # (epoch, end offset of its last record in this log), ascending
+# The most epochs in a tail. If two logs diverged before all of them, the leader resends from the follower's high watermark.
 TAIL_EPOCHS_MAX = 64
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A record of the log on its way to another store, with its payload as the leader wrote it."""
+    """A log record in transit to another store, with its payload as the leader wrote it."""
 
     meta: RecordMeta
     parts: Sequence[BytesLike]  # the payload in pieces
 
     @property
     def end(self) -> int:
-        """The offset behind it."""
+        """The offset after the record's last offset."""
         return self.meta.base_offset + self.meta.count
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """Base of all. Records travel beside the message, not in it."""
+    """The base class of all messages. Records are sent beside a message, not inside it."""
 
     partition: int
 
@@ -42,21 +42,21 @@ class Announce(Message, frozen=True, gc=False):
 
     epoch: int
     instance: str
-    copy_id: str  # the candidate's own
+    copy_id: str  # the candidate's replica id
 
 
 class Promised(Message, frozen=True, gc=False):
-    """The answer to `Announce`: whether the epoch is promised, and where the log stands."""
+    """The response to `Announce`: whether the epoch is promised, and the extent of the sender's log."""
 
     epoch: int  # the epoch of the request
     granted: bool
-    promised: int  # the highest epoch promised; of the refusal's reason
+    promised: int  # the highest epoch that the sender has promised, which explains a refusal
     copy_id: str
     log_end: int
     high_watermark: int
     tail: Tail
     is_damaged: bool = False
-    log_start: int = 0  # nothing below it can be fetched from here
+    log_start: int = 0  # the sender has dropped the records below this offset
 
 
 class Fetch(Message, frozen=True, gc=False):
@@ -64,17 +64,17 @@ class Fetch(Message, frozen=True, gc=False):
 
     epoch: int
     log_end: int
-    high_watermark: int  # of the candidate: both logs have the same records below it
+    high_watermark: int  # the candidate's; both logs have the same records below it
     tail: Tail
 
 
 class Fetched(Message, frozen=True, gc=False):
-    """The answer to `Fetch`: records from the offset `base` on, where the two logs part; `log_end` of the sender."""
+    """The response to `Fetch`: records from `base`, where the two logs diverge, and the sender's log end."""
 
     epoch: int
     base: int
     log_end: int
-    record_count: int = 0  # of the records that travel with it
+    record_count: int = 0  # the number of records sent with this message
 
 
 class Append(Message, frozen=True, gc=False):
@@ -82,7 +82,7 @@ class Append(Message, frozen=True, gc=False):
 
     epoch: int
     instance: str
-    prev_epoch: int  # of the record that ends at `base`; 0 at the log's start
+    prev_epoch: int  # the epoch of the record that ends at `base`; 0 at offset 0
     base: int
     high_watermark: int
     record_count: int = 0
@@ -98,50 +98,48 @@ class Appended(Message, frozen=True, gc=False):
 
 
 class Mismatch(Message, frozen=True, gc=False):
-    """An `Append` did not fit the log, or is not obeyed at all."""
+    """The rejection of an `Append`: it doesn't continue the follower's log, or its epoch is refused."""
 
-    epoch: int  # of the append
-    base: int  # of the append
+    epoch: int  # copied from the rejected `Append`
+    base: int  # copied from the rejected `Append`
     promised: int
     copy_id: str
     log_end: int
     high_watermark: int
     tail: Tail
-    is_obeyed: bool  # False: the append's epoch is below the promised one, or is another instance's
-    is_damaged: bool = False  # the copy acknowledges nothing until a leader lets it begin anew
+    is_obeyed: bool  # False if the epoch is below the promised one, or is promised to another instance
+    is_damaged: bool = False  # the replica acknowledges nothing until a leader tells it to rebuild
 
 
 class Rebuild(Message, frozen=True, gc=False):
     """A leader with a majority tells a damaged replica to discard itself and restart as a learner."""
 
     epoch: int
-    copy_id: str  # the damaged copy's
+    copy_id: str  # the damaged replica's id
 
 
 class HandOver(Message, frozen=True, gc=False):
-    """The leader gives its key up for this node, whose log has everything: create the key without waiting."""
+    """The leader is stepping down for this caught-up node, which should create the key at once."""
 
     epoch: int
 
 
 class Offer(Message, frozen=True, gc=False):
-    """The leader's log no longer reaches back to where the follower's ends: here is a checkpoint to begin from.
+    """The offer of a snapshot, because the leader's log no longer reaches the end of the follower's log.
 
-    Its state is that of everything below `offset`, all of which is committed. Its files are asked for by
-    `Ask`.
+    The snapshot has the state after all records below `offset`, which are committed. The follower requests its files with `Ask`.
     """
 
     epoch: int
     instance: str
-    snapshot: str  # names this checkpoint of this copy, for as long as its files are kept
+    snapshot: str  # identifies the sender's checkpoint while its files are pinned
     offset: int
-    last_epoch: int  # of the record that ends at `offset`
-    append_ns: int  # of that record
-    members: list[tuple[str, str]]  # in force at `offset`: node ids and copy ids
-    members_offset: int  # of the record that says so; -1: the founding members
+    last_epoch: int  # the epoch of the record that ends at `offset`
+    append_ns: int  # the append time of that record
+    members: list[tuple[str, str]]  # the members at `offset`, as (node id, replica id)
+    members_offset: int  # the offset of their membership record; -1 for the founding members
     files: list[tuple[str, int, int]]  # name, length in bytes, CRC-32C
-    # Length and CRC-32C of the manifest of an archive of what lies below `offset`; None: no archive comes
-    # along. Its place is the one behind `files`, those of the files that it lists follow.
+    # The length and CRC-32C of the manifest of the archive below `offset`, or None without an archive. The manifest's file index is `len(files)`, and the files that it lists have the next indexes.
     archive: tuple[int, int] | None = None
     has_erasure: bool = False  # an account of any partition was erased, so every store has to archive
 
@@ -150,12 +148,12 @@ class Ask(Message, frozen=True, gc=False):
     """A replica asks the leader that has offered a snapshot for a piece of a file."""
 
     snapshot: str
-    file: int  # its place in the offer; -1: no piece, but the copy still wants the snapshot
+    file: int  # the file's index in the offer; -1 is a keep-alive that requests no piece
     position: int
 
 
 class Piece(Message, frozen=True, gc=False):
-    """A piece of a snapshot's file; its length follows from the file's."""
+    """A piece of a snapshot's file. All pieces but a file's last have the same length."""
 
     snapshot: str
     file: int

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from typing import Final
 
 CLOCK_DIFFERENCE_MAX_NS: Final = 10_000_000_000
-HEARD_NS: Final = 5_000_000_000  # older messages of a peer count for nothing
-_BEST_NS: Final = 1_000_000_000  # a distance gives way to a smaller one when it is as old as this
+HEARD_NS: Final = 5_000_000_000  # a peer's status is ignored once it is older than this
+_BEST_NS: Final = 1_000_000_000  # a clock offset of this age may be replaced by a smaller one
 _ANY_NS: Final = 2**63
 _PEERS_MAX: Final = 1_024
 
@@ -25,19 +25,18 @@ class _Peer:
     __slots__ = ("distance_ns", "distance_since_ns", "heard_ns", "is_full", "rules_version")
 
     def __init__(self) -> None:
-        self.distance_ns = 0  # its wall time less this node's monotonic time
-        self.distance_since_ns = -1  # when that was heard; -1 = never
+        self.distance_ns = 0  # the peer's wall time minus this node's monotonic time
+        self.distance_since_ns = -1  # when `distance_ns` was measured; -1 = never
         self.heard_ns = 0
         self.is_full = False
         self.rules_version = 1
 
 
 class PeerStates:
-    """The last messages of each peer about its clock and its free log space, by node id.
+    """The last status of each peer, with its clock and its free log space, by node id.
 
     Attributes:
-        low_ns, high_ns: while this node's wall time less its monotonic time lies between them, no clock that
-            was ever heard of is far from this node's: the usual case.
+        low_ns, high_ns: bounds for a quick check. While this node's wall time minus its monotonic time lies between them, its clock agrees with every known peer's.
     """
 
     def __init__(self) -> None:
@@ -48,14 +47,14 @@ class PeerStates:
     def heard(
         self, node_id: str, *, wall_ns: int, is_full: bool, now_ns: int, rules_version: int = 1
     ) -> None:
-        """Note what a peer tells of itself in a bundle.
+        """Record the status in a peer's bundle.
 
         Args:
             node_id: the sender.
             wall_ns: the sender's wall time when the bundle was made; 0 = unknown.
-            is_full: whether the sender's log has no room.
+            is_full: whether the sender's log is full.
             now_ns: this node's monotonic time.
-            rules_version: the newest rules of a log that the sender's software knows.
+            rules_version: the newest rules version that the sender supports.
         """
         peer = self._peers.get(node_id)
         if peer is None:
@@ -82,12 +81,12 @@ class PeerStates:
             self.high_ns = min(known) + CLOCK_DIFFERENCE_MAX_NS
 
     def difference_ns(self, node_id: str, wall_ns: int, now_ns: int) -> int | None:
-        """Return by how much a peer's clock is ahead of this node's; None if it wasn't heard of lately.
+        """Return how far a peer's clock is ahead of this node's; None without a recent status.
 
         Args:
             node_id: the peer.
-            wall_ns: this node's wall time now.
-            now_ns: its monotonic time.
+            wall_ns: this node's current wall time.
+            now_ns: this node's monotonic time.
         """
         peer = self._peers.get(node_id)
         if peer is None or peer.distance_since_ns < 0 or now_ns - peer.distance_since_ns > HEARD_NS:
@@ -95,7 +94,7 @@ class PeerStates:
         return peer.distance_ns + now_ns - wall_ns
 
     def differences(self, node_ids: Iterable[str], wall_ns: int, now_ns: int) -> dict[str, int]:
-        """Return by how much the peers' clocks are ahead of this node's, of peers that were heard of lately."""
+        """Return how far these peers' clocks are ahead of this node's, for peers with a recent status."""
         found = {}
         for node_id in node_ids:
             difference_ns = self.difference_ns(node_id, wall_ns, now_ns)
@@ -104,26 +103,26 @@ class PeerStates:
         return found
 
     def all_differences(self, wall_ns: int, now_ns: int) -> dict[str, int]:
-        """Do what `differences` does for all peers, in the order of their node ids."""
+        """Return the `differences` of all peers, ordered by node id."""
         return self.differences(sorted(self._peers), wall_ns, now_ns)
 
     def has_room(self, node_id: str, now_ns: int) -> bool:
-        """Return whether a peer has said lately that its log has room."""
+        """Return whether a peer has recently reported free space in its log."""
         peer = self._peers.get(node_id)
         return peer is not None and now_ns - peer.heard_ns <= HEARD_NS and not peer.is_full
 
     def is_full(self, node_id: str, now_ns: int) -> bool:
-        """Return whether a peer has said lately that its log has no room."""
+        """Return whether a peer has recently reported that its log is full."""
         peer = self._peers.get(node_id)
         return peer is not None and now_ns - peer.heard_ns <= HEARD_NS and peer.is_full
 
     def rules_version(self, node_id: str, now_ns: int) -> int:
-        """The newest rules of a log that a peer's software knows; 0 where the peer wasn't heard of lately."""
+        """Return the newest rules version that a peer supports; 0 without a recent status."""
         peer = self._peers.get(node_id)
         return 0 if peer is None or now_ns - peer.heard_ns > HEARD_NS else peer.rules_version
 
     def all_are_alike(self, wall_ns: int, now_ns: int) -> bool:
-        """Whether nobody who was heard of lately is full, or has a clock far from this node's: the usual case."""
+        """Return whether all recently heard peers have free space, and clocks close to this node's."""
         for node_id, peer in self._peers.items():
             difference_ns = self.difference_ns(node_id, wall_ns, now_ns)
             if difference_ns is not None and abs(difference_ns) > CLOCK_DIFFERENCE_MAX_NS:
@@ -134,11 +133,13 @@ class PeerStates:
 
 
 def outvoted_by_ns(differences: Iterable[int], member_count: int) -> int:
-    """By how much a majority of all members has clocks ahead of the own one (below 0: behind it); 0 if none has.
+    """Return how far a majority's clocks are ahead of this node's; negative if they are behind.
+
+    Returns 0 unless a majority of all members differs in the same direction by more than the limit.
 
     Args:
-        differences: of the other members' clocks, as far as they are known, to the own one.
-        member_count: how many members there are, this node among them.
+        differences: how far each other member's clock is ahead of this node's, where that is known.
+        member_count: the number of members, including this node.
     """
     ahead, behind = _far(differences)
     quorum = member_count // 2 + 1
@@ -150,10 +151,9 @@ def outvoted_by_ns(differences: Iterable[int], member_count: int) -> int:
 
 
 def unfit_to_begin_by_ns(differences: Iterable[int]) -> int:
-    """Do what `outvoted_by_ns` does for a leadership that is about to begin: the known members decide, however few.
+    """Like `outvoted_by_ns`, but for a new leader: a majority of the known clocks suffices.
 
-    Where two halves differ, the clocks that are behind count: log time that went too slowly catches up, log
-    time that ran ahead can't be taken back. So one of the members may always begin.
+    In a tie the slower clocks win, because log time that lags can catch up, while log time that ran ahead can't be rolled back. At least one member is therefore always fit to lead.
     """
     known = list(differences)
     ahead, behind = _far(known)
@@ -165,7 +165,7 @@ def unfit_to_begin_by_ns(differences: Iterable[int]) -> int:
 
 
 def differs(differences: Iterable[int]) -> bool:
-    """Return whether any of the clocks is far from the own one."""
+    """Return whether any clock differs from this node's by more than the limit."""
     return any(abs(difference) > CLOCK_DIFFERENCE_MAX_NS for difference in differences)
 
 

@@ -13,7 +13,7 @@ from tallymark_store.replication.messages import Record, Tail
 
 
 class Log(Protocol):
-    """One partition's log as its replica sees it; `replication.memory_log` has the twin in memory."""
+    """One partition's log as its replica sees it. `replication.memory_log` implements it in memory."""
 
     @property
     def log_start(self) -> int:
@@ -26,17 +26,16 @@ class Log(Protocol):
         ...
 
     def tail(self, below: int, count: int) -> Tail:
-        """Return where the last `count` epochs end, of the part of the log below offset `below`.
+        """Return the end offsets of the last `count` epochs in the log below offset `below`.
 
-        The first may be the epoch of the record before `log_start`: of dropped records only the last one's
-        epoch is known.
+        The first entry may be for the record just before `log_start`, the only dropped record whose epoch is known.
         """
         ...
 
     def epoch_before(self, offset: int) -> int:
-        """Return the epoch of the record that ends at `offset`; 0 at offset 0; -1 if no record is known to end there.
+        """Return the epoch of the record that ends at `offset`, or -1 if no known record ends there.
 
-        It is known from `log_start` on, that offset included.
+        The epoch is 0 at offset 0. It is known for offsets from `log_start` on, inclusive.
         """
         ...
 
@@ -44,19 +43,19 @@ class Log(Protocol):
         """Write records at the log's end.
 
         Raises:
-            BackpressureError: there is no room; nothing, or only the first of them, was written.
+            BackpressureError: the log is full. A prefix of the records may have been written.
         """
         ...
 
     def truncate(self, new_end: int) -> None:
-        """Cut the log at a record boundary. Raises as `append` does."""
+        """Truncate the log at a record boundary. Raises as `append` does."""
         ...
 
     def read(self, start: int, bytes_max: int) -> list[Record]:
-        """Read records from the boundary `start` on: at least one if there is one, and no more than fit `bytes_max`.
+        """Read the records from the boundary `start` on that fit in `bytes_max`, but at least one.
 
         Raises:
-            DamagedError: a record of this copy is damaged.
+            DamagedError: a record of this replica is damaged.
         """
         ...
 
@@ -80,7 +79,7 @@ class Membership(msgspec.Struct, frozen=True):
         return len(self.members) // 2 + 1
 
     def has(self, node_id: str, copy_id: str) -> bool:
-        """Return whether this very copy is a member."""
+        """Return whether the replica with exactly this node id and replica id is a member."""
         return Member(node_id, copy_id) in self.members
 
 
@@ -91,23 +90,23 @@ class DurableState(msgspec.Struct, frozen=True):
     """
 
     copy_id: str
-    promised: int = 0  # the highest epoch promised; no message of a lower one is obeyed
-    instance: str = ""  # the process life that has the promise
+    promised: int = 0  # the highest promised epoch; messages of lower epochs are refused
+    instance: str = ""  # the process instance to which that epoch was promised
     high_watermark: int = 0  # a lower bound of the high watermark
-    is_damaged: bool = False  # kept by the driver: this copy counts for nothing, even if its log seems whole
-    is_only: bool = False  # damage was found while it was the only member: nobody can have joined since
+    is_damaged: bool = False  # set by the driver: the replica counts for no quorum, even if its log looks intact
+    is_only: bool = False  # the damage was found while this replica was the only member
 
 
 class ReplicaConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Times in nanoseconds, sizes in bytes."""
+    """The timeouts (in nanoseconds) and size limits (in bytes) of a replica."""
 
     lease_ns: int = 2_000_000_000
     heartbeat_ns: int = 250_000_000
-    # A leader without followers has no heartbeats to send, and takes one of so many ticks.
+    # A leader without followers sends no heartbeats, so its tick interval is multiplied by this factor.
     lone_ticks: int = 1
-    resend_ns: int = 300_000_000  # a request that was not answered is repeated after this
-    candidacy_step_ns: int = 100_000_000  # a member waits this long for each rank before it
-    preference_ns: int = 10_000_000_000  # the preferred leader takes over after it has been ready for so long
-    window_bytes: int = 32 * 1024 * 1024  # sent to a follower and not acknowledged
-    catch_up_bytes_per_s: int = 128 * 1024 * 1024  # to a copy that is no member yet: live traffic goes first
-    message_bytes: int = 4 * 1024 * 1024  # of records in one message
+    resend_ns: int = 300_000_000  # an unanswered request is repeated after this time
+    candidacy_step_ns: int = 100_000_000  # a member delays its candidacy by this, times its rank
+    preference_ns: int = 10_000_000_000  # the preferred leader takes over once it is caught up for this long
+    window_bytes: int = 32 * 1024 * 1024  # the most unacknowledged bytes in flight to a follower
+    catch_up_bytes_per_s: int = 128 * 1024 * 1024  # the rate limit for a learner, which protects live traffic
+    message_bytes: int = 4 * 1024 * 1024  # the most bytes of records in one message

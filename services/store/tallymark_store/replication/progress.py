@@ -1,4 +1,4 @@
-"""A leader's view of one other replica: which records the replica has, and which are in flight to it."""
+"""A leader's view of one follower: which records the follower has, and which are in flight to it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import deque
 
 
 class Progress:
-    """The state of one other replica, as the leader knows it."""
+    """The state of one follower, as the leader knows it."""
 
     __slots__ = (
         "allowance_bytes",
@@ -32,25 +32,25 @@ class Progress:
 
     def __init__(self, node_id: str, next_offset: int, now_ns: int) -> None:
         self.node_id = node_id
-        self.copy_id = ""  # of its last answer
-        self.discarded: set[str] = set()  # copy ids of the node's earlier copies: their records are gone
-        self.match_end = 0  # everything below is on its disk, and the leader's. Rises, but for another copy
-        self.equal_end = 0  # its log is the leader's below this, if it has not crashed since; on disk or not
-        self.next_offset = next_offset  # of the next record to be sent
-        self.in_flight: deque[tuple[int, int]] = deque()  # (end, bytes) of messages sent and not acknowledged
+        self.copy_id = ""  # the replica id in the follower's last response
+        self.discarded: set[str] = set()  # the ids of the node's earlier replicas, whose records are gone
+        self.match_end = 0  # the follower has acknowledged the log below this; falls only when its replica id changes
+        self.equal_end = 0  # the follower's log matches below this, synced or not, unless it has crashed since
+        self.next_offset = next_offset  # the offset of the next record to send
+        self.in_flight: deque[tuple[int, int]] = deque()  # (end offset, size) of each unacknowledged message
         self.in_flight_bytes = 0
-        # Of a learner: how much may be sent to it now, and when that was computed. See `leader`.
+        # The token bucket of a learner's rate limit, and when it was last refilled. See `leader`.
         self.allowance_bytes = 0
         self.allowance_ns = now_ns
-        self.is_probing = True  # where its log stands isn't known: one message at a time
-        self.probe_base = -1  # of the last message sent while probing
-        self.is_behind = False  # by its last answer, it lacks records that the leader's log has no more
+        self.is_probing = True  # the follower's log end is unknown, so one message is sent at a time
+        self.probe_base = -1  # the `base` of the last message sent while probing
+        self.is_behind = False  # the follower has confirmed that it lacks records which this log has dropped
         self.is_damaged = False
-        self.heard_ns = 0  # 0 = never
+        self.heard_ns = 0  # when the follower last responded; 0 = never
         self.sent_ns = 0
         self.offered_ns = 0  # when a snapshot was offered last; 0 = never
-        self.progress_ns = now_ns  # when it last acknowledged records, or was sent the first ones after that
-        self.resend_ns = 0  # the present wait for an acknowledgement; 0 = the configured one
+        self.progress_ns = now_ns  # the start of the resend timeout: the last acknowledgement, or the next send
+        self.resend_ns = 0  # the current resend timeout, after backoff; 0 = the configured one
 
     def rewind(self, offset: int) -> None:
         """Send again from `offset` on."""

@@ -3,8 +3,8 @@
 For each local replica, the file holds the `DurableState` (replica id, highest promise, a known high
 watermark) and the id of the log that contains the replica's records. A log that was lost and recreated has a
 different id, which shows that the replicas of the lost log are gone. `save` returns once the state is
-durable, and is called before sending any message that relies on it. The file also counts the store's starts:
-a disk that was restored from a backup has a lower count.
+durable, and is called before sending any message that relies on it. The file also has the **disk version**, a counter that the coordinator records too:
+a disk that was restored from a backup has a lower version.
 
 The file is created once, with space for all partitions of a cluster, and has two slots of `SLOT_BYTES`. A
 save writes the first slot, syncs, and writes the second. A replica can therefore make a promise on a full
@@ -37,14 +37,14 @@ from tallymark_runtime.disk import Disk, File, FileMissingError
 from tallymark_store.replication.ports import DurableState
 
 NAME = "REPLICAS"
-SLOT_BYTES = 128 * 1024  # room for 256 partitions, with twice the bytes that their states take
+SLOT_BYTES = 128 * 1024  # twice the size of the states of 256 partitions
 _MAGIC = b"TMREPLC1"
 _RULES_MAGIC = b"TMREPLC2"
 _HEAD = struct.Struct("<8sQII")
 
 
 class ReplicasFileError(Exception):
-    """The file is damaged: no slot of it is whole."""
+    """The file is damaged: neither slot is intact."""
 
 
 class _ReplicaPromise(msgspec.Struct, frozen=True, array_like=True):
@@ -60,20 +60,20 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReplicasFile:
-    """The file and its content.
+    """The REPLICAS file and its content.
 
     Attributes:
-        states: by partition, as they are on disk. High watermarks may be on their way there.
-        log_id: of the log that new copies write to; empty before `use_log`.
-        life: how often the store was started on this disk, or on earlier ones.
-        is_new: there was no such file.
-        has_newer_rules: whether some log here follows newer rules than the first ones; it stays so.
+        states: each partition's state on disk. Its high watermark may still be being written.
+        log_id: the id of the log to which new replicas write; empty before `use_log`.
+        life: the disk version, which rises with each start and each save of the high watermarks.
+        is_new: the file didn't exist.
+        has_newer_rules: whether any local log has ever used a rules version above 1.
     """
 
     def __init__(self, disk: Disk, lock: AbstractContextManager[object] | None = None) -> None:
-        """Open the file; the first `save` makes it where there is none.
+        """Open the file. If it doesn't exist, the first `save` creates it.
 
-        Threads may write only if there is a `lock`.
+        Other threads may write only if a `lock` is given.
 
         Raises:
             ReplicasFileError: the file is damaged.
@@ -83,12 +83,12 @@ class ReplicasFile:
         self._file: File | None = None
         self._sequence = 0
         self._writing = lock or nullcontext()
-        self._written = 0  # the sequence of the last write that has succeeded
+        self._written = 0  # the sequence of the last successful write
         self.states: dict[int, DurableState] = {}
         self.log_id = b""
         self.life = 0
         self.has_newer_rules = False
-        self._log_ids: dict[int, bytes] = {}  # of the log that a copy was begun in; for each of `states`
+        self._log_ids: dict[int, bytes] = {}  # by partition, the id of the log in which the replica was created
         try:
             self._file = disk.open(NAME)
         except FileMissingError:
@@ -108,24 +108,24 @@ class ReplicasFile:
         self.states = {entry.partition: entry.state for entry in body.entries}
         self._log_ids = {entry.partition: entry.log_id for entry in body.entries}
         if self._file.size() < 2 * SLOT_BYTES:
-            # A save has to find its room here, however full the disk is.
+            # Recreate the file at its full size, so that a save succeeds even on a full disk.
             self._file.close()
             self._file = None
             self._write()
         elif len(whole) < 2 or whole[0][0] != whole[1][0]:
-            self._write()  # mend the bad slot while the other one is whole
+            self._write()  # repair the bad slot while the other slot is intact
 
     def is_lost(self, partition: int) -> bool:
-        """Return whether a copy's records were in another log than the present one: then they are gone."""
+        """Return whether a replica's records are lost, because they were in a log that was replaced."""
         return partition in self.states and self._log_ids[partition] != self.log_id
 
     def use_log(self, log_id: bytes) -> None:
-        """Note the log that new copies write to. Each older copy keeps the id of its own log. See `save`."""
+        """Save the id of the log for new replicas. Existing replicas keep their log ids. See `save`."""
         if log_id != self.log_id:
             self._replace(self.states, log_id)
 
     def begin_life(self, life: int, states: dict[int, DurableState]) -> None:
-        """Save the number of this start and the copies' states, in one write. See `save`."""
+        """Save the disk version of this start and the replicas' states, in one write. See `save`."""
         before, self.life = self.life, life
         try:
             self.save_all(states)
@@ -136,10 +136,9 @@ class ReplicasFile:
     def raise_watermarks(
         self, states: dict[int, DurableState], *, has_newer_rules: bool
     ) -> Callable[[], None]:
-        """Take states that differ in their high watermarks only, and raise `life`.
+        """Adopt states that differ only in their high watermarks, and raise the disk version.
 
-        Return the function that saves both. Any thread may call that function. It raises DiskError, after
-        which the process must end.
+        Returns the function that saves both, which any thread may call. That function raises DiskError, after which the process must end.
         """
         self.life += 1
         self.has_newer_rules |= has_newer_rules
@@ -147,12 +146,12 @@ class ReplicasFile:
         return self._prepare_write()
 
     def save(self, partition: int, state: DurableState | None) -> None:
-        """Make a partition's state durable; None forgets it.
+        """Make a partition's state durable. None deletes it.
 
-        A copy under another id than before is a new one.
+        A state with a different replica id is that of a new replica.
 
         Raises:
-            DiskError: the disk has either the state before or this one.
+            DiskError: the disk has either the previous state or this one.
         """
         states = dict(self.states)
         if state is None:
@@ -197,7 +196,7 @@ class ReplicasFile:
     def _write_slots(self, sequence: int, slot: bytes) -> None:
         with self._writing:
             if sequence <= self._written:
-                return  # a later write, which has all that this one has, came first; or the file is closed
+                return  # a later write has superseded this one, or the file is closed
             if self._file is None:
                 self._make(slot)
             else:
@@ -231,7 +230,7 @@ def _pack(magic: bytes, sequence: int, body: bytes) -> bytes:
 
 
 def _parse(slot: bytes) -> tuple[int, _Body] | None:
-    """Return a slot's sequence and body; None unless the slot is whole."""
+    """Return a slot's sequence and body, or None if the slot isn't intact."""
     if len(slot) < _HEAD.size:
         return None
     magic, sequence, length, checksum = _HEAD.unpack_from(slot)

@@ -37,19 +37,19 @@ class Replica(ReplicaState):
     """The state machine of one replica.
 
     Args:
-        partition: its number.
-        node_id: of this node.
-        instance: of this process life.
-        log: as it was recovered: all its records are on disk.
-        state: as it was persisted.
-        config: times and sizes.
-        history: all memberships, ascending: the founding one first if there is one, then those in the log.
-        new_copy_id: returns random ids.
+        partition: the partition's number.
+        node_id: this node's id.
+        instance: identifies this run of the process.
+        log: the recovered log, all of whose records are on disk.
+        state: the persisted state.
+        config: the timeouts and size limits.
+        history: all memberships, oldest first: the founding members if known, then those in the log.
+        new_copy_id: returns a random replica id.
         is_damaged: recovery found damage.
-        now_ns: the time.
+        now_ns: the monotonic time.
     """
 
-    # The driver calls these as methods, too.
+    # These functions of the role modules double as methods, which the driver calls.
     appended = leader.appended
     synced = leader.synced
     next_deadline = leader.next_deadline
@@ -63,10 +63,10 @@ class Replica(ReplicaState):
     # ------------------------------------------------------------ messages
 
     def step(self, sender: str, message: AnyMessage, records: list[Record], now_ns: int) -> None:
-        """Take a message from another node's replica.
+        """Handle a message from another node's replica.
 
         Raises:
-            RemoteProtocolError: the message makes no sense; nothing has changed.
+            RemoteProtocolError: the message is invalid. Nothing has changed.
         """
         if message.partition != self.partition:
             raise RemoteProtocolError(
@@ -101,25 +101,25 @@ class Replica(ReplicaState):
     # ------------------------------------------------------------ time
 
     def tick(self, now_ns: int) -> None:
-        """Do what time asks for. Due at `next_deadline()`; earlier and later calls do no harm."""
+        """Handle expired timeouts. Call it at `next_deadline()`; earlier and later calls do no harm."""
         self.ticked_ns = now_ns
         if self.role in LEADING:
             leader.tick_leader(self, now_ns)
         else:
             election.tick_candidacy(self, now_ns)
 
-    # ------------------------------------------------------------ the own log
+    # ------------------------------------------------------------ the leader's log
 
     def memberships_below(self, offset: int) -> list[Membership]:
         """Return the known memberships of records below `offset`, the founding one included."""
         return [membership for membership in self.history if membership.offset < offset]
 
     def damaged(self, reason: str, now_ns: int) -> None:
-        """Note that a read has found damage in this copy."""
+        """Record that a read has found damage in this replica."""
         self.fault(reason, now_ns)
 
     def resign(self, reason: str, now_ns: int) -> None:
-        """Stop leading, or trying to, for at least a lease time: this node can't lead at present."""
+        """Stop leading or campaigning for at least a lease time, because this node is unfit to lead."""
         if self.epoch:
             self.step_down(reason, now_ns, backoff_ns=waiting_times.resigned_ns(self.config))
 
@@ -138,12 +138,12 @@ class Replica(ReplicaState):
                 self.consider_candidacy(now_ns)
 
     def set_wish(self, nodes: tuple[str, ...], now_ns: int) -> None:
-        """Note which nodes shall hold the partition, the preferred leader first."""
+        """Record which nodes should host the partition, with the preferred leader first."""
         self.wish = nodes
         if self.role in LEADING:
             membership_changes.update_followers(self, now_ns)
             leader.replicate_all(self, now_ns)
 
     def set_registered(self, nodes: frozenset[str], now_ns: int) -> None:  # noqa: ARG002
-        """Note the nodes whose copies are registered, and not removed: no other node has records of the partition."""
+        """Record the nodes with a registered replica. No other node has records of the partition."""
         self.registered = nodes

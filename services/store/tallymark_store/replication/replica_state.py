@@ -36,11 +36,9 @@ _NO_MEMBERS = Membership(())
 
 
 def parting_point(own: Tail, own_end: int, other: Tail, other_end: int, floor: int) -> int:
-    """Return the offset where two logs part: below it they are equal.
+    """Return the offset at which two logs diverge. Below it they are equal.
 
-    `floor`: they are known to be equal up to there. Each epoch has one leader, and so one history. Of the
-    highest epoch that both logs have, both hold the first records, and all records before these are the same
-    in both (the log matching property; Ongaro, section 5.3).
+    The logs are already known to be equal below `floor`. Each epoch has one leader, so in the highest epoch that both logs have, one log's records are a prefix of the other's, and all earlier records are equal (the log matching property; Ongaro, section 5.3).
     """
     ends = dict(other)
     for epoch, end in reversed(own):
@@ -59,7 +57,7 @@ def members_of(record: Record) -> tuple[Member, ...]:
 
 
 class ReplicaState:
-    """State of one replica; see the module."""
+    """The state of one replica; see the module's docstring."""
 
     def __init__(
         self,
@@ -81,43 +79,41 @@ class ReplicaState:
         self.log = log
         self.config = config
         self.role = Role.FOLLOWER
-        self.epoch = 0  # of its own leadership or candidacy; 0 while it follows
-        self.leader = ""  # node id of the leader that it follows; "" where it knows none
-        self.why = ""  # the reason for its role: for people
-        # Exclusive; committed, and in this log. Never falls. high_watermark <= log_end
-        # Records before the log's start were committed when they were dropped.
+        self.epoch = 0  # the epoch in which this replica leads or is a candidate; 0 as a follower
+        self.leader = ""  # the node id of the current leader; "" if it is unknown
+        self.why = ""  # the reason for the current role, for logs and the status
+        # The records below this offset are committed and in this log. It never falls, and never exceeds log_end. Records before the log's start were committed when they were dropped.
         self.high_watermark = max(min(state.high_watermark, log.log_end), log.log_start)
-        self.durable_end = log.log_end  # exclusive; on disk. durable_end <= log_end
+        self.durable_end = log.log_end  # the log below this offset is on disk; durable_end <= log_end
         self.state = state
-        self.wish: tuple[str, ...] = ()  # nodes that shall hold the partition, the preferred leader first
+        self.wish: tuple[str, ...] = ()  # the nodes that should host the partition, preferred leader first
         self.history = list(history)  # memberships, ascending by offset; the founding one at -1
         self.new_copy_id = new_copy_id
-        self.effects: list[Effect] = []  # what the driver has to do, in order; it takes them after each call
-        # Of the coordinator's leader key, as last heard: holder "" = absent, None = not heard yet.
+        self.effects: list[Effect] = []  # pending effects in order; the driver drains them after each call
+        # The last known holder of the leader key at the coordinator: "" = no key, None = not known yet.
         self.key_holder: str | None = None
         self.key_epoch = 0
         self.creating_key = False  # a CreateKey is under way
-        self.candidacy_ns = NEVER  # when to try for the key
-        self.invited_until_ns = 0  # until then it tries without waiting: a leader hands over to this copy
-        self.not_before_ns = 0  # it doesn't try before
+        self.candidacy_ns = NEVER  # when to compete for the leader key
+        self.invited_until_ns = 0  # after a `HandOver`, the replica competes without delay until this time
+        self.not_before_ns = 0  # the backoff: the replica doesn't compete before this time
         # Follower: the log below `verified_end` is that of the leader of `verified_epoch`.
         self.verified_epoch = 0
         self.verified_end = 0
-        self.acknowledged_end = -1  # the end in the last acknowledgement
-        self.leader_end = 0  # the highest known end of a leader's log: tells the own lag
-        # Whether this copy has once had everything that its leader had committed, since its start or its last
-        # snapshot.
+        self.acknowledged_end = -1  # the `match_end` of the last acknowledgement
+        self.leader_end = 0  # the highest known end of a leader's log, which gives this replica's lag
+        # Whether this replica has reached its leader's high watermark at least once since its start or its last snapshot.
         self.has_caught_up = False
         self.candidate_since_ns = self.led_since_ns = 0
         self.ticked_ns = now_ns  # when `tick` was called last
-        # When to ask again for the deletion of this node's key, if the replica doesn't lead by it.
+        # When to repeat the request to delete a stale leader key of this node.
         self.resumed_key_ns = 0
-        self.registered: frozenset[str] = frozenset()  # nodes whose copies are registered at the coordinator
-        # Nodes whose software can't read this log, as the driver says.
+        self.registered: frozenset[str] = frozenset()  # the nodes with a registered replica
+        # The nodes whose software is too old to read this log. The driver sets them.
         self.outdated: frozenset[str] = frozenset()
         self.forget_leadership()
         if log.log_end and (last := log.epoch_before(log.log_end)) > state.promised:
-            # Records of an epoch got to the disk before the promise to it did.
+            # The epoch's records reached the disk before the promise of that epoch did.
             self.state = msgspec.structs.replace(state, promised=last, instance="")
         if is_damaged or state.is_damaged or log.log_end < state.high_watermark:
             self.role = Role.DAMAGED
@@ -127,11 +123,11 @@ class ReplicaState:
                 else f"the log ends at {log.log_end}, below the high watermark {state.high_watermark} recorded before"
             )
 
-    # ------------------------------------------------------------ for all to read
+    # ------------------------------------------------------------ properties
 
     @property
     def copy_id(self) -> str:
-        """The id of this copy."""
+        """This replica's id."""
         return self.state.copy_id
 
     @property
@@ -141,22 +137,22 @@ class ReplicaState:
 
     @property
     def membership(self) -> Membership:
-        """The members of the quorum, by this copy's log; none before the founding is known."""
+        """The members according to this replica's log; empty until the founding members are known."""
         return self.history[-1] if self.history else _NO_MEMBERS
 
     @property
     def is_only_member(self) -> bool:
-        """Whether this copy is the only member, by its own log."""
+        """Whether this replica is the only member, according to its own log."""
         return self.membership.members == (Member(self.node_id, self.copy_id),)
 
     @property
     def is_member(self) -> bool:
-        """Whether this copy is a member, by its own log."""
+        """Whether this replica is a member, according to its own log."""
         return self.membership.has(self.node_id, self.copy_id)
 
     @property
     def is_contending(self) -> bool:
-        """Whether the replica leads, or tries to: it has the leader key, or may have it in a moment."""
+        """Whether the replica holds the leader key, or has requested it."""
         return bool(self.epoch) or self.creating_key
 
     @property
@@ -171,7 +167,7 @@ class ReplicaState:
 
     @property
     def membership_is_due(self) -> bool:
-        """Whether the wish differs from the fact, and the next change may be made."""
+        """Whether this leader may propose a membership change: its previous change is committed."""
         return (
             self.role is Role.LEADER
             and self.membership_due is None
@@ -180,10 +176,9 @@ class ReplicaState:
 
     @property
     def is_only_and_damaged(self) -> bool:
-        """Whether this is the partition's only copy, and damaged: it keeps the key, so that readers get the reason.
+        """Whether this replica is damaged and the partition has no other replica.
 
-        A copy that has lost its log knows the founding members at best. But every later member has registered
-        first.
+        Such a replica keeps the leader key, so that callers get the error that explains the damage. A replica that has lost its log may know only the founding members, so it checks the registrations: every later member was registered before it joined.
         """
         return (
             self.role is Role.DAMAGED
@@ -202,13 +197,13 @@ class ReplicaState:
     def may_promise(self, epoch: int, instance: str) -> bool:
         """Return whether an epoch may be promised.
 
-        An equal epoch of another instance may not: no restarted node resumes one.
+        The promised epoch may be promised again only to the same instance, so that a restarted node can't resume its old epoch.
         """
         state = self.state
         return epoch > state.promised or (epoch == state.promised and instance == state.instance)
 
     def promise(self, epoch: int, instance: str, now_ns: int) -> None:
-        """Obey this epoch from now on, and no lower one.
+        """Promise an epoch: refuse all lower epochs from now on.
 
         The promise is persisted before any later message is sent.
         """
@@ -220,16 +215,15 @@ class ReplicaState:
             self.state,
             promised=epoch,
             instance=instance,
-            # As far as the records are on disk: a log that lacks them after a restart is then known to be
-            # damaged.
+            # Save the durable part of the high watermark. A log that is shorter after a restart is then known to be damaged.
             high_watermark=max(self.state.high_watermark, min(self.high_watermark, self.durable_end)),
         )
         self.effects.append(Persist(self.state))
 
     def step_down(self, reason: str, now_ns: int, *, backoff_ns: int = waiting_times.DEPOSED_NS) -> None:
-        """Stop leading, or trying to, and delete the leader key.
+        """Stop leading or campaigning, and delete the leader key.
 
-        That does no harm where another node has the key by now.
+        The deletion does nothing if another node already holds the key.
         """
         epoch, was = self.epoch, self.role
         self.role = Role.FOLLOWER
@@ -246,23 +240,23 @@ class ReplicaState:
             self.effects.append(DeleteKey(epoch))
 
     def forget_leadership(self) -> None:
-        """Forget what a candidate or leader knows."""
-        # Candidate.
+        """Reset the state that only a candidate or a leader has."""
+        # The state of a candidate.
         self.promises: dict[str, Promised] = {}
-        self.announce_due_ns = self.fetch_due_ns = NEVER  # when messages are repeated
+        self.announce_due_ns = self.fetch_due_ns = NEVER  # when to repeat `Announce` and `Fetch`
         self.fetching = ""  # node id of the replica that the candidate fetches records from; "" = none
-        # Leader.
+        # The state of a leader.
         self.followers: dict[str, Progress] = {}  # by node id
-        self.start_offset = 0  # of this epoch's start record; nothing is committed before it is
-        self.membership_due: Membership | None = None  # asked of the driver, not appended yet
+        self.start_offset = 0  # the offset of the epoch start record, which must commit before any other
+        self.membership_due: Membership | None = None  # proposed to the driver, but not appended yet
         self.target = ""  # node id that the leadership is handed over to; "" = none
         self.target_until_ns = 0
-        self.preferred_since_ns = NEVER  # since when the preferred leader could take over
-        # Nodes that would give the leadership up again, as the driver says.
+        self.preferred_since_ns = NEVER  # since when the preferred leader has been ready to take over
+        # The nodes that are unfit to lead. `Fitness` sets them.
         self.unfit: frozenset[str] = frozenset()
 
     def consider_candidacy(self, now_ns: int) -> None:
-        """Set, or clear, the time at which this copy tries for the key."""
+        """Set or clear the time at which this replica competes for the leader key."""
         can_try = (
             self.key_holder == "" and self.role is Role.FOLLOWER and self.is_member and not self.creating_key
         )
@@ -275,18 +269,18 @@ class ReplicaState:
             else:
                 wait_ns = self.rank() * self.config.candidacy_step_ns
                 if self.log.log_end < self.leader_end:
-                    wait_ns += self.config.candidacy_step_ns  # other copies probably have more records
+                    wait_ns += self.config.candidacy_step_ns  # other replicas probably have more records
             self.candidacy_ns = max(now_ns + wait_ns, self.not_before_ns)
 
     def rank(self) -> int:
-        """Return this node's place in the order of candidates: the preferred leader is first."""
+        """Return this node's rank among the candidates. The preferred leader has rank 0."""
         if self.node_id in self.wish:
             return self.wish.index(self.node_id)
         nodes = sorted(member.node_id for member in self.membership.members)
         return len(self.wish) + nodes.index(self.node_id)
 
     def fault(self, reason: str, now_ns: int) -> None:
-        """Trust this copy no longer: it counts for nothing from now on."""
+        """Declare this replica damaged, so that it counts for no quorum any more."""
         if self.role is Role.DAMAGED:
             return
         if self.epoch:
@@ -310,7 +304,7 @@ class ReplicaState:
             self.effects.append(Committed(end))
 
     def read(self, start: int, bytes_max: int, now_ns: int) -> list[Record]:
-        """Read records of the own log from `start` on; where it is damaged, note the fault and return none."""
+        """Read this log's records from `start` on. On damage, call `fault` and return no records."""
         try:
             return self.log.read(start, bytes_max)
         except DamagedError as error:
@@ -318,20 +312,20 @@ class ReplicaState:
             return []
 
     def append(self, records: list[Record]) -> None:
-        """Write records and note what memberships they bring. Raises BackpressureError."""
+        """Append records, and apply the membership records among them. Raises BackpressureError."""
         try:
             self.log.append(records)
         finally:
-            self.note_memberships(records)  # of the records that were written
+            self.note_memberships(records)  # even after a failure, some records may have been written
 
     def note_memberships(self, records: list[Record]) -> None:
-        """Note the memberships that records bring."""
+        """Add the membership records that were written to the history."""
         for record in records:
             if record.meta.kind == RecordKind.MEMBERSHIP and record.end <= self.log.log_end:
                 self.history.append(Membership(members_of(record), record.meta.base_offset))
 
     def truncate(self, new_end: int, now_ns: int) -> bool:
-        """Cut the log; where that would cut committed records, note a fault and return False.
+        """Truncate the log. If that would drop committed records, call `fault` and return False.
 
         Raises BackpressureError.
         """
@@ -351,10 +345,10 @@ class ReplicaState:
         return True
 
     def check_records(self, records: list[Record], base: int, epoch: int, epoch_max: int) -> None:
-        """Check that a peer's records follow each other from `base` on, where a record of `epoch` ends.
+        """Check that a peer's records are consecutive from `base` on, where a record of `epoch` ends.
 
         Raises:
-            RemoteProtocolError: they don't.
+            RemoteProtocolError: the records have a gap or an invalid epoch.
         """
         at = base
         for record in records:

@@ -1,7 +1,6 @@
-"""Election backoff: how long a replica waits before competing for the leader key again, after it was deposed or lost an election.
+"""Election backoff: how long a deposed or defeated replica waits before it competes again.
 
-The time that other replicas wait for an unresponsive leader is the lease duration, set by
-`lease_ttl_seconds`.
+The time that other replicas wait for an unresponsive leader is the lease duration, set by `lease_ttl_seconds`.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ KEY_REFUSED_NS: Final = 50_000_000
 
 
 def resigned_ns(config: ReplicaConfig) -> int:
-    """Return the wait of a leader that has handed over, and of a leader or candidate that can't lead at present.
+    """Return the backoff of a replica that has handed over, or is unfit to lead.
 
     Other replicas have a whole lease time to take over.
     """
@@ -26,5 +25,5 @@ def resigned_ns(config: ReplicaConfig) -> int:
 
 
 def unanswered_ns(config: ReplicaConfig, rank: int) -> int:
-    """Return the wait of a leader or candidate to whom no majority answered; replicas with a higher rank come later."""
+    """Return the backoff of a replica that no majority answered. It grows with the replica's rank."""
     return config.lease_ns // 2 * (1 + rank)

@@ -20,7 +20,7 @@ class WalLog:
     def __init__(self, wal: Wal, partition: int, on_written: Callable[[], None] = lambda: None) -> None:
         self._wal = wal
         self._indexes = wal.partitions
-        self._on_written = on_written  # something waits for a sync
+        self._on_written = on_written  # schedules a sync
         self._partition = partition
         self._empty = PartitionIndex(partition)
 
@@ -39,10 +39,7 @@ class WalLog:
         return self._index.log_end
 
     def tail(self, below: int, count: int) -> Tail:
-        """Return where the last `count` epochs end, of the part of the log below offset `below`, oldest first.
-
-        Of the records before the log's start the last one's epoch is known.
-        """
+        """See `ports.Log`."""
         index = self._index
         row = index.find(min(below, index.log_end) - 1)
         epochs, bases = index.column("epoch"), index.column("base_offset")
@@ -61,46 +58,44 @@ class WalLog:
         return found
 
     def epoch_before(self, offset: int) -> int:
-        """Return the epoch of the record that ends at `offset`; 0 at offset 0; -1 if no record is known to end there."""
+        """See `ports.Log`."""
         return self._index.epoch_before(offset)
 
     def append(self, records: Sequence[Record]) -> None:
         """Write records at the log's end.
 
         Raises:
-            BackpressureError: there is no room; nothing, or only the first of them, was written.
-            DamagedError: this copy takes nothing before it is reset.
+            BackpressureError: the log is full. A prefix of the records may have been written.
+            DamagedError: this replica accepts no records until it is reset.
         """
         for record in records:
             self._wal.append(record.meta, record.parts)
             self._on_written()
 
     def truncate(self, new_end: int) -> None:
-        """Cut the log at a record boundary. Raises as `append` does."""
+        """Truncate the log at a record boundary. Raises as `append` does."""
         index = self._index
-        # Epoch and time mean nothing here; they are the same on every run.
+        # A truncation record doesn't use its epoch and time. The last record's keep it deterministic.
         self._wal.truncate(
             self._partition, new_end, epoch=index.last_epoch(), append_ns=index.last_append_ns()
         )
         self._on_written()
 
     def reset(self, log_start: int = 0, *, epoch: int = 0, append_ns: int = 0) -> None:
-        """Discard the copy: an empty log, undamaged, from `log_start` on. Raises as `append` does.
+        """Discard the replica's records: the log restarts empty and undamaged at `log_start`.
 
-        `epoch` and `append_ns` are those of the record that ended there.
+        `epoch` and `append_ns` are those of the record that ended there. Raises as `append` does.
         """
         self._wal.reset(self._partition, log_start, epoch=epoch, append_ns=append_ns)
         self._on_written()
 
     def read(self, start: int, bytes_max: int) -> list[Record]:
-        """Read records from the boundary `start` on: at least one if there is one, and no more than fit `bytes_max`.
+        """Read the records from the boundary `start` on that fit in `bytes_max`, but at least one.
 
-        The result is empty where no record begins at `start`, as other nodes send such offsets, too. A
-        record's payload comes in the pieces that were appended before its sync, and as a view of the log's
-        files after it.
+        The result is empty if no record begins at `start`, since the offset may come from a peer. The payload of an unsynced record consists of the appended parts; that of a synced record is a view of the log's file.
 
         Raises:
-            DamagedError: a record of this copy is damaged.
+            DamagedError: a record of this replica is damaged.
         """
         index = self._index
         row = index.find(start)
@@ -119,13 +114,13 @@ class WalLog:
         return records
 
     def memberships(self) -> list[Membership]:
-        """Read all membership records of the log, ascending.
+        """Read all membership records of the log, oldest first.
 
         A checkpoint has the memberships before the log's start.
 
         Raises:
             DamagedError: a record can't be read.
-            RemoteProtocolError: a record makes no sense.
+            RemoteProtocolError: a record is malformed.
         """
         index = self._index
         found = []

@@ -40,54 +40,51 @@ from tallymark_store.replication.messages import AnyMessage, Offer, Piece, Recor
 from tallymark_store.wal import RecordKind, RecordMeta
 from tallymark_store.wal.format import INTERNAL_KINDS, PAYLOAD_BYTES_MAX, crc_of_parts
 
-MESSAGES_MAX: Final = 65_536  # in one bundle
+MESSAGES_MAX: Final = 65_536  # the most messages in one bundle
 BUNDLE_BYTES_MAX: Final = limits.REPLICATE_FRAME_BYTES_MAX
 HEAD_BYTES_MAX: Final = 4 * 1024 * 1024
-# A bundle is closed when it has reached this: the rest goes into the next, so that no frame holds up others
-# for long.
+# A bundle is closed at this size, and further messages start the next bundle, so that one large frame doesn't delay the others.
 BUNDLE_BYTES_SOFT: Final = 8 * 1024 * 1024
 
 _PREFIX = struct.Struct("<II")
 _META = struct.Struct("<qqIIqqqII")
-_MESSAGE_BYTES: Final = 512  # room in the head that is reckoned with for a message, tails included below
+_MESSAGE_BYTES: Final = 512  # the estimated size of a message in the head, without its tail
 _COUNT_MAX: Final = 2**32 - 1
 
 assert PAYLOAD_BYTES_MAX + HEAD_BYTES_MAX <= BUNDLE_BYTES_MAX, "the largest record fits into a bundle"
 
 
 class Transport(Protocol):
-    """How bundles get to other stores. A bundle may be lost, late, doubled, or overtake an earlier one."""
+    """Carries bundles to other stores. A bundle may be lost, delayed, duplicated or reordered."""
 
     def send(self, node_id: str, parts: Sequence[BytesLike]) -> bool:
-        """Send one bundle, made of `parts`; they are not copied, and must not change. Never waits.
+        """Send one bundle, made of `parts`, which are not copied and must not change. Never waits.
 
-        Returns False where the bundle was dropped at once: the peer isn't reached, or too many bytes wait for
-        it already.
+        Returns False if the bundle was dropped at once, because the peer is unreachable or its send buffer is full.
         """
         ...
 
 
 class Outgoing(NamedTuple):
-    """A message on its way out, with its records."""
+    """An outgoing message with its records."""
 
     message: AnyMessage
     records: Sequence[Record]
 
 
-# By identity of a message's records: their metas, the length of their payloads, and the records, to keep the
-# identity.
+# A cache, by the `id` of a message's list of records: the packed metadata, the total payload length, and the list itself, which keeps the `id` from being reused.
 Packed = dict[int, tuple[bytes, int, Sequence[Record]]]
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a store that it tells in every bundle.
+    """The status that a store includes in every bundle.
 
-    An older release passes over fields that it doesn't know.
+    An older release ignores fields that it doesn't know.
     """
 
-    wall_ns: int = 0  # its wall time when the bundle was made; 0 = unknown
-    is_full: bool = False  # its log has no room
-    rules_version: int = 1  # the newest rules of a log that its software knows
+    wall_ns: int = 0  # the store's wall time when the bundle was made; 0 = unknown
+    is_full: bool = False  # the store's log is full
+    rules_version: int = 1  # the newest rules version that the store supports
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):
@@ -95,9 +92,9 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True):
 
     cluster_id: str
     sender: str  # node id
-    receiver: str  # node id: addresses are reused, names are not
+    receiver: str  # the node id, because an address may pass to another node
     standing: Standing
-    messages: list[tuple[AnyMessage, bytes]]  # each with its records' metas
+    messages: list[tuple[AnyMessage, bytes]]  # each message with its records' packed metadata
 
 
 class Bundle(NamedTuple):
@@ -118,9 +115,9 @@ def encode(
     standing: Standing = Standing(),  # noqa: B008 - it is frozen
     packed: Packed | None = None,
 ) -> list[list[BytesLike]]:
-    """Pack messages into bundles, in order; each bundle is a list of parts that follow each other.
+    """Pack messages into bundles, in order. Each bundle is a list of byte strings to concatenate.
 
-    `packed` is shared by bundles that carry the same records to several stores: these are then packed once.
+    Pass the same `packed` cache for all receivers, so that records for several stores are packed once.
     """
     if packed is None:
         packed = {}
@@ -159,7 +156,7 @@ def encode(
 
 
 def _pack(records: Sequence[Record]) -> tuple[bytes, int]:
-    """Return the metas of a message's records, and the length of their payloads."""
+    """Return the packed metadata of a message's records, and the total length of their payloads."""
     metas = []
     payload_bytes = 0
     for record in records:
@@ -201,10 +198,10 @@ def _close(
 
 
 def decode(data: bytes) -> Bundle:
-    """Read a bundle; payloads are views of `data`.
+    """Decode a bundle. The payloads are views of `data`.
 
     Raises:
-        RemoteProtocolError: the bytes are no bundle, or a part of it makes no sense.
+        RemoteProtocolError: the bundle is malformed.
     """
     if len(data) < _PREFIX.size:
         raise RemoteProtocolError("malformed bundle: it is shorter than its prefix")
@@ -237,7 +234,7 @@ def decode(data: bytes) -> Bundle:
 
 
 def _check(message: AnyMessage, metas: bytes) -> None:
-    """Refuse a message with numbers that no replica sends."""
+    """Raise RemoteProtocolError if a message has a number out of range."""
     count, rest = divmod(len(metas), _META.size)
     if rest or count != getattr(message, "record_count", 0):
         raise RemoteProtocolError("malformed bundle: a message's records do not add up")

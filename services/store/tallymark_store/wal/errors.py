@@ -8,16 +8,16 @@ from tallymark_protocol.errors import BackpressureError, ErrorCode, ServerError,
 
 
 class LogFullError(BackpressureError):
-    """There is no space for the record. Nothing of it was taken; earlier records are safe.
+    """The log has no space for the record. Nothing was written, and earlier records are safe.
 
-    Appends succeed again once there is space and `Wal.prepare_ahead` has found it.
+    Appends succeed again once space is free and `Wal.prepare_ahead` has used it.
     """
 
     default_code = ErrorCode.DISK_FULL
 
 
 class LogBusyError(BackpressureError):
-    """Too many bytes wait for the disk already. Nothing was taken; append again after the next sync."""
+    """Too many bytes are waiting for the disk. Nothing was written; append again after the next sync."""
 
 
 class DamagedError(UnavailableError):
@@ -42,7 +42,7 @@ class DamagedError(UnavailableError):
 class LogFailedError(ServerError):
     """A write or sync of the log failed: the disk's content is unknown until the process has restarted.
 
-    A caller may send the same request again: this process ends, and it or another copy takes over.
+    A caller may retry the request: this process exits, and it or another replica then takes over.
     """
 
     default_code = ErrorCode.PARTITION_UNAVAILABLE
@@ -57,7 +57,7 @@ class WouldWaitError(Exception):
     """Work on the event loop would have to wait for the disk, and has changed nothing.
 
     Attributes:
-        wait: does the waiting. The caller runs it in a thread, and then does the work again.
+        wait: performs the blocking I/O. The caller runs it in a thread, and then repeats the work.
     """
 
     def __init__(self, wait: Callable[[], None]) -> None:

@@ -79,7 +79,7 @@ from tallymark_runtime.disk import BytesLike
 
 ByteArray = npt.NDArray[np.uint8]
 
-ALIGN = 64  # of groups
+ALIGN = 64  # groups start at multiples of this
 RECORD_ALIGN = 8
 VERSION = 1
 
@@ -97,7 +97,7 @@ SEGMENT_HEADER_BYTES = 64
 GROUP_HEADER_BYTES = 64
 RECORD_HEADER_BYTES = 88
 ENTRY_BYTES = 24
-BATCH_PREFIX_BYTES = 16  # before verdicts and originals
+BATCH_PREFIX_BYTES = 16  # the fixed header before the verdicts and originals
 LOG_ID_BYTES = 16
 
 assert _SEGMENT.size + 4 == SEGMENT_HEADER_BYTES
@@ -106,29 +106,29 @@ assert _RECORD.size + 4 == RECORD_HEADER_BYTES
 assert _ENTRY.size == ENTRY_BYTES
 
 FLAG_MARKER = 1  # the body is the table of partitions
-FLAG_COMPLETE = 2  # the table names every partition that ever was in the log
-ENTRY_DAMAGED = 1  # the copy is known to be damaged: its numbers prove nothing
+FLAG_COMPLETE = 2  # the table names every partition that was ever in the log
+ENTRY_DAMAGED = 1  # the replica is known to be damaged, so the entry's numbers are unreliable
 
-PAYLOAD_BYTES_MAX = limits.APPEND_BYTES_MAX + 4 * 1024 * 1024  # room for verdicts and headers around it
+PAYLOAD_BYTES_MAX = limits.APPEND_BYTES_MAX + 4 * 1024 * 1024  # leaves space for verdicts and headers
 SEGMENT_BYTES_DEFAULT = 64 * 1024 * 1024
-GROUP_BYTES_MAX = 16 * 1024 * 1024  # a group that has reached this takes no further record
+GROUP_BYTES_MAX = 16 * 1024 * 1024  # a group of this size accepts no further record
 
 
 class RecordKind(enum.IntEnum):
-    """What a record is. The log itself acts on TRUNCATION and RESET only; it is they that take no offset."""
+    """The kinds of record. The log itself interprets only TRUNCATION and RESET, which use no offset."""
 
     EVENTS = 1
     SCHEMA = 2
     EPOCH_START = 3
     MEMBERSHIP = 4
-    TRUNCATION = 5  # the partition's log ends at `base_offset` from here on
-    RESET = 6  # the copy is discarded: a new one begins, empty, at `base_offset`
-    RULES = 7  # events behind the record are judged and folded by other rules
+    TRUNCATION = 5  # truncates the partition's log at `base_offset`
+    RESET = 6  # discards the replica's records; its log restarts empty at `base_offset`
+    RULES = 7  # later events are judged and folded by another rules version
     NAMES = 8  # accounts get names, or lose them
-    FEATURE = 9  # a feature, or a change of one: the events behind the record use it up
-    LEDGER = 10  # a change of the ledger that no event makes, such as an account's billing day
-    CORRECTION = 11  # events are taken out of the totals or put back, or adjustments are settled
-    THRESHOLDS = 12  # totals of a metric over time have reached thresholds
+    FEATURE = 9  # defines or changes a feature, on which later events draw
+    LEDGER = 10  # a change of the ledger that is no event, such as an account's billing day
+    CORRECTION = 11  # voids or restores events, or settles adjustments
+    THRESHOLDS = 12  # totals of an amount over time have reached thresholds
 
 
 _NO_OFFSETS: npt.NDArray[np.int64] = np.zeros(0, dtype=np.int64)
@@ -137,27 +137,27 @@ INTERNAL_KINDS = frozenset((RecordKind.TRUNCATION, RecordKind.RESET))
 
 
 class Position(NamedTuple):
-    """A place in the log; in log order."""
+    """A byte position in the log. Positions compare in log order."""
 
     segment: int
     position: int  # bytes from the segment's start
 
 
 class RecordMeta(msgspec.Struct, frozen=True, gc=False):
-    """What the log knows of a record beside its payload."""
+    """A record's metadata: everything but its payload."""
 
     partition: int
-    kind: int  # a `RecordKind` or one of a later version
+    kind: int  # a `RecordKind`, or a kind of a later release
     epoch: int
-    base_offset: int  # of the first offset it takes
-    count: int  # offsets it takes: [base_offset, base_offset + count)
+    base_offset: int  # the record's first offset
+    count: int  # the record covers the offsets [base_offset, base_offset + count)
     append_ns: int
-    min_time_ns: int = 0  # of its events; the log only keeps them
+    min_time_ns: int = 0  # the earliest event time; the log stores it without using it
     max_time_ns: int = 0
 
 
 class RecordHeader(NamedTuple):
-    """A record's header as it stands on disk, checked."""
+    """A record's header, parsed and verified."""
 
     meta: RecordMeta
     sequence: int
@@ -166,14 +166,14 @@ class RecordHeader(NamedTuple):
 
 
 class GroupHeader(NamedTuple):
-    """A group's header as it stands on disk, checked."""
+    """A group's header, parsed and verified."""
 
     number: int
     flags: int
     position: int
     body_bytes: int
     synced_end: Position
-    entries: int  # records, or lines of a marker's table
+    entries: int  # the number of records, or of entries in a marker's table
     table_crc: int
 
     @property
@@ -183,7 +183,7 @@ class GroupHeader(NamedTuple):
 
 
 class MarkerEntry(NamedTuple):
-    """A partition's line in a marker."""
+    """One partition's entry in a marker's table."""
 
     partition: int
     flags: int
@@ -192,7 +192,7 @@ class MarkerEntry(NamedTuple):
 
 
 def align(position: int) -> int:
-    """Return the first place for a group at or after `position`."""
+    """Return the first aligned position for a group at or after `position`."""
     return (position + ALIGN - 1) & -ALIGN
 
 
@@ -202,12 +202,12 @@ def padding(length: int) -> int:
 
 
 def record_bytes(payload_bytes: int) -> int:
-    """Return the room that a record takes inside its group."""
+    """Return the bytes that a record takes in its group, with header and padding."""
     return RECORD_HEADER_BYTES + payload_bytes + padding(payload_bytes)
 
 
 def marker_bytes(partition_count: int) -> int:
-    """Return the room that a marker takes, wherever the group before it ended."""
+    """Return the most bytes that a marker takes, including its alignment."""
     return ALIGN + GROUP_HEADER_BYTES + align(ENTRY_BYTES * partition_count)
 
 
@@ -217,7 +217,7 @@ def segment_name(segment: int) -> str:
 
 
 def segment_number(name: str) -> int | None:
-    """Return which segment a file is; None for any other file."""
+    """Return the segment number in a file name, or None if the file is no segment."""
     digits = name[4:-4]
     if name.startswith("wal-") and name.endswith(".seg") and len(digits) == 16 and digits.isdecimal():
         return int(digits)
@@ -225,27 +225,27 @@ def segment_number(name: str) -> int | None:
 
 
 def salt_of(log_id: bytes, segment: int) -> int:
-    """Return what the checksums in a segment start from."""
+    """Return the initial value of all checksums in a segment."""
     return int(google_crc32c.value(log_id + segment.to_bytes(8, "little")))
 
 
 def crc_of_parts(salt: int, parts: Sequence[BytesLike]) -> int:
-    """Return the salted checksum of parts that follow each other."""
+    """Return the salted checksum of the concatenated parts."""
     crc = salt
     for part in parts:
-        is_taken = isinstance(part, bytes | np.ndarray)  # other buffers are viewed, not copied
+        is_taken = isinstance(part, bytes | np.ndarray)  # other buffer types need a numpy view, not a copy
         crc = google_crc32c.extend(crc, part if is_taken else np.frombuffer(part, np.uint8))
     return int(crc)
 
 
 def pack_segment_header(log_id: bytes, segment: int, size: int) -> bytes:
-    """Lay out a segment's header."""
+    """Encode a segment's header."""
     head = _SEGMENT.pack(SEGMENT_MAGIC, VERSION, 0, segment, log_id, size, bytes(12))
     return head + _CRC.pack(google_crc32c.value(head))
 
 
 class SegmentHeader(NamedTuple):
-    """A segment's header as it stands on disk, checked."""
+    """A segment's header, parsed and verified."""
 
     version: int
     segment: int
@@ -254,7 +254,7 @@ class SegmentHeader(NamedTuple):
 
 
 def parse_segment_header(data: ByteArray) -> SegmentHeader | None:
-    """Return the header that `data` begins with; None if it isn't a whole one."""
+    """Return the header at the start of `data`, or None if it isn't intact."""
     if len(data) < SEGMENT_HEADER_BYTES:
         return None
     head = data[:SEGMENT_HEADER_BYTES].tobytes()
@@ -275,7 +275,7 @@ def pack_group_header(
     entries: int,
     table_crc: int,
 ) -> bytes:
-    """Lay out a group's header."""
+    """Encode a group's header."""
     head = _GROUP.pack(
         GROUP_MAGIC, flags, 0, number, position, body_bytes, *synced_end, entries, table_crc, 0
     )
@@ -283,7 +283,7 @@ def pack_group_header(
 
 
 def parse_group_header(salt: int, data: ByteArray, position: int) -> GroupHeader | None:
-    """Return the header of the group at `position` of a segment; None if there isn't a whole one."""
+    """Return the header of the group at `position` of a segment, or None if it isn't intact."""
     head = data[position : position + GROUP_HEADER_BYTES].tobytes()
     if len(head) < GROUP_HEADER_BYTES or _CRC.unpack_from(head)[0] != GROUP_MAGIC:
         return None
@@ -298,7 +298,7 @@ def parse_group_header(salt: int, data: ByteArray, position: int) -> GroupHeader
 def pack_record_header(
     salt: int, meta: RecordMeta, position: int, sequence: int, payload_bytes: int, payload_crc: int
 ) -> bytes:
-    """Lay out a record's header."""
+    """Encode a record's header."""
     head = _RECORD.pack(
         RECORD_MAGIC,
         meta.partition,
@@ -320,9 +320,9 @@ def pack_record_header(
 
 
 def parse_record_header(salt: int, data: ByteArray, position: int, *, own: int) -> RecordHeader | None:
-    """Return the header at `position` of `data`; None if it isn't a whole one.
+    """Return the record header at `position` of `data`, or None if it isn't intact.
 
-    `own` is its position in the segment, which `data` may be a part of.
+    `own` is the header's position in the segment, of which `data` may be only a part.
     """
     head = data[position : position + RECORD_HEADER_BYTES].tobytes()
     if len(head) < RECORD_HEADER_BYTES:
@@ -353,7 +353,7 @@ def parse_record_header(salt: int, data: ByteArray, position: int, *, own: int) 
 
 
 def pack_marker(entries: Sequence[MarkerEntry]) -> bytes:
-    """Lay out a marker's table."""
+    """Encode a marker's table."""
     return b"".join(_ENTRY.pack(*entry) for entry in entries)
 
 
@@ -367,7 +367,7 @@ def parse_marker(salt: int, data: ByteArray, header: GroupHeader) -> list[Marker
 
 
 class BatchView(NamedTuple):
-    """An event batch in a buffer, nothing copied. Positions are absolute in `data`."""
+    """A zero-copy view of an event batch in a buffer. Positions count from the start of `data`."""
 
     data: ByteArray
     checksum: int
@@ -384,7 +384,7 @@ def pack_batch_prefix(
     verdicts: ByteArray | None,
     originals: npt.NDArray[np.int64] | None,
 ) -> bytes:
-    """Lay out what stands before the payload in an event batch."""
+    """Encode the prefix that precedes the gateway's payload in an event batch."""
     if verdicts is None:
         return _BATCH.pack(checksum, event_count, 0, 0)
     assert len(verdicts) == event_count
@@ -394,7 +394,7 @@ def pack_batch_prefix(
 
 
 def batch_bytes_max(payload_bytes: int, event_count: int) -> int:
-    """Return how long an event batch with such a payload can be, whatever its verdicts."""
+    """Return the largest size of an event batch with this payload, whatever its verdicts."""
     return BATCH_PREFIX_BYTES + 9 * event_count + payload_bytes
 
 

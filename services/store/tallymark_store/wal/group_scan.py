@@ -1,4 +1,4 @@
-"""Reads a log from its files: `Scan` finds the groups, distinguishes a torn tail from damage, and salvages records.
+"""Reads a log's files: finds the groups, tells a torn tail from damage, and salvages records.
 
 The rule: bytes below the highest synced end recorded by any later group were once durable. If such bytes are
 bad, they are damage, and `Replay` determines which partitions are affected. Above that end, everything from
@@ -50,7 +50,7 @@ _CHUNK_BYTES = 1024 * 1024
 
 
 class Region(msgspec.Struct, frozen=True):
-    """Bytes [start, end) of a segment, not all zero, that are no group; or bytes that the file lacks."""
+    """The bytes [start, end) of a segment that are missing, or are neither zeros nor a valid group."""
 
     segment: int
     start: int
@@ -59,20 +59,20 @@ class Region(msgspec.Struct, frozen=True):
 
 
 class Gap(msgspec.Struct):
-    """The stretch from where a group was expected to the next one."""
+    """The bytes between the position where a group was expected and the next valid group."""
 
     start: Position
-    number: int  # of the group that was expected
+    number: int  # the number of the expected group
     regions: list[Region] = []
 
     @property
     def missing(self) -> bool:
-        """Whether a file (or its end) is gone that must have been there."""
+        """Whether a file that must have existed is missing or truncated."""
         return any(region.missing for region in self.regions)
 
 
 class FoundGroup(msgspec.Struct, frozen=True):
-    """A group of which every byte is right."""
+    """An intact group: all its checksums match."""
 
     segment: int
     header: GroupHeader
@@ -81,19 +81,17 @@ class FoundGroup(msgspec.Struct, frozen=True):
 
 
 class ScanEnd(msgspec.Struct, frozen=True):
-    """Where the log ends, and how.
+    """Where the log ends, and what lies after that end.
 
-    With `damaged`, bytes behind `end` were durable once: they must stay as they are, and nothing may be
-    written among them. Otherwise the next group goes to `end`, and the bytes behind it are a tail, to be
-    wiped if `dirty`.
+    If `damaged`, bytes after `end` were once durable: they must be preserved, and nothing may be written among them. Otherwise the next group is written at `end`, and later bytes are a torn tail, which must be zeroed if `dirty`.
     """
 
     end: Position
-    number: int  # of the next group
+    number: int  # the number of the next group
     damaged: bool
-    dirty: bool  # something lies behind `end`
+    dirty: bool  # non-zero bytes follow `end`
     marker_last: bool  # the last group is a marker
-    kept: list[tuple[int, int, int]]  # (segment, start, end) of good groups that may not be durable yet
+    kept: list[tuple[int, int, int]]  # (segment, start, end) of intact groups that may not be durable yet
     empty: set[int]  # segments that hold nothing at all
 
 
@@ -107,7 +105,7 @@ def first_nonzero(data: ByteArray, start: int, end: int) -> int:
 
 
 def end_of_nonzero(data: ByteArray, start: int, end: int) -> int:
-    """Return the position behind the last byte of [start, end) that isn't zero; `start` if all are."""
+    """Return the position after the last non-zero byte of [start, end), or `start` if there is none."""
     at = end
     while at > start:
         low = max(start, at - _CHUNK_BYTES)
@@ -119,7 +117,7 @@ def end_of_nonzero(data: ByteArray, start: int, end: int) -> int:
 
 
 def read_group(salt: int, data: ByteArray, segment: int, position: int, limit: int) -> FoundGroup | None:
-    """Return the group at `position`; None unless every byte of it is right."""
+    """Return the group at `position`, or None if it isn't intact."""
     header = parse_group_header(salt, data, position)
     if header is None:
         return None
@@ -148,7 +146,7 @@ def read_group(salt: int, data: ByteArray, segment: int, position: int, limit: i
 
 
 def salvage(salt: int, data: ByteArray, start: int, end: int) -> list[tuple[RecordHeader, int, bool]]:
-    """Return the records with good headers in [start, end): header, position, whether the payload is good."""
+    """Return each record with an intact header in [start, end) as (header, position, payload is intact)."""
     usable = (end - start) // RECORD_ALIGN * RECORD_ALIGN
     words = data[start : start + usable].view("<u4")[:: RECORD_ALIGN // 4]
     found: list[tuple[RecordHeader, int, bool]] = []
@@ -156,7 +154,7 @@ def salvage(salt: int, data: ByteArray, start: int, end: int) -> list[tuple[Reco
     for word in np.flatnonzero(words == RECORD_MAGIC).tolist():
         position = start + word * RECORD_ALIGN
         if position < at:
-            continue  # inside the payload of the one before
+            continue  # the magic number is part of the previous record's payload
         header = parse_record_header(salt, data, position, own=position)
         if header is None:
             continue
@@ -169,10 +167,9 @@ def salvage(salt: int, data: ByteArray, start: int, end: int) -> list[tuple[Reco
 
 
 class Scan:
-    """One pass over the segments of a log, feeding a `Replay`.
+    """One pass over the segments of a log, which feeds a `Replay`.
 
-    `limits` gives, for each segment file that exists, where its groups end at the latest. `start` is where
-    group `number` is expected: everything before it was durable when that was noted.
+    `limits` has, for each existing segment file, the end of the space for groups. The scan begins at `start`, where it expects the group `number`. Everything before `start` is known to be durable.
     """
 
     def __init__(
@@ -183,18 +180,18 @@ class Scan:
         self._limits = limits
         self._replay = replay
         self._start = start
-        self._number = number  # of the group that is expected next
-        self._synced = start  # the highest synced end that was seen
-        self._gap = Gap(start, number)  # behind the last good group
-        self._held: list[tuple[Gap | None, FoundGroup]] = []  # the first waits for its gap to be judged
+        self._number = number  # the number of the next expected group
+        self._synced = start  # the highest synced end seen so far
+        self._gap = Gap(start, number)  # the bytes after the last intact group
+        self._held: list[tuple[Gap | None, FoundGroup]] = []  # groups after a gap that may be damage or a torn tail
         self._marker_last = False
         self._kept: list[tuple[int, int, int]] = []
         self._empty: set[int] = set()
 
     def run(self) -> ScanEnd:
-        """Read everything. Raises DiskError when the disk can't be read: that is not damage."""
+        """Scan all segments. Raises DiskError if the disk can't be read, which isn't damage."""
         first = self._start.segment
-        # Group 0 doesn't need its file yet; a later one was expected in a file that was there.
+        # A new log, at group 0, may have no file yet. Any later group's segment must exist.
         last = max([first if self._number else first - 1, *self._limits])
         for segment in range(first, last + 1):
             position = self._start.position if segment == first else SEGMENT_HEADER_BYTES
@@ -225,7 +222,7 @@ class Scan:
             position = group.header.end
 
     def _search(self, salt: int, data: ByteArray, segment: int, start: int, limit: int) -> FoundGroup | None:
-        """Return the next good group behind the bad one at `start`; note what lies between."""
+        """Return the next intact group after the bad bytes at `start`, and add those bytes to the gap."""
         bad = first_nonzero(data, start, limit)
         if bad == limit:
             if start == SEGMENT_HEADER_BYTES:
@@ -246,7 +243,7 @@ class Scan:
 
     def _found(self, group: FoundGroup) -> None:
         number = group.header.number
-        # Whatever lies between: the next number means that no group did.
+        # If the group has the expected number, the skipped bytes held no group.
         gap = None if number == self._number else self._gap
         self._held.append((gap, group))
         self._number = number + 1
@@ -276,7 +273,7 @@ class Scan:
         self._kept.append((segment, header.position, header.end))
 
     def _damaged(self, gap: Gap, following: FoundGroup | None) -> None:
-        """Give the replay the good records of a damaged stretch, and note whether others may have been in it."""
+        """Replay the records salvaged from a damaged gap, and report whether others may be lost."""
         whole = len(gap.regions) == 1 and following is not None and following.header.number == gap.number + 1
         place, what = gap.start, f"nothing is left at position {gap.start.position}"
         for region in gap.regions:
@@ -331,7 +328,7 @@ def _is_whole(
     region: Region,
     following: FoundGroup | None,
 ) -> bool:
-    """Say whether all records, good or bad, were found of the one group that a region held."""
+    """Return whether the salvage found every record header of the single group that a region held."""
     if header is not None and header.flags & FLAG_MARKER:
         return True
     at = region.start + GROUP_HEADER_BYTES
@@ -341,6 +338,6 @@ def _is_whole(
         at += record_bytes(record.payload_bytes)
     if header is not None:
         return len(records) == header.entries
-    # Without the header only the next group's place says where this one ended.
+    # Without the group's header, only the next group's position shows where this group ended.
     adjacent = following is not None and following.segment == region.segment
     return bool(records) and adjacent and align(at) == region.end

@@ -25,16 +25,16 @@ from tallymark_store.wal.format import RecordKind
 
 PART_BYTES_MAX = 4 * 1024 * 1024
 DISK_BYTES_MAX = 16 * 1024 * 1024
-_PARTS = 16  # of a segment
-FILE_ALIGN = 4096  # of segment files
-# Records whose number callers decide.
+_PARTS = 16  # a part is this fraction of a segment
+FILE_ALIGN = 4096  # the size of a segment file is a multiple of this
+# The kinds of record that callers can cause in any number.
 OF_CALLERS = frozenset(
     {RecordKind.EVENTS, RecordKind.NAMES, RecordKind.LEDGER, RecordKind.CORRECTION, RecordKind.THRESHOLDS}
 )
 
 
 def part_bytes(segment_bytes: int) -> int:
-    """Return the size of one part of the kept room."""
+    """Return the size of one part of the reserved space."""
     return min(segment_bytes // _PARTS, PART_BYTES_MAX)
 
 
@@ -53,12 +53,12 @@ def left_by(kind: int, segment_bytes: int) -> int:
 
 
 def disk_bytes(segment_bytes: int) -> int:
-    """Return how many bytes of the disk's room for overwrites are kept from events."""
+    """Return how many bytes of a copy-on-write disk's free space events may not use."""
     return min(segment_bytes // 4, DISK_BYTES_MAX)
 
 
 def left_on_disk_by(kind: int, segment_bytes: int) -> int:
-    """Return how many bytes of the disk's room for overwrites a record of this kind leaves free."""
+    """Return how many bytes of a copy-on-write disk a record of this kind must leave free."""
     kept = disk_bytes(segment_bytes)
     if kind in OF_CALLERS:
         return kept

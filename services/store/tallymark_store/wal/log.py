@@ -41,18 +41,16 @@ class WalConfig(msgspec.Struct, frozen=True):
     """Settings of a log."""
 
     segment_bytes: int = SEGMENT_BYTES_DEFAULT
-    log_bytes_max: int | None = None  # of all segment files together; None: as the disk allows
-    buffer_bytes_max: int = BUFFER_BYTES_MAX  # accepted and not yet synced
+    log_bytes_max: int | None = None  # the limit for all segment files together; None for no limit
+    buffer_bytes_max: int = BUFFER_BYTES_MAX  # the limit for appended bytes that aren't synced yet
 
 
 def open_wal(
     disk: Disk, *, new_log_id: bytes, config: WalConfig | None = None, start: WalStart | None = None
 ) -> tuple[Wal, Recovery]:
-    """Open the log in a folder of its own, or begin one there; return it and what recovery found.
+    """Open or create the log in its own folder, and return it with the findings of its recovery.
 
-    `new_log_id` is 16 random bytes, used if the folder is empty. `start` comes from the newest checkpoint, if
-    there is one. The caller looks at `Recovery.is_damaged` before it uses a partition's copy. Raises
-    DiskError if the disk fails, LogVersionError if the log is of another version.
+    `new_log_id` is 16 random bytes, used if the folder is empty. `start` comes from the newest checkpoint, if there is one. The caller must check `Recovery.is_damaged` before it uses a partition's replica. Raises DiskError if the disk fails, and LogVersionError if the log has another format version.
     """
     assert len(new_log_id) == LOG_ID_BYTES, "a log id has 16 bytes"
     config = config or WalConfig()
@@ -63,11 +61,11 @@ def open_wal(
 
 
 class Wal(WalWriter):
-    """An open log. Made by `open_wal`.
+    """An open log, as `open_wal` returns it.
 
     Attributes:
-        sync_ns: how long writing and syncing a group took; the thread that syncs counts it.
-        synced_bytes: how many bytes were written and synced; the same thread counts them.
+        sync_ns: a histogram of the time to write and sync a group, updated by the syncing thread.
+        synced_bytes: the total of written and synced bytes, updated by the same thread.
     """
 
     def __init__(self, disk: Disk, recovered: Recovered, config: WalConfig) -> None:
@@ -94,15 +92,15 @@ class Wal(WalWriter):
         self._needs_segment = recovered.room == SEGMENT_HEADER_BYTES
 
     def begin(self) -> None:
-        """Finish opening: have a segment to write to, and mark durably the log's end that recovery has found."""
+        """Finish opening: prepare a segment if needed, and write a marker at the recovered end."""
         if self._needs_segment:
             self.segments.prepare_first()
         self.write_marker()
-        with contextlib.suppress(DiskFullError):  # the marker waits for room like any group
+        with contextlib.suppress(DiskFullError):  # like any group, the marker is retried once there is space
             self.sync_all()
 
     def sync_all(self) -> list[Group]:
-        """Write and sync all accepted records, here and now; return the groups.
+        """Write and sync all appended records on the calling thread, and return their groups.
 
         Raises DiskError as `write_group` does.
         """
@@ -127,24 +125,22 @@ class Wal(WalWriter):
         return self.segments.total_bytes
 
     def prepare_ahead(self) -> None:
-        """Prepare the next segment, if it isn't there; for a thread that may wait. Raises DiskError.
+        """Preallocate the next segment unless it exists. Blocks, so call it in a thread. Raises DiskError.
 
-        A full log takes records again after a call that has found room.
+        A full log accepts records again after a call that has found space.
         """
         self.segments.prepare_ahead()
 
     def trim(self, segment: int) -> None:
-        """Forget the records below `segment`: the first step of removing them."""
+        """Drop the records below `segment` from the indexes, as the first step of deleting them."""
         with self._lock:
             for index in self.partitions.values():
                 index.trim(segment)
 
     def remove_segments_before(self, segment: int) -> int:
-        """Remove segments below `segment`; return the bytes that became free.
+        """Delete the segment files below `segment`, and return the freed bytes.
 
-        Call it after `trim(segment)`, and once a checkpoint is durable whose `snapshot` was taken after that
-        and lies at or behind `segment`: without such a checkpoint, the log can't be read any more. It waits
-        for the disk without the log's lock, as nothing refers to these files any more.
+        Call `trim(segment)` first. Then take a `snapshot` at or after `segment`, and make its checkpoint durable: without that checkpoint, the remaining log can't be opened. The deletion doesn't hold the log's lock, since nothing refers to these files any more.
         """
         with self._lock:
             floor = min(segment, self.synced_end.segment)
@@ -161,21 +157,20 @@ class Wal(WalWriter):
         return 0 if index is None else index.log_end
 
     def read(self, partition: int, offset: int) -> tuple[RecordMeta, ByteArray] | None:
-        """Return the record that takes `offset`, synced or not; None if the log doesn't hold it.
+        """Return the record that covers `offset`, synced or not, or None if the log doesn't have it.
 
         Raises DamagedError as `read_record` does.
         """
         index = self.partitions.get(partition)
-        # Backups read in a thread, while what is appended may have the index moved to larger arrays.
+        # Lock, because backups read in a thread while an append may move the index to larger arrays.
         with self._lock:
             row = -1 if index is None else index.find(offset)
         return None if row < 0 else self.read_record(partition, row)
 
     def read_record(self, partition: int, row: int) -> tuple[RecordMeta, ByteArray]:
-        """Return a record by its row in the partition's index: its header's content, and its payload.
+        """Return the metadata and payload of the record in a row of the partition's index.
 
-        The payload is a read-only view, good for as long as the caller keeps it. Every read verifies the
-        checksum.
+        The payload is a read-only view that stays valid while the caller keeps it. Every read verifies the checksum.
 
         Raises:
             DamagedError: the record is damaged; call `mark_damaged`.
@@ -187,7 +182,7 @@ class Wal(WalWriter):
         return meta, np.frombuffer(b"".join(bytes(part) for part in parts), np.uint8)
 
     def read_parts(self, partition: int, row: int) -> tuple[RecordMeta, Sequence[BytesLike]]:
-        """Return a record as `read_record` does, but its payload in pieces: before its sync, the pieces that were appended."""
+        """Like `read_record`, but return an unsynced record's payload as its appended parts, uncopied."""
         index = self.partitions[partition]
         with self._lock:
             place = index.row(row)
@@ -200,8 +195,7 @@ class Wal(WalWriter):
             raise self._damaged(partition, place.segment, place.position, "its file is missing") from error
         salt = salt_of(self.log_id, place.segment)
         header = parse_record_header(salt, data, place.position, own=place.position)
-        # A header at its own place with a right checksum can be another partition's only by a defect of this
-        # program.
+        # A valid header that disagrees with the index can only come from a programming error, but is treated as damage too.
         if header is None or (header.meta.partition, header.meta.base_offset, header.payload_bytes) != (
             partition,
             place.base_offset,
@@ -224,19 +218,19 @@ class Wal(WalWriter):
         )
 
     def open_segment_map(self, segment: int) -> ByteArray:
-        """Return a read-only view of a whole segment file, for scans by the columns of an index.
+        """Return a read-only view of a whole segment file, for scans that locate records by the index.
 
-        Nothing in it is verified, and records may be missing before their sync.
+        The view isn't verified, and may lack records that aren't synced yet.
         """
         return self.segments.map(segment)
 
     def snapshot(self) -> WalStart:
         """Return the log's state after all appends so far, for a checkpoint.
 
-        A checkpoint may have it only once `is_synced(start.position)`.
+        A checkpoint with this state may be published only once `is_synced(start.position)`.
         """
         with self._lock:
-            self._close()  # the next group begins behind the checkpoint
+            self._close()  # so that the next group starts after the checkpoint's position
             position = Position(self._segment, align(self._position))
             copies = {
                 partition: PartitionIndex.from_arrays(index.to_arrays())
@@ -245,7 +239,7 @@ class Wal(WalWriter):
             return WalStart(self.log_id, position, self._next_number, copies, self.unproven)
 
     def is_synced(self, position: Position) -> bool:
-        """Say whether everything below `position` is durable."""
+        """Return whether everything below `position` is durable."""
         with self._lock:
             return self.synced_end >= position
 

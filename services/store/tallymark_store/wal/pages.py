@@ -1,4 +1,4 @@
-"""The pages of mapped files that some work is about to read, so that a thread can wait for the disk in place of the loop.
+"""Lists the mapped pages that some work will read, so that a thread takes the page faults, not the loop.
 
 Work on the loop lists its pages before it changes anything, and passes them to a `PageCheck`. If that raises
 `WouldWaitError`, the caller has a thread load the pages, and does the work again without a check. No result
@@ -22,28 +22,27 @@ from tallymark_store.wal.errors import WouldWaitError
 
 Ints = npt.NDArray[np.int64]
 
-# The loop asks the system about so many ranges. A thread takes more, whose page faults are slow even without
-# the disk.
+# The event loop checks the residency of at most this many ranges. Larger sets go to a thread, because their page faults are slow even without disk reads.
 RANGES_MAX: Final = 16
 _PAGE_BYTES: Final = resource.getpagesize()
 
 
 class Loadable(Protocol):
-    """Parts of mapped files, as `Pages` has them."""
+    """Byte ranges of mapped files; `Pages` implements it."""
 
     def __len__(self) -> int: ...
 
     def are_loaded(self) -> bool:
-        """Return whether the loop may read the parts now."""
+        """Return whether the event loop can read the ranges without waiting for the disk."""
         ...
 
     def load(self) -> None:
-        """Read the parts from the disk, in a thread."""
+        """Load the ranges from the disk. Call it in a thread."""
         ...
 
 
 class Pages:
-    """Ranges of mapped files. The object keeps the mappings."""
+    """Byte ranges of mapped files. The object keeps the mappings alive."""
 
     def __init__(self) -> None:
         self._parts: list[tuple[npt.NDArray[Any], Ints, Ints]] = []
@@ -62,9 +61,9 @@ class Pages:
         self._count += len(self._parts[-1][1])
 
     def are_loaded(self) -> bool:
-        """Return whether the loop may read the ranges now.
+        """Return whether the event loop can read the ranges without waiting for the disk.
 
-        The files of a disk in memory are always loaded.
+        The files of the in-memory disk always count as loaded.
         """
         for view, starts, ends in self._parts:
             if not is_mapped(view):
@@ -79,7 +78,7 @@ class Pages:
         return True
 
     def load(self) -> None:
-        """Read the ranges from the disk. Call it in a thread: it waits without the interpreter's lock."""
+        """Load the ranges from the disk. Call it in a thread; it releases the GIL while it waits."""
         numbers = [_page_numbers(*part) for part in self._parts if is_mapped(part[0])]
         if numbers:
             addresses = np.concatenate(numbers) * _PAGE_BYTES
@@ -98,6 +97,6 @@ PageCheck = Callable[[Loadable], None]
 
 
 def check_loaded(pages: Loadable) -> None:
-    """The `PageCheck` of a real process."""
+    """The production `PageCheck`."""
     if not pages.are_loaded():
         raise WouldWaitError(pages.load)

@@ -36,14 +36,14 @@ _ROWS_MIN = 64
 
 
 class Row(msgspec.Struct, frozen=True, gc=False):
-    """One record's place."""
+    """One row of the index: a record's metadata, and its position on disk."""
 
-    base_offset: int  # of the first offset it takes
+    base_offset: int  # the record's first offset
     count: int
     append_ns: int
     segment: int
-    position: int  # of the record's header, from the segment's start
-    length: int  # of its payload, which begins RECORD_HEADER_BYTES behind `position`
+    position: int  # the byte position of the record's header in the segment
+    length: int  # the payload's length; the payload starts RECORD_HEADER_BYTES after `position`
     kind: int
     epoch: int
     min_time_ns: int
@@ -51,20 +51,18 @@ class Row(msgspec.Struct, frozen=True, gc=False):
 
 
 class PartitionIndex:
-    """The rows of one partition, growable at the end, trimmable at both."""
+    """The index rows of one partition. Rows are added at the end, and removed at either end."""
 
     def __init__(self, partition: int, log_start: int = 0) -> None:
         self.partition = partition
         self.log_start = log_start  # offset of the first record kept (== log_end when there is none)
         self.log_end = log_start  # next offset to be written, exclusive; rises by append, falls by truncate
-        # Of the record that ended at `log_start`; 0 at offset 0, where none did.
+        # The epoch and append time of the record that ended at `log_start`; 0 at offset 0.
         self.start_epoch = 0
         self.start_append_ns = 0
-        self.next_sequence = 0  # of the partition's next record in the log, of whatever kind
-        self.damaged = False  # bytes of this copy can't be trusted: nothing is appended before a reset
-        # Number of the log's group in which this process last cut or reset the partition's log. The sync of
-        # an earlier group tells nothing of the partition: its bytes are no longer in the log, whatever the
-        # log's end is by now.
+        self.next_sequence = 0  # the sequence of the partition's next record of any kind
+        self.damaged = False  # the replica's bytes can't be trusted; appends fail until a reset
+        # The number of the group in which this process last truncated or reset the partition's log. The sync of an earlier group says nothing about the partition, because that group's records may have been replaced.
         self.cut_group = 0
         self._first = 0  # rows [_first, _last) of the columns are in use
         self._last = 0
@@ -72,13 +70,13 @@ class PartitionIndex:
 
     @property
     def memory_bytes(self) -> int:
-        """The memory of the rows, with their room for growth."""
+        """The memory that the rows take, including spare capacity."""
         return self._columns.nbytes
 
     def _use(self, columns: IntArray) -> None:
         self._columns = columns
         self._bases = columns[0]
-        # Single numbers are read and written through these views in half the time.
+        # These memoryviews read and write single numbers in half of numpy's time.
         self._cells = [column.data for column in columns]
 
     def __len__(self) -> int:
@@ -110,15 +108,14 @@ class PartitionIndex:
         used = len(self)
         fresh = np.empty((len(_COLUMNS), max(_ROWS_MIN, used * 2)), np.int64)
         fresh[:, :used] = self.columns()
-        self._use(fresh)  # in a new array: slices handed out earlier keep what they showed
+        self._use(fresh)  # a new array, so that slices returned earlier stay valid
         self._first, self._last = 0, used
 
     def find(self, offset: int) -> int:
-        """Return the row of the record that takes `offset`; -1 if there is none."""
+        """Return the row of the record that covers `offset`, or -1."""
         if not self.log_start <= offset < self.log_end:
             return -1
-        # Most calls ask for the last record. A thread that counts totals again calls this while records are
-        # appended. So `_last` is read before the columns: later columns have at least so many rows.
+        # Most calls ask for the last record. A recount thread calls this during appends, so `_last` is read before the columns: any later columns have at least that many rows.
         last = self._last - 1
         bases = self._cells[0]
         if offset >= bases[last]:
@@ -132,7 +129,7 @@ class PartitionIndex:
         return Row(*self._columns[:, at].tolist())
 
     def meta(self, number: int) -> RecordMeta:
-        """Return a record's row as the log's readers know it."""
+        """Return the metadata of the record in a row."""
         row = self.row(number)
         return RecordMeta(
             self.partition,
@@ -146,7 +143,7 @@ class PartitionIndex:
         )
 
     def columns(self, start: int = 0, end: int | None = None) -> IntArray:
-        """Return rows [start, end) of all columns, in the order of `Row`: a view, to be read before anything changes."""
+        """Return a view of rows [start, end), with the columns of `Row`. It is valid until the next change."""
         last = self._last if end is None else self._first + end
         assert self._first <= self._first + start <= last <= self._last, "rows in order and in range"
         return self._columns[:, self._first + start : last]
@@ -177,13 +174,13 @@ class PartitionIndex:
         return self._cells[2][self._last - 1] if self._last > self._first else self.start_append_ns
 
     def append_ns_before(self, offset: int) -> int:
-        """Return the append time of the last record that begins below `offset`, which is not below `log_start`."""
+        """Return the append time of the last record that begins below `offset` (>= `log_start`)."""
         assert offset >= self.log_start, "what lies before the log's start is not known"
         row = self.find(offset - 1)
         return self._cells[2][self._first + row] if row >= 0 else self.start_append_ns
 
     def epoch_before(self, offset: int) -> int:
-        """Return the epoch of the record that ends at `offset`; 0 at offset 0; -1 if none is known to end there."""
+        """Return the epoch of the record that ends at `offset`: 0 at offset 0, and -1 if it is unknown."""
         if offset == self.log_start:
             return self.start_epoch
         if offset == self.log_end:
@@ -196,16 +193,16 @@ class PartitionIndex:
         return self._cells[7][at] if ends_there else -1
 
     def is_boundary(self, offset: int) -> bool:
-        """Say whether a record begins or ends at `offset`: whether the log can be cut there."""
+        """Return whether a record begins or ends at `offset`, so that the log can be truncated there."""
         if offset in (self.log_start, self.log_end):
             return True
         row = self.find(offset)
         return row >= 0 and int(self._bases[self._first + row]) == offset
 
     def durable_end(self, group: int, end: int) -> int | None:
-        """Return the end of what is surely on disk, once a group is synced in which the log ended at `end`.
+        """Return the durable end of this log after the sync of `group`, in which the log ended at `end`.
 
-        None where the sync tells nothing of this partition, as its log was cut later (`cut_group`).
+        Returns None if the log was truncated or reset in a later group (`cut_group`).
         """
         return min(end, self.log_end) if group >= self.cut_group else None
 
@@ -227,14 +224,14 @@ class PartitionIndex:
             self.log_start = int(self._bases[self._first]) if len(self) else self.log_end
 
     def reset(self, log_start: int, *, epoch: int = 0, append_ns: int = 0) -> None:
-        """Forget everything; the log is empty and begins at `log_start`, where a record of this epoch and time ended."""
+        """Drop all rows. The log restarts at `log_start`, after a record with this epoch and time."""
         self._first = self._last = 0
         self.log_start = self.log_end = log_start
         self.start_epoch, self.start_append_ns = epoch, append_ns
         self.damaged = False
 
     def to_arrays(self) -> dict[str, IntArray]:
-        """Return a copy of everything, for a checkpoint."""
+        """Return a copy of the index as arrays, for a checkpoint."""
         arrays = dict(zip(_COLUMNS, self.columns().copy(), strict=True))
         state = (
             self.partition,

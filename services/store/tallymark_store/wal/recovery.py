@@ -42,23 +42,23 @@ _ZEROS = bytes(1024 * 1024)
 
 
 class MixedLogError(ServerError):
-    """The folder holds segments of more than one log, and opening one could cost the other.
+    """The folder holds segments of several logs, and opening one log could destroy another.
 
     Nothing was changed.
     """
 
 
 class WalStart(msgspec.Struct):
-    """A log's state at one place, from which recovery can start instead of at the log's beginning.
+    """A log's state at one position, from which recovery can start without reading the log before it.
 
-    A checkpoint may have it only once the log is synced up to `position`.
+    A checkpoint with this state may be published only once the log is synced up to `position`.
     """
 
     log_id: bytes
     position: Position
-    number: int  # of the group that begins there
+    number: int  # the number of the group that begins at `position`
     partitions: dict[int, PartitionIndex]
-    unproven: bool = False  # partitions may have been in the log that `partitions` doesn't name
+    unproven: bool = False  # damage may have hidden partitions that `partitions` doesn't list
 
     def to_arrays(self) -> dict[str, IntArray]:
         """Return everything as arrays, for a checkpoint."""
@@ -89,18 +89,18 @@ class WalStart(msgspec.Struct):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """The findings of a recovery. Ask `is_damaged` before you rely on a partition's replica."""
+    """The findings of a recovery. Check `is_damaged` before you rely on a partition's replica."""
 
     damages: dict[int, Damage]  # by partition
-    findings: list[Damage]  # bad bytes by which no partition lost anything
-    unproven: bool  # partitions that the log doesn't know of may have been lost from it
+    findings: list[Damage]  # damage that cost no partition any record
+    unproven: bool  # damage may have hidden partitions that aren't in `known`
     known: frozenset[int]  # partitions in the log
-    end: Position  # where the log goes on
-    tail_bytes: int  # of a torn tail that were dropped; none of them was ever acknowledged
-    start_ignored: bool = False  # the checkpoint's state of the log was another log's
+    end: Position  # where the next group will be written
+    tail_bytes: int  # the size of the dropped torn tail, none of which was acknowledged
+    start_ignored: bool = False  # the checkpoint's `WalStart` belonged to another log
 
     def is_damaged(self, partition: int) -> bool:
-        """Say whether this log's copy of a partition must not be relied upon."""
+        """Return whether a partition's replica in this log is damaged, or may be."""
         return partition in self.damages or (self.unproven and partition not in self.known)
 
 
@@ -110,22 +110,22 @@ class Recovered(msgspec.Struct):
     log_id: bytes
     replay: Replay
     recovery: Recovery
-    sizes: dict[int, int]  # of all segment files
+    sizes: dict[int, int]  # the size of each segment file, by number
     ready: list[int]  # segments that hold nothing yet
     next_segment: int
     end: Position  # everything below is durable
-    room: int  # size of the segment that goes on at `end`; SEGMENT_HEADER_BYTES if a new one is needed
-    number: int  # of the next group
+    room: int  # the size of the segment that has `end`; SEGMENT_HEADER_BYTES if a new segment is needed
+    number: int  # the number of the next group
     marker_due: bool
 
 
 class _Segment(msgspec.Struct):
-    """A segment file as found."""
+    """A segment file as recovery finds it."""
 
     number: int
     size: int
-    front: SegmentHeader | None  # the header, if it is right
-    back: SegmentHeader | None  # its copy at the end, if it is right
+    front: SegmentHeader | None  # the header at the start, if it is intact
+    back: SegmentHeader | None  # the header's copy at the end, if it is intact
 
     @property
     def header(self) -> SegmentHeader | None:
@@ -133,21 +133,19 @@ class _Segment(msgspec.Struct):
 
     @property
     def good(self) -> bool:
-        """Whether the file is as long as it was made, with both headers."""
+        """Whether the file has its original length, and both headers are intact."""
         return self.front is not None and self.back is not None and self.front.size == self.size
 
     @property
     def limit(self) -> int:
-        """Where groups end at the latest."""
+        """The end of the space for groups."""
         return self.size if self.header is None else min(self.size, self.header.size - SEGMENT_HEADER_BYTES)
 
 
 def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> Recovered:
     """Read the log in `disk`, and make it ready for new records.
 
-    `new_log_id` is the id of the log if there is none yet. `start`, from a checkpoint, is taken over; the log
-    is read from there on, and has to have everything that `start` refers to. A `start` of another log is
-    ignored. Raises DiskError when the disk fails, LogVersionError, and MixedLogError.
+    `new_log_id` becomes the log's id if there is no log yet. With a `start` from a checkpoint, which this function modifies, the log is read from that position on, and must have every record that `start` lists. A `start` of another log is ignored. Raises DiskError if the disk fails, LogVersionError, and MixedLogError.
     """
     segments = _list(disk)
     ids = _log_ids(segments)
@@ -155,7 +153,7 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
     if foreign:
         start = None
     log_id = start.log_id if start is not None else max(ids, key=ids.__getitem__, default=new_log_id)
-    # Some of the files bear another log's id, or may.
+    # `mixed`: some files have another log's id, or may have.
     headers = [segment.header for segment in segments.values()]
     mixed = any(header.log_id != log_id for header in headers if header) or (foreign and None in headers)
     unnamed = bool(segments) and not ids
@@ -171,7 +169,7 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
         _check_rows(replay, limits)
     end = Scan(disk, log_id, limits, place, number, replay).run()
     if unnamed and not end.damaged and (end.dirty or start is not None):
-        # No header can be read, so these files may be a whole log. Leave them, and trust nothing.
+        # No header is readable, so these files may be an entire log. Keep them, and treat every partition as damaged.
         replay.gap(place, "no segment's header is readable")
         replay.finish()
         end = msgspec.structs.replace(end, damaged=True)
@@ -201,7 +199,7 @@ def _list(disk: Disk) -> dict[int, _Segment]:
         number = segment_number(name)
         if number is None:
             if name.startswith("wal-") and name.endswith(".tmp"):
-                disk.remove(name)  # its preparation was interrupted
+                disk.remove(name)  # a segment whose preallocation was interrupted
             continue
         file = disk.open(name)
         try:
@@ -217,7 +215,7 @@ def _list(disk: Disk) -> dict[int, _Segment]:
 
 
 def _log_ids(segments: dict[int, _Segment]) -> Counter[bytes]:
-    """Return the logs' ids that the segments bear, and how many bear each."""
+    """Count the segments by the log id in their headers."""
     votes: Counter[bytes] = Counter()
     for segment in segments.values():
         header = segment.header
@@ -231,8 +229,8 @@ def _log_ids(segments: dict[int, _Segment]) -> Counter[bytes]:
 
 
 def _refuse_to_remove(segments: dict[int, _Segment], log_id: bytes, end: ScanEnd) -> None:
-    """Raise MixedLogError if the bytes behind the log's end, which opening would remove, may be another log's."""
-    # Headers that aren't this log's have been taken out (`_own`).
+    """Raise MixedLogError if the bytes that recovery would delete may belong to another log."""
+    # `_own` has already replaced the headers of other logs with None.
     strange = [number for number, segment in segments.items() if segment.header is None]
     if end.dirty or any(number >= end.end.segment for number in strange):
         names = ", ".join(segment_name(number) for number in sorted(strange)[:10])
@@ -251,7 +249,7 @@ def _own(header: SegmentHeader | None, number: int, log_id: bytes) -> SegmentHea
 
 
 def _check_rows(replay: Replay, limits: dict[int, int]) -> None:
-    """Damage the partitions of which a checkpoint names records in files that are gone or cut."""
+    """Flag as damaged each partition whose checkpointed records are in missing or truncated files."""
     for index in replay.partitions.values():
         rows = index.column("segment")
         ends = index.column("position") + index.column("length")
@@ -268,7 +266,7 @@ def _check_rows(replay: Replay, limits: dict[int, int]) -> None:
 def _settle(
     disk: Disk, log_id: bytes, segments: dict[int, _Segment], replay: Replay, end: ScanEnd
 ) -> Recovered:
-    """Change the files by the scan's findings; see the module's docstring for the order."""
+    """Repair the files according to the scan, in the order given in the module's docstring."""
     for segment, first, last in end.kept:
         file = disk.open(segment_name(segment))
         try:
@@ -290,7 +288,7 @@ def _settle(
     )
     place, number = end.end, end.number
     if end.damaged:
-        # Behind the damage, and by a number that keeps it visible to every later recovery.
+        # Continue in a new segment after the damage, and skip group numbers, so that every later recovery detects the damage too.
         place = Position(max([place.segment, *used]) + 1, 0)
         number += 2
     return Recovered(
@@ -315,7 +313,7 @@ def _settle(
 
 
 def _trailing_empty(segments: dict[int, _Segment], end: ScanEnd) -> list[int]:
-    """Return the whole, empty segments with nothing behind them."""
+    """Return the intact, empty segments at the end of the log."""
     ready: list[int] = []
     for number in sorted(segments, reverse=True):
         if number <= end.end.segment or number not in end.empty or not segments[number].good:
@@ -325,7 +323,7 @@ def _trailing_empty(segments: dict[int, _Segment], end: ScanEnd) -> list[int]:
 
 
 def _remove_behind(disk: Disk, segments: dict[int, _Segment], end: ScanEnd) -> list[int]:
-    """Remove the files behind the log's end; keep whole, empty ones right behind it, and return their numbers."""
+    """Delete the files after the log's end, but keep and return the empty ones that directly follow it."""
     ready: list[int] = []
     following = end.end.segment + 1
     if end.number == 0 and end.end.segment in segments and end.end.segment in end.empty:
@@ -333,7 +331,7 @@ def _remove_behind(disk: Disk, segments: dict[int, _Segment], end: ScanEnd) -> l
     while following in end.empty and segments[following].good:
         ready.append(following)
         following += 1
-    # From the last one down, one by one: a crash between must not leave a hole in the row.
+    # Delete from the last file backwards, so that a crash leaves no gap in the segment numbers.
     for number in sorted(segments, reverse=True):
         if number >= following:
             disk.remove(segment_name(number))

@@ -1,4 +1,4 @@
-"""Rebuilds the partitions' indexes from a log's records and markers, and determines which replicas can't be trusted.
+"""Rebuilds the partitions' indexes from a log's records and markers, and finds the damaged replicas.
 
 `group_scan` passes records and markers to `Replay` in log order. `Replay` knows nothing about files, and
 trusts no replica without proof. A partition's records are numbered: if no number is missing and all checksums
@@ -28,34 +28,33 @@ class Damage(msgspec.Struct, frozen=True):
 
     partition: (
         int | None
-    )  # whose copy it damages; None: nobody's, as everything in the file could be verified
+    )  # the damaged partition; None if all records in the file could be verified
     segment: int
     file: str
-    position: int  # where in the file the bad bytes are or begin
-    offset: int  # the partition's copy is good below this offset, exclusive
-    sentence: str  # what was found, for a person
+    position: int  # where the bad bytes begin in the file
+    offset: int  # the partition's replica is intact below this offset
+    sentence: str  # a description for the operator
 
 
 class Replay:
-    """The state of a log up to the last record or marker that was given.
+    """The state of a log after the records and markers that were replayed so far.
 
-    `partitions` may come from a checkpoint, and is taken over. `unproven` says that the log may have had
-    further partitions, of which no trace is left.
+    `partitions` may come from a checkpoint, and is modified. `unproven` says that damage may have removed every trace of further partitions.
     """
 
     def __init__(self, partitions: dict[int, PartitionIndex], *, unproven: bool = False) -> None:
         self.partitions = partitions
         self.unproven = unproven
-        self.damages: dict[int, Damage] = {}  # of partitions
-        self.findings: list[Damage] = []  # of nobody
-        self._gaps: list[tuple[Position, str]] = []  # where records may have vanished, and how
-        self._proven: dict[int, int] = {}  # how many of the gaps a partition is known to have come through
+        self.damages: dict[int, Damage] = {}  # by partition
+        self.findings: list[Damage] = []  # damage that cost no partition any record
+        self._gaps: list[tuple[Position, str]] = []  # where records may be lost, with a description
+        self._proven: dict[int, int] = {}  # by partition, how many of the gaps are known to have cost it no record
         for index in partitions.values():
             if index.damaged:
                 self.damage(index, Position(-1, 0), "was known to be damaged at the checkpoint")
 
     def gap(self, place: Position, sentence: str) -> None:
-        """Note that records may have vanished at `place`."""
+        """Record that records may be lost at `place`."""
         self._gaps.append((place, sentence))
         self.unproven = True
 
@@ -66,7 +65,7 @@ class Replay:
         )
 
     def damage(self, index: PartitionIndex, place: Position, sentence: str) -> None:
-        """Distrust a partition's copy from its present end on; the first reason is kept."""
+        """Flag a partition's replica as damaged from its current end on. The first reason is kept."""
         index.damaged = True
         if index.partition not in self.damages:
             name = segment_name(place.segment) if place.segment >= 0 else ""
@@ -80,7 +79,7 @@ class Replay:
             )
 
     def record(self, header: RecordHeader, place: Position, *, payload_good: bool) -> None:
-        """Add a record whose header is good."""
+        """Replay a record whose header is intact."""
         meta = header.meta
         index = self.partitions.get(meta.partition)
         if index is None:
@@ -127,7 +126,7 @@ class Replay:
         return ""
 
     def marker(self, entries: list[MarkerEntry], place: Position, *, complete: bool) -> None:
-        """Compare the partitions with a marker, the log's own list of them."""
+        """Check each partition's end against its entry in a marker."""
         for entry in entries:
             index = self.partitions.get(entry.partition)
             if index is None:
@@ -149,7 +148,7 @@ class Replay:
         self.unproven = not complete
 
     def finish(self) -> None:
-        """Damage the partitions that aren't proven whole. Call it once, at the log's end."""
+        """Flag as damaged each partition that isn't proven intact. Call it once, at the log's end."""
         for index in self.partitions.values():
             if not index.damaged and self._proven.get(index.partition, 0) < len(self._gaps):
                 self._lost(
@@ -159,7 +158,7 @@ class Replay:
                 )
 
     def _lost(self, index: PartitionIndex, place: Position, sentence: str) -> None:
-        """Damage a partition; where gaps have come since its last proof, the first of them is the place."""
+        """Flag a partition as damaged, at the first gap since it was proven intact, or else at `place`."""
         proven = self._proven.get(index.partition, 0)
         if proven < len(self._gaps):
             gap, reason = self._gaps[proven]

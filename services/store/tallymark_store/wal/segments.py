@@ -1,4 +1,4 @@
-"""Manages the log's segment files: preallocates them, hands them out in order, memory-maps them and removes them.
+"""Manages the log's segment files: preallocates, hands out, memory-maps and deletes them.
 
 A segment gets its final name only when it is complete: it is filled with zeros under a temporary name, synced
 and renamed, and the folder is synced. Every file named `wal-*.seg` was therefore once complete, and the files
@@ -29,25 +29,24 @@ from tallymark_store.wal.format import (
     segment_name,
 )
 
-SEGMENTS_AHEAD = 1  # prepared beside the one in use
-MAPS_MAX = 16_384  # segments that are mapped, the newest ones; Linux allows a process 65,530 mappings
+SEGMENTS_AHEAD = 1  # segments that are preallocated beyond the one in use
+MAPS_MAX = 16_384  # the newest segments stay mapped; Linux allows a process 65,530 mappings
 RESIDENT_MAX = 64  # segments whose pages stay in the process's memory after a read
-ZERO_BYTES = 1024 * 1024  # written at once
+ZERO_BYTES = 1024 * 1024  # the size of one write of zeros
 
 
 _ZEROS = bytes(ZERO_BYTES)
-FIRST_BYTES_MAX = 4 * 1024 * 1024  # of the segment that a start waits for
-GROWTH = 4  # of segments, until they have their usual size: a new log writes few zeros
+FIRST_BYTES_MAX = 4 * 1024 * 1024  # the first segment is small, because startup waits for it
+GROWTH = 4  # segments grow by this factor up to their full size, so a new log writes few zeros
 
 
 class SegmentStore:
     """All segment files of one log.
 
-    `log_bytes_max` bounds the sum of their sizes; None: the disk does. Control records may take the sum a
-    little higher (`kept_room.overdraft_bytes`).
+    `log_bytes_max` limits the sum of their sizes; with None only the disk does. Control records may exceed the limit a little (`kept_room.overdraft_bytes`).
 
     Attributes:
-        ready: the numbers of the prepared segments that aren't used yet, ascending; only to be read.
+        ready: the numbers of the preallocated, unused segments, ascending. Read-only.
     """
 
     def __init__(
@@ -63,19 +62,19 @@ class SegmentStore:
         self.log_id = log_id
         self._segment_bytes = segment_bytes
         self._log_bytes_max = log_bytes_max
-        self._sizes: dict[int, int] = {}  # every segment file, in use or ready
+        self._sizes: dict[int, int] = {}  # the size of every segment file, by number
         self.ready: deque[int] = deque()
         self._next = 0  # number of the next segment to be prepared
-        self.full_reason = ""  # why the last preparation found no room; empty when there is room
+        self.full_reason = ""  # why the last preallocation found no space; empty if there is space
         self._preparing = threading.Lock()  # held while a segment is prepared
         self._maps: dict[int, ByteArray] = {}  # by number, ascending
         self._resident: OrderedDict[int, None] = (
             OrderedDict()
-        )  # numbers of the maps that were read, the last one last
+        )  # the numbers of the segments that were read, least recent first
         self._maps_lock = threading.Lock()
 
     def adopt(self, sizes: dict[int, int], ready: list[int], next_segment: int) -> None:
-        """Take over the files that recovery found; `ready` has the numbers of the empty ones."""
+        """Adopt the files that recovery found. `ready` has the numbers of the empty ones."""
         self._sizes = dict(sizes)
         self.ready = deque(sorted(ready))
         self._next = next_segment
@@ -84,7 +83,7 @@ class SegmentStore:
 
     @property
     def total_bytes(self) -> int:
-        """The sum of all segment files."""
+        """The total size of all segment files."""
         return sum(list(self._sizes.values()))
 
     def numbers(self) -> list[int]:
@@ -92,9 +91,9 @@ class SegmentStore:
         return sorted(self._sizes)
 
     def prepare_ahead(self) -> bool:
-        """Prepare the segments that are missing ahead; return whether there was room for them.
+        """Preallocate segments until SEGMENTS_AHEAD are ready, and return whether there was space.
 
-        May be called in any thread. Raises DiskError when the disk fails otherwise.
+        Any thread may call it. Raises DiskError if the disk fails for another reason.
         """
         with self._preparing:
             while len(self.ready) < SEGMENTS_AHEAD:
@@ -104,17 +103,17 @@ class SegmentStore:
             return True
 
     def prepare_first(self) -> None:
-        """Prepare a small segment to begin with, as a start waits for it.
+        """Preallocate the first segment, which is small because startup waits for it.
 
-        Without room for one there is none.
+        On a full disk this creates no segment.
         """
         with self._preparing:
             self._prepare_next(min(self._segment_bytes, FIRST_BYTES_MAX))
 
     def ensure_ready(self) -> None:
-        """Have a segment ready beside the one in use; prepare one here and now where there is none.
+        """Make sure that the next segment is ready, by preallocating it on this thread if necessary.
 
-        Raises LogFullError when there is no room for one.
+        Raises LogFullError if there is no space for it.
         """
         if self.ready:
             return
@@ -125,9 +124,9 @@ class SegmentStore:
                 raise LogFullError(self.full_reason)
 
     def take(self, bytes_min: int, *, is_control: bool = False) -> tuple[int, int]:
-        """Return (number, size) of the next segment, of at least `bytes_min` bytes.
+        """Return (number, size) of the next segment, which has at least `bytes_min` bytes.
 
-        Raises LogFullError, with nothing changed, when there is no room for one.
+        Raises LogFullError, with nothing changed, if there is no space for it.
         """
         if self.ready and self._sizes[self.ready[0]] >= bytes_min:
             return self._pop()
@@ -138,7 +137,7 @@ class SegmentStore:
                 return self._pop()
             size = max(self._segment_bytes, -(-bytes_min // kept_room.FILE_ALIGN) * kept_room.FILE_ALIGN)
             if self.ready:
-                # A larger segment takes the place, and the number, of the segment that is ready.
+                # The ready segment is too small: replace it with a larger one of the same number.
                 if not self._prepare(self.ready[0], size):
                     raise LogFullError(self.full_reason)
             elif not self._prepare_next(size) and not (is_control and self._overdraw(bytes_min)):
@@ -157,14 +156,14 @@ class SegmentStore:
         return True
 
     def _overdraw(self, bytes_min: int) -> bool:
-        """Make a small segment for control records, above `log_bytes_max` or where the disk has no room for a usual one.
+        """Create a small segment for control records, although a full-size segment doesn't fit.
 
-        Returns False where even that has no room.
+        The segment may exceed `log_bytes_max`. Returns False if there is no space even for it.
         """
         reason = self.full_reason
         size = kept_room.overdraft_segment_bytes(bytes_min, self._segment_bytes)
         is_made = self._prepare_next(size, overdraft=kept_room.overdraft_bytes(self._segment_bytes))
-        self.full_reason = reason  # for everything else the log is as full as before
+        self.full_reason = reason  # the log stays full for all other records
         return is_made
 
     def _pop(self) -> tuple[int, int]:
@@ -172,14 +171,14 @@ class SegmentStore:
         return number, self._sizes[number]
 
     def _prepare(self, number: int, size: int, *, overdraft: int = 0) -> bool:
-        """Make one segment file; False, and `full_reason` set, when there is no room."""
+        """Create one segment file. If there is no space, set `full_reason` and return False."""
         others = self.total_bytes - self._sizes.get(number, 0)
         if self._log_bytes_max is not None and others + size > self._log_bytes_max + overdraft:
             self.full_reason = f"the log may not be larger than {self._log_bytes_max} bytes"
             return False
         temporary = f"wal-{number:016d}.tmp"
         try:
-            # Where overwriting takes room, a disk that is full of prepared segments is of no use.
+            # On a copy-on-write file system an overwrite allocates new blocks, so leave a segment's worth of space free for writing to this one.
             beside = 0 if overdraft or self._disk.overwrite_bytes() is None else self._segment_bytes
             if self._disk.free_bytes() < size + beside:
                 self.full_reason = "the log's disk is full"
@@ -223,9 +222,9 @@ class SegmentStore:
         return self._disk.open(segment_name(segment))
 
     def map(self, segment: int) -> ByteArray:
-        """Return a read-only view of a whole segment; bytes written later show in it.
+        """Return a read-only view of a whole segment, which also shows later writes.
 
-        Good for as long as the caller keeps it, even when the file has been removed.
+        The view stays valid while the caller keeps it, even after the file is deleted.
         """
         with self._maps_lock:
             view = self._maps.get(segment)
@@ -244,7 +243,7 @@ class SegmentStore:
             file.close()
 
     def release_before(self, segment: int) -> None:
-        """Let the pages of older segments leave the process's memory."""
+        """Release the resident pages of the segments below `segment`."""
         with self._maps_lock:
             for number in [number for number in self._resident if number < segment]:
                 self._release(number)
@@ -255,14 +254,14 @@ class SegmentStore:
             release_pages(self._maps[segment])
 
     def remove_before(self, floor: int) -> int:
-        """Remove the segments below `floor`, which the caller no longer needs; return how many bytes that freed."""
+        """Delete the segments below `floor`, which the caller no longer needs, and return the freed bytes."""
         freed = 0
         for number in self.numbers():
             if number >= floor:
                 break
             with self._maps_lock:
                 view = self._maps.pop(number, None)
-            del view  # outside of the lock: the end of a mapping takes long
+            del view  # unmapping is slow, so it happens outside the lock
             self._disk.remove(segment_name(number))
             freed += self._sizes.pop(number)
         if freed:
@@ -270,6 +269,6 @@ class SegmentStore:
         return freed
 
     def close(self) -> None:
-        """Forget the views; those that were handed out stay valid."""
+        """Drop the mappings. Views that callers still hold stay valid."""
         with self._maps_lock:
             self._maps.clear()

@@ -23,11 +23,11 @@ from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_store.wal.log import Wal
 from tallymark_store.wal.writer import Group
 
-ROOM_RETRY_S = 1.0  # between two attempts to find room for a group or a segment
+ROOM_RETRY_S = 1.0  # seconds between two attempts to find disk space for a group or a segment
 # The largest group that `wake` syncs itself: a hundred calls with one event each have fewer bytes.
 SMALL_BYTES_MAX = 16 * 1024
-QUICK_SYNC_NS = 1_000_000  # after a slower sync the next group is the thread's
-JOIN_SECONDS_MAX = 30.0  # for a last sync on a slow disk
+QUICK_SYNC_NS = 1_000_000  # after a slower sync, the sync thread writes the next group
+JOIN_SECONDS_MAX = 30.0  # how long `close` waits for the last sync on a slow disk
 
 
 class WalThreads:
@@ -47,15 +47,14 @@ class WalThreads:
         wal.failure.add_done_callback(lambda failure: on_failed(failure.result()))
         self._on_synced = on_synced
         self._syncs_small = syncs_small
-        self._is_quick = True  # whether the last sync was
-        # True: there may be work. False: end. At most one True waits, so the queue is bounded.
+        self._is_quick = True  # whether the last sync took at most QUICK_SYNC_NS
+        # Wakes the sync thread: True means that there may be work, and False means stop. At most one True is queued, so the queue is bounded.
         self._sync_calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._closing = threading.Event()
         self._sync_called = False
-        # Held from the taking of a group until `on_synced` has returned: groups are reported in order,
-        # whichever thread syncs them.
+        # Held from `take_group` until `on_synced` returns, so that groups are reported in order whichever thread syncs them.
         self._syncing = threading.Lock()
-        self._segment = -1  # of the last group
+        self._segment = -1  # the segment of the last synced group
         self._segment_begun = threading.Event()
         self._threads = [
             threading.Thread(target=self._run_sync, name="wal-sync", daemon=True),
@@ -71,7 +70,7 @@ class WalThreads:
     def wake(self, *, is_alone: bool = False) -> None:
         """Sync new records, or a marker.
 
-        Call it once after a row of appends. `is_alone`: the caller's thread may wait.
+        Call it once after a series of appends. With `is_alone`, the caller's thread has no other work, and may do a small sync itself.
         """
         if is_alone and self._syncs_small and self._is_quick and self._syncing.acquire(blocking=False):
             try:
@@ -91,7 +90,7 @@ class WalThreads:
             self._sync_calls.put(True)
 
     def close(self) -> None:
-        """Sync all accepted records, write a marker, end the threads. The log stays open for reading."""
+        """Sync all records, write a marker, and stop the threads. The log stays open for reading."""
         self._closing.set()
         self._sync_calls.put(False)
         self._segment_begun.set()
@@ -102,14 +101,14 @@ class WalThreads:
     def _run_sync(self) -> None:
         try:
             while self._sync_calls.get():
-                # Cleared before looking: an append after the look finds it cleared and calls again.
+                # Clear the flag before looking for work, so that a later append wakes this thread again.
                 self._sync_called = False
                 self._sync()
             self._sync()
             if self._wal.write_marker():
                 self._sync()
-        except BaseException as error:  # whatever it is, no thread syncs the log any more
-            self._wal.fail(error)  # calls nobody if the log has failed before
+        except BaseException as error:  # after any error, no thread syncs the log
+            self._wal.fail(error)  # does nothing if the log has already failed
 
     def _sync(self) -> None:
         while True:
@@ -120,12 +119,12 @@ class WalThreads:
                         return
                     self._sync_group(group)
             except DiskFullError:
-                # No client has a receipt for these records. At the end of the process they are given up.
+                # Retry until there is space. At shutdown these records are dropped: no client has a receipt for them.
                 if self._closing.wait(ROOM_RETRY_S):
                     return
 
     def _sync_group(self, group: Group) -> None:
-        """Write and sync a taken group. Raises as `Wal.write_group` does."""
+        """Write and sync a group from `take_group`. Raises as `Wal.write_group` does."""
         if group.segment != self._segment:
             self._segment = group.segment
             self._segment_begun.set()
@@ -144,5 +143,5 @@ class WalThreads:
                 self._wal.prepare_ahead()
                 self._segment_begun.wait(ROOM_RETRY_S)
                 self._segment_begun.clear()
-        except BaseException as error:  # a lack of room raises nothing
+        except BaseException as error:  # a full disk raises nothing, so this is a real failure
             self._wal.fail(error)

@@ -1,4 +1,4 @@
-"""The write path of the log: assigns each record its position immediately, collects records into groups, and syncs the groups.
+"""The log's write path: gives each record its position at once, and syncs the records in groups.
 
 The lifecycle of a group::
 
@@ -61,8 +61,8 @@ from tallymark_store.wal.kept_room import OF_CALLERS, left_by, left_by_new_event
 from tallymark_store.wal.partition_index import PartitionIndex
 from tallymark_store.wal.segments import SegmentStore
 
-BUFFER_BYTES_MAX = 256 * 1024 * 1024  # accepted and not yet synced
-MARKER_SLACK = 8  # partitions that may turn up between an append and its marker
+BUFFER_BYTES_MAX = 256 * 1024 * 1024  # the limit for appended bytes that aren't synced yet
+MARKER_SLACK = 8  # a marker's reserved space allows for this many new partitions
 _NO_ROOM = "the log's disk is full"
 _PADS = tuple(bytes(count) for count in range(8))
 
@@ -72,19 +72,19 @@ class Group(msgspec.Struct, eq=False):
 
     number: int
     segment: int
-    salt: int  # of the segment's checksums
-    start: int  # in the segment
-    end: int  # of the group's bytes, before alignment
-    parts: list[Any]  # the bytes; the header comes first, once the group is taken
+    salt: int  # the initial value of the segment's checksums
+    start: int  # the group's byte position in the segment
+    end: int  # the position after the group's last byte, before alignment
+    parts: list[Any]  # the group's bytes; `take_group` puts the header first
     flags: int = 0
     table_crc: int = 0
     count: int = 0
-    keys: list[tuple[int, int]] = []  # (segment, position) of its records
-    log_ends: dict[int, int] = {}  # of each partition with a record in the group
+    keys: list[tuple[int, int]] = []  # (segment, position) of each record
+    log_ends: dict[int, int] = {}  # the log end of each partition with a record in the group
 
     @property
     def is_marker(self) -> bool:
-        """Whether the group holds no records."""
+        """Whether the group is a marker, which holds no records."""
         return bool(self.flags & FLAG_MARKER)
 
     @property
@@ -97,13 +97,12 @@ class WalWriter:
     """The part of `log.Wal` that writes.
 
     Attributes:
-        partitions: the partitions' indexes, by partition; only to be read. A record's row is there from its
-            append on.
+        partitions: the partitions' indexes, read-only. A record has its row as soon as it is appended.
         segments: the log's files.
-        synced_end: everything below is durable.
-        buffer_bytes: accepted records that aren't durable yet: what back-pressure goes by.
-        unproven: partitions that the log doesn't know of may have been lost from it.
-        failure: gets the error, in any thread, when the log has failed.
+        synced_end: everything below this position is durable.
+        buffer_bytes: the size of the appended records that aren't durable yet, which drives back-pressure.
+        unproven: damage may have hidden partitions that the log doesn't know.
+        failure: is resolved with the error, from any thread, when the log fails.
     """
 
     def __init__(
@@ -113,7 +112,7 @@ class WalWriter:
         disk: Disk,
         lock: AbstractContextManager[object],
         segments: SegmentStore,
-        segment_bytes: int,  # of a usual segment
+        segment_bytes: int,  # the size of a full-size segment
         partitions: dict[int, PartitionIndex],
         end: Position,
         segment_size: int,
@@ -135,37 +134,37 @@ class WalWriter:
         self._lock = lock
         self._segment = end.segment
         self._position = end.position  # where the next byte goes
-        self._limit = segment_size - SEGMENT_HEADER_BYTES  # exclusive: the header's copy follows
+        self._limit = segment_size - SEGMENT_HEADER_BYTES  # exclusive; the copy of the segment's header starts here
         self._salt = salt_of(log_id, end.segment)
         self._next_number = next_number
         self._marker_due = marker_due  # the last synced group holds records
-        self._damage_due = False  # a partition was marked as damaged since the last marker
+        self._damage_due = False  # a partition was flagged as damaged since the last marker
         self._left_segment = -1  # no further group begins in this segment once the next segment is ready
         self._buffer_bytes_max = buffer_bytes_max
         self._failure: BaseException | None = None
         self._open: Group | None = None
-        self._pending: deque[Group] = deque()  # closed, in order
-        self._in_flight: deque[Group] = deque()  # taken, in order
-        self._refused: Group | None = None  # a group that found no room on the disk, to be written again
-        self._wanted_bytes = 0  # the payload that was refused last for want of room on the disk
+        self._pending: deque[Group] = deque()  # closed groups that wait to be written, in order
+        self._in_flight: deque[Group] = deque()  # groups that are being written, in order
+        self._refused: Group | None = None  # a group whose write found the disk full, and must be repeated
+        self._wanted_bytes = 0  # the size of the last payload that was refused for lack of disk space
         self._file: tuple[int, File] | None = None  # the segment that was written last
-        # What isn't synced, for readers: the row's (segment, position) -> its bytes.
+        # The unsynced records, by (segment, position), so that they can be read.
         self._unsynced: dict[tuple[int, int], tuple[RecordMeta, Sequence[BytesLike]]] = {}
-        # By kind of record, how many bytes of the last segment it leaves free; other kinds leave nothing.
+        # By kind of record, how many bytes of the last segment it must leave free.
         self._left_by = {int(kind): left_by(kind, segment_bytes) for kind in RecordKind}
         self._marked = -1  # the number of partitions for which `_marker_room` was computed
-        self._marker_room = 0  # what a marker takes behind a record
+        self._marker_room = 0  # the space reserved for a marker after each record
 
     # ------------------------------------------------------------ records
 
     def append(self, meta: RecordMeta, parts: Sequence[BytesLike]) -> None:
-        """Take a record; it is readable at once, and durable after the sync of its group.
+        """Append a record. It is readable at once, and durable after the sync of its group.
 
-        `meta.base_offset` is the partition's log end. `parts`, the payload, must not change until the sync.
+        `meta.base_offset` must be the partition's log end. `parts`, the payload, must not change until the sync.
 
         Raises:
-            LogFullError, LogBusyError: nothing was taken; back off.
-            DamagedError: this copy takes nothing before a `reset`.
+            LogFullError, LogBusyError: nothing was appended; back off.
+            DamagedError: this replica accepts no records until a `reset`.
             LogFailedError: the process must end.
         """
         assert meta.kind not in INTERNAL_KINDS, "truncate and reset write these"
@@ -190,11 +189,9 @@ class WalWriter:
             raise LogFailedError(f"the log has failed: {error}") from error
 
     def truncate(self, partition: int, new_end: int, *, epoch: int, append_ns: int) -> None:
-        """Cut a partition's log to end at `new_end`, between two records, by a record of its own.
+        """Truncate a partition's log at the record boundary `new_end`, by writing a TRUNCATION record.
 
-        Raises as `append` does. Of the partition, only the sync of this group and of later ones tells
-        anything: an earlier group's sync is about bytes that are no longer in the log
-        (`PartitionIndex.cut_group`).
+        Raises as `append` does. From then on, only the sync of this group or a later one advances the partition's durable end, because earlier groups may hold truncated records (`PartitionIndex.cut_group`).
         """
         try:
             if self._overwrites_take_room:
@@ -214,11 +211,9 @@ class WalWriter:
             raise LogFailedError(f"the log has failed: {error}") from error
 
     def reset(self, partition: int, log_start: int, *, epoch: int, append_ns: int) -> None:
-        """Discard a partition's copy, damaged or not; a new copy begins, empty and undamaged, at `log_start`.
+        """Discard a partition's records, damaged or not. Its log restarts empty at `log_start`.
 
-        `epoch` and `append_ns` are those of the record that ended there; 0 at offset 0. Raises as `append`
-        does, but for DamagedError. The sync of earlier groups tells nothing of the new copy, as with
-        `truncate`.
+        `epoch` and `append_ns` are those of the record that ended there; 0 at offset 0. Raises as `append` does, except for DamagedError. As with `truncate`, the syncs of earlier groups no longer count.
         """
         try:
             if self._overwrites_take_room:
@@ -236,7 +231,7 @@ class WalWriter:
             raise LogFailedError(f"the log has failed: {error}") from error
 
     def mark_damaged(self, partition: int) -> None:
-        """Refuse appends to a copy that a read found damaged; the next marker makes that durable."""
+        """Refuse appends to a replica in which a read found damage. The next marker makes that durable."""
         with self._lock:
             index = self.partitions.get(partition)
             if index is None:
@@ -248,7 +243,7 @@ class WalWriter:
         return LogBusyError(f"{self.buffer_bytes} bytes are waiting for the log's disk")
 
     def _writable(self, partition: int) -> PartitionIndex | None:
-        """Return the index of a partition that takes records; None where the log has nothing of the partition yet."""
+        """Return a partition's index, or None for a new partition. Raise if it accepts no records."""
         if self._failure is not None:
             self._check_alive()
         index = self.partitions.get(partition)
@@ -259,7 +254,7 @@ class WalWriter:
     def _store(
         self, meta: RecordMeta, parts: Sequence[BytesLike], length: int, index: PartitionIndex | None
     ) -> tuple[Group, int]:
-        """Give a record with a payload of `length` bytes its place in the open group; return the group, and the place."""
+        """Add a record with a payload of `length` bytes to the open group; return the group and position."""
         assert length <= PAYLOAD_BYTES_MAX, f"payload of {length} bytes"
         if self.buffer_bytes + length > self._buffer_bytes_max and self.buffer_bytes:
             raise self._busy()
@@ -281,24 +276,22 @@ class WalWriter:
         self._unsynced[self._segment, position] = (meta, parts)
         return group, position
 
-    # ------------------------------------------------------------ room
+    # ------------------------------------------------------------ space
 
     @property
     def full(self) -> bool:
-        """Whether there was no room for another segment, or there is none on the disk to write to the present one.
+        """Whether the disk lacks space for another segment, or for writes to the current segment.
 
-        Appends go on only as far as the present segment goes.
+        Appends then continue only to the end of the current segment.
         """
         if self.segments.full_reason or self._refused is not None:
             return True
         return self._overwrites_take_room and not self._disk_has_room(RecordKind.EVENTS, self._wanted_bytes)
 
     def check_room(self, payload_bytes: int, *, may_wait: bool = True) -> None:
-        """Raise LogFullError or LogBusyError if there is no room for new events with such a payload.
+        """Raise LogFullError or LogBusyError if the log has no space for new events of this size.
 
-        A leader asks before it judges events. It is refused earlier than `append` refuses, so that followers
-        have room for the events that a leader has taken. Without `may_wait`, this raises WouldWaitError
-        shortly before `append` would wait until the next segment is prepared.
+        A leader calls this before it judges events. The check is stricter than that of `append`, so that followers have space for the events that a leader accepts. Without `may_wait`, this raises WouldWaitError shortly before `append` would block to preallocate the next segment.
         """
         if self.buffer_bytes and self.buffer_bytes + payload_bytes > self._buffer_bytes_max:
             raise self._busy()
@@ -315,7 +308,7 @@ class WalWriter:
                     raise LogFullError(self.segments.full_reason)
         elif not may_wait and not self.segments.ready:
             reserve = marker_bytes(len(self.partitions) + MARKER_SLACK)
-            reserve += left_by_new_events(self.segment_bytes)  # for the records that can't be parked
+            reserve += left_by_new_events(self.segment_bytes)  # for records whose append can't be postponed
             if (
                 align(self._position) + GROUP_HEADER_BYTES + record_bytes(payload_bytes) + reserve
                 > self._limit
@@ -329,23 +322,22 @@ class WalWriter:
             self.fail(error)
 
     def _check_disk(self, kind: int, payload_bytes: int = 0) -> None:
-        """Raise LogFullError if a record would not find room on the disk, or take room that is kept for others."""
+        """Raise LogFullError if a record wouldn't fit on the disk, or would use reserved space."""
         if not self._disk_has_room(kind, payload_bytes):
             self._wanted_bytes = payload_bytes
             raise LogFullError(_NO_ROOM)
 
     def _disk_has_room(self, kind: int, payload_bytes: int) -> bool:
-        """Say whether the disk has room to write a record to its place, beside all that waits to be written."""
+        """Return whether a copy-on-write disk has space for a record, besides all unsynced records."""
         room = self._disk.overwrite_bytes()
         if room is None:
             return True
         return room >= self.buffer_bytes + payload_bytes + left_on_disk_by(kind, self.segment_bytes)
 
     def _room(self, size: int, kind: int) -> Group:
-        """Return the open group after making sure that a record of `size`, and then a marker, fit behind it.
+        """Return an open group with space for a record of `size` bytes, followed by a marker.
 
-        Raises LogFullError, with nothing changed, where there is no room, or the room left is kept for other
-        records.
+        Raises LogFullError, with nothing changed, if there is no space, or if the remaining space is reserved for other kinds of record.
         """
         if self._marked != len(self.partitions):
             self._marked = len(self.partitions)
@@ -359,16 +351,16 @@ class WalWriter:
             start = align(self._position) + GROUP_HEADER_BYTES
         end = start + size + self._marker_room
         if end <= self._limit < end + left:
-            self.segments.ensure_ready()  # else this segment is the last one
+            self.segments.ensure_ready()  # the record may use the reserve only if another segment follows
         if group is not None and end <= self._limit:
             return group
         room = GROUP_HEADER_BYTES + size + self._marker_room
         return self._open_group(room, left=left, is_control=kind not in OF_CALLERS)
 
     def _open_group(self, room: int, *, left: int = 0, is_control: bool = False) -> Group:
-        """Close the open group and begin the next, in a new segment if `room` bytes aren't left in this one.
+        """Close the open group and begin the next, in a new segment if fewer than `room` bytes remain.
 
-        A new segment has room for `left` bytes more.
+        A new segment is large enough to leave `left` further bytes free.
         """
         start = align(self._position)
         if start + room > self._limit or (self._segment == self._left_segment and self.segments.ready):
@@ -392,9 +384,9 @@ class WalWriter:
         return self._segment
 
     def leave_segment(self) -> None:
-        """Have the next group begin a new segment, so that the present one can be dropped.
+        """Make the next group start a new segment, so that the current segment can be deleted.
 
-        An idle log is due a marker.
+        In an idle log, that next group is a marker.
         """
         with self._lock:
             self._left_segment = self._segment
@@ -408,9 +400,9 @@ class WalWriter:
     # ------------------------------------------------------------ groups: one thread at a time syncs them
 
     def take_small_group(self, bytes_max: int) -> Group | None:
-        """Take the open group if it is small, and no other group is on its way; else return None.
+        """Return the open group for writing if it is small and no other group is waiting; else None.
 
-        So no other thread writes a group meanwhile, as long as the caller's thread alone appends.
+        No other thread then writes a group meanwhile, provided that only the caller's thread appends.
         """
         group = self._open
         if group is None or group.end - group.start > bytes_max:
@@ -418,9 +410,9 @@ class WalWriter:
         return None if self._pending or self._in_flight else self.take_group()
 
     def take_group(self) -> Group | None:
-        """Return what is to be written next: a group that found no room, or what arrived since; None if there is nothing.
+        """Return the next group to write, or None. A group that found the disk full comes first.
 
-        Groups may be taken ahead; they are synced in order.
+        Several groups may be in flight; they are synced in order.
         """
         with self._lock:
             if self._failure is not None:
@@ -447,12 +439,11 @@ class WalWriter:
             return group
 
     def write_group(self, group: Group) -> None:
-        """Write and sync a taken group.
+        """Write and sync a group from `take_group`.
 
         Raises:
-            DiskFullError: a copy-on-write disk had no room for the bytes, and nothing was synced. The log
-                keeps the group: call `take_group` again after a while.
-            DiskError: what the disk holds is unknown; call `fail`, as on any other exception.
+            DiskFullError: a copy-on-write disk had no space, and nothing was synced. The log keeps the group: call `take_group` again later.
+            DiskError: the disk's content is unknown. Call `fail`, as for any other exception.
         """
         if self._file is None or self._file[0] != group.segment:
             before, self._file = self._file, (group.segment, self.segments.open(group.segment))
@@ -466,7 +457,7 @@ class WalWriter:
         self._refused = None
 
     def synced(self, group: Group) -> None:
-        """Note that a group is durable, the oldest taken one. Its `log_ends` may be acknowledged now."""
+        """Record that the oldest group in flight is durable. Its `log_ends` may now be acknowledged."""
         with self._lock:
             assert self._in_flight, "a group was taken"
             assert self._in_flight[0] is group, "groups are synced in order"
@@ -481,16 +472,16 @@ class WalWriter:
 
     @property
     def idle(self) -> bool:
-        """Whether everything that was accepted is durable."""
+        """Whether all appended records are durable."""
         return self._open is None and not self._pending and not self._in_flight
 
     @property
     def needs_marker(self) -> bool:
-        """Whether the log is idle and its last group isn't covered by a marker: one is due within 100 ms of its sync."""
+        """Whether the log is idle and needs a marker after its last group, within 100 ms of that sync."""
         return (self._marker_due or self._damage_due) and self.idle and self._failure is None
 
     def write_marker(self) -> bool:
-        """Queue a marker, written like any group; return False if none was needed (or none fits)."""
+        """Queue a marker, which is written like any group. Return False if none is needed or fits."""
         try:
             with self._lock:
                 return self._write_marker()
@@ -512,7 +503,7 @@ class WalWriter:
         try:
             group = self._open_group(GROUP_HEADER_BYTES + len(table))
         except LogFullError:
-            return False  # records since the last marker have kept room for one: nothing is uncovered
+            return False  # every record reserves space for a marker, so no record lacks its marker
         group.flags = FLAG_MARKER | (0 if self.unproven else FLAG_COMPLETE)
         group.count = len(entries)
         group.table_crc = google_crc32c.extend(self._salt, table)
@@ -526,11 +517,11 @@ class WalWriter:
 
     @property
     def failed(self) -> bool:
-        """Whether a write or sync has failed: nothing is taken any more, and the process is to end."""
+        """Whether a write or sync has failed. The log then accepts no records, and the process must end."""
         return self._failure is not None
 
     def fail(self, error: BaseException) -> None:
-        """Refuse everything from now on. The first error becomes the log's `failure`."""
+        """Refuse all further records. The first error becomes the log's `failure`."""
         with self._lock:
             first = self._failure is None
             if first:
