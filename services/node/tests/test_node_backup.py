@@ -48,8 +48,8 @@ from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget, 
 from tallymark_runtime.object_stores.urls import open_target
 from tallymark_runtime.system.clock import RealClock
 from tallymark_store.checkpoints.checkpoint import Manifest
-from tallymark_store.replicas import backups, loans
-from tallymark_store.replicas.loans import Terms
+from tallymark_store.replicas import backups, pin_sets
+from tallymark_store.replicas.pin_sets import PinLimits
 from tallymark_store.wal import DamagedError
 
 pytestmark = pytest.mark.ci
@@ -297,8 +297,8 @@ async def test_a_backup_restores_a_partition_whose_whole_log_was_dropped(tmp_pat
 
 
 async def test_all_loans_end_with_the_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A store that lends no more than one backup needs can be backed up again at once."""
-    monkeypatch.setattr(backups, "TERMS", Terms(2, backups.TERMS.idle_ns))
+    """A store that pins no more than one backup needs can be backed up again at once."""
+    monkeypatch.setattr(backups, "PIN_LIMITS", PinLimits(2, backups.PIN_LIMITS.idle_ns))
     monkeypatch.setattr(taking, "CUTS_MAX", 1)
     target = tmp_path / "target"
     async with dev.running(settings_of(tmp_path / "first")) as node:
@@ -404,7 +404,7 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
 
     `restore` and `verify` say so, too.
     """
-    read_piece = loans.read_piece
+    read_piece = pin_sets.read_piece
     first, target = tmp_path / "first", str(tmp_path / "target")
     folder = first / "store" / "archive" / "p-0001"
     async with dev.running(settings_of(first)) as node, AsyncClient([node.address]) as client:
@@ -424,7 +424,7 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
             return read_piece(disk, name, position, length)
 
         with monkeypatch.context() as patch:
-            patch.setattr(loans, "read_piece", read)
+            patch.setattr(pin_sets, "read_piece", read)
             unreadable = await command(*arguments, "--json")
         file.unlink()
         gone = await command(*arguments, "--json")
@@ -594,9 +594,9 @@ async def test_a_log_that_no_checkpoint_reaches_fails_the_backup(tmp_path: Path)
     older = msgspec.msgpack.encode(Manifest(3, partition=0, offset=4, last_append_ns=1))
     for checkpoint in (b"", older):
         plan = BackupPlan("token", log_start=5, log_end=9, checkpoint=checkpoint, archive=b"", files=[])
-        loan = cuts.Loan(0, None, plan, is_listed=False, timeout_s=1)  # type: ignore[arg-type]
+        pin_set = cuts.PinSet(0, None, plan, is_listed=False, timeout_s=1)  # type: ignore[arg-type]
         with pytest.raises(UnavailableError, match="no checkpoint that reaches the start of its log"):
-            await taker._log(loan, ())
+            await taker._log(pin_set, ())
 
 
 async def test_backups_that_end_together_get_different_numbers(

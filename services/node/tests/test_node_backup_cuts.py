@@ -29,7 +29,7 @@ from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.object_stores.targets import FolderTarget, Writer
 from tallymark_runtime.system.randomness import new_random
 from tallymark_store.replicas import backups
-from tallymark_store.replicas.loans import Terms
+from tallymark_store.replicas.pin_sets import PinLimits
 from tallymark_store.replication import waiting_times
 
 pytestmark = pytest.mark.ci
@@ -55,16 +55,16 @@ class Interrupted(Taker):
     before = ""
     change: Change | None = None
 
-    async def _log(self, loan: cuts.Loan, *rest: Any) -> Any:
-        await self._meet("log", loan)
-        return await super()._log(loan, *rest)
+    async def _log(self, pin_set: cuts.PinSet, *rest: Any) -> Any:
+        await self._meet("log", pin_set)
+        return await super()._log(pin_set, *rest)
 
-    async def _partition(self, cut: cuts.Cut, loan: cuts.Loan) -> Any:
-        await self._meet("files", loan)
-        return await super()._partition(cut, loan)
+    async def _partition(self, cut: cuts.Cut, pin_set: cuts.PinSet) -> Any:
+        await self._meet("files", pin_set)
+        return await super()._partition(cut, pin_set)
 
-    async def _meet(self, what: str, loan: cuts.Loan) -> None:
-        if (what, loan.number) == (self.before, 1) and self.change is not None:
+    async def _meet(self, what: str, pin_set: cuts.PinSet) -> None:
+        if (what, pin_set.number) == (self.before, 1) and self.change is not None:
             change, self.change = self.change, None
             await change()
 
@@ -226,16 +226,16 @@ async def test_changes_between_two_partitions_are_in_no_partition(tmp_path: Path
 
 
 async def test_a_change_while_partitions_are_lent_is_in_all_of_them(tmp_path: Path) -> None:
-    """Some partitions may have been lent before the change, and some after it.
+    """Some partitions may have been pinned before the change, and some after it.
 
-    So all of them are lent again.
+    So all of them are pinned again.
     """
     target = tmp_path / "target"
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
         bills = Bills(node, client, tmp_path)
         await bills.begin()
         await take(node, target, changes=[bills.change])
-        assert not node._store.backups._loans._loans
+        assert not node._store.backups._pin_sets._pin_sets
     settings = restored(target, tmp_path / "second")
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         await Bills(node, client, tmp_path).check_new()
@@ -260,14 +260,14 @@ async def test_metrics_that_never_stop_changing_fail_the_backup(
         with pytest.raises(ServerError, match=r"no backup was made: .* the key 'metrics/metric-14'"):
             await take(node, target, changes=changes)
         assert layout.numbers(FolderTarget(target)) == []
-        assert not node._store.backups._loans._loans
+        assert not node._store.backups._pin_sets._pin_sets
         assert (await take(node, target)).number == 1
 
 
 async def test_a_partition_that_gets_another_leader_is_lent_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store that has lent the partition might lack events that another one has acknowledged."""
+    """The store that has pinned the partition might lack events that another one has acknowledged."""
     monkeypatch.setattr(writer, "RETRY_S", 0.05)
     target = tmp_path / "target"
     monkeypatch.setattr(waiting_times, "resigned_ns", lambda _: 0)
@@ -300,7 +300,7 @@ async def test_a_partition_that_gets_another_leader_is_lent_again(
 async def test_a_store_that_is_lost_on_the_way(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: str
 ) -> None:
-    """All partitions are lent again, as they are by then.
+    """All partitions are pinned again, as they are by then.
 
     Objects that the target has are not written again.
     """
@@ -312,11 +312,11 @@ async def test_a_store_that_is_lost_on_the_way(
         await node._store.checkpointer.take()
 
         async def lose() -> None:
-            node._store.backups._loans.forget(1)
+            node._store.backups._pin_sets.forget(1)
             await client.ingest([Event(account, "calls") for account in ACCOUNTS])
 
         await take(node, target, before=before, change=lose)
-        assert not node._store.backups._loans._loans
+        assert not node._store.backups._pin_sets._pin_sets
     assert len(target.written) == len(set(target.written))
     async with (
         dev.running(restored(tmp_path / "target", tmp_path / "second")) as node,
@@ -326,7 +326,7 @@ async def test_a_store_that_is_lost_on_the_way(
 
 
 async def test_two_backups_of_many_partitions_at_a_time(tmp_path: Path) -> None:
-    """One store leads all of them, and lends each twice."""
+    """One store leads all of them, and pins each twice."""
     settings = settings_of(tmp_path / "first", partition_count=64)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         await client.metrics.create(MetricSchema(code="calls"))
@@ -342,7 +342,7 @@ async def test_two_backups_of_many_partitions_at_a_time(tmp_path: Path) -> None:
 
 
 def as_before(node: dev.Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have a store answer backups as earlier releases do, which know no tokens, and lend 16 partitions at a
+    """Have a store answer backups as earlier releases do, which know no tokens, and pin 16 partitions at a
     time.
     """
     kept = node._store.backups
@@ -354,7 +354,7 @@ def as_before(node: dev.Node, monkeypatch: pytest.MonkeyPatch) -> None:
     async def old_read(call: StoreBackupRead) -> BackupPiece:
         return await read(msgspec.structs.replace(call, has_log=False))
 
-    monkeypatch.setattr(backups, "TERMS", Terms(16, backups.TERMS.idle_ns))
+    monkeypatch.setattr(backups, "PIN_LIMITS", PinLimits(16, backups.PIN_LIMITS.idle_ns))
     monkeypatch.setattr(kept, "begin", old_begin)
     monkeypatch.setattr(kept, "read", old_read)
 
@@ -382,7 +382,7 @@ async def test_a_store_of_an_earlier_release(
 
 
 class Silent:
-    """A store that answers nothing, or that has ended a loan."""
+    """A store that answers nothing, or that has ended a pin set."""
 
     def __init__(self) -> None:
         self.calls: list[StoreBackupRead] = []
@@ -398,33 +398,33 @@ class Silent:
 async def test_a_lost_loan_ends_the_cut_before_its_turn_comes() -> None:
     """A store that was restarted says so at once.
 
-    One that is silent has ended the loan after four questions.
+    One that is silent has ended the pin set after four questions.
     """
     store = Silent()
     plan = BackupPlan(token="t", log_start=3, log_end=9, checkpoint=b"", archive=b"", files=[])
 
-    def lent() -> tuple[cuts.Loan, cuts.Cut]:
-        loan = cuts.Loan(0, store, plan, is_listed=False, timeout_s=1)  # type: ignore[arg-type]
-        return loan, cuts.Cut([], 1, [loan])
+    def pinned() -> tuple[cuts.PinSet, cuts.Cut]:
+        pin_set = cuts.PinSet(0, store, plan, is_listed=False, timeout_s=1)  # type: ignore[arg-type]
+        return pin_set, cuts.Cut([], 1, [pin_set])
 
-    loan, cut = lent()
-    await loan.release_log()
+    pin_set, cut = pinned()
+    await pin_set.release_log()
     assert [(call.position, call.length, call.has_log) for call in store.calls] == [(3, 1, True)]
     store.error = UnavailableError("timed out")
     for _ in range(3):
-        assert not await loan.keep()
+        assert not await pin_set.keep()
         cut.check()
     store.error = None
-    assert await loan.keep()
+    assert await pin_set.keep()
     store.error = UnavailableError("timed out")
     for _ in range(4):
         cut.check()
-        await loan.keep()
+        await pin_set.keep()
     with pytest.raises(UnavailableError, match="timed out"):
         cut.check()
-    loan, cut = lent()
+    pin_set, cut = pinned()
     store.error = UnavailableError("not kept any more", retriable=False)
-    await loan.keep()
+    await pin_set.keep()
     with pytest.raises(UnavailableError, match="not kept"):
         cut.check()
 

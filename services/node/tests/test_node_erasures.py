@@ -669,7 +669,7 @@ async def test_an_erasure_waits_for_a_reader_of_the_old_files(tmp_path: Path) ->
         assert found.left == tuple(
             f"store node-1: its {place}" for place in ("log", "checkpoints", "archive")
         )
-        node._store.backups._loans.forget(0)
+        node._store.backups._pin_sets.forget(0)
         assert (await client.accounts.erasure(NAME, wait=60)).is_finished
         assert found_in(tmp_path) == set()
 

@@ -54,7 +54,7 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store, StoreData
 from tallymark_store.replicas.backups import Backups
 from tallymark_store.replicas.hosted import HostedReplicas
-from tallymark_store.replicas.loans import Loans
+from tallymark_store.replicas.pin_sets import PinSets
 from tallymark_store.replicas.placement import Placement
 from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.coordination import Coordination
@@ -161,14 +161,16 @@ def compose(
     make_archiver = partial(_make_archiver, base, remote_threads)
     if config.archive or _must_archive(opened, has_erasure=archiving.has_erasure):
         archiving.archiver = make_archiver()
-    loans = Loans(store, base.manifests, base.pins, ports.clock, archiving=archiving, offload=ports.offload)
-    snapshots: Snapshots = _make_snapshots(base, loans, on_erasure)
+    pin_sets = PinSets(
+        store, base.manifests, base.pins, ports.clock, archiving=archiving, offload=ports.offload
+    )
+    snapshots: Snapshots = _make_snapshots(base, pin_sets, on_erasure)
     copies = _make_replicas(base, coordination, snapshots)
     backups = Backups(
-        store, opened.disk, loans, archiving=archiving, new_token=ports.new_id, offload=ports.offload
+        store, opened.disk, pin_sets, archiving=archiving, new_token=ports.new_id, offload=ports.offload
     )
-    checkpointer, spilling, capacity = _make_checkpointing(base, loans, spawn)
-    purger = _make_purger(base, checkpointer, snapshots, loans, make_archiver, spawn)
+    checkpointer, spilling, capacity = _make_checkpointing(base, pin_sets, spawn)
+    purger = _make_purger(base, checkpointer, snapshots, pin_sets, make_archiver, spawn)
     calls, read_threads, threshold_watch, recounts, levels = _make_calls(
         base, lease, backups, checkpointer, capacity, purger
     )
@@ -301,13 +303,13 @@ def _node_record(config: StoreConfig, ports: Ports, address: str) -> Node:
     )
 
 
-def _make_snapshots(base: _Base, loans: Loans, on_erasure: Callable[[], None]) -> Snapshots:
+def _make_snapshots(base: _Base, pin_sets: PinSets, on_erasure: Callable[[], None]) -> Snapshots:
     config, ports, opened = base.config, base.ports, base.opened
     id_bytes = memory_budget.ids_of(config.memory_bytes)
     return Snapshots(
         base.store,
         base.manifests,
-        loans,
+        pin_sets,
         ports.clock,
         archiving=base.archiving,
         on_erasure=on_erasure,
@@ -332,7 +334,7 @@ def _make_replicas(base: _Base, coordination: Coordination, snapshots: Snapshots
 
 
 def _make_checkpointing(
-    base: _Base, loans: Loans, spawn: _Spawn
+    base: _Base, pin_sets: PinSets, spawn: _Spawn
 ) -> tuple[Checkpointer, Spilling, CapacityWatch]:
     """Make the parts that write state to files, and the watch that divides memory among them."""
     config, ports, opened = base.config, base.ports, base.opened
@@ -348,7 +350,7 @@ def _make_checkpointing(
         log_bytes_max=config.wal.log_bytes_max,
         id_budget=id_budget,
         archiving=base.archiving,
-        expire=loans.expire,
+        expire=pin_sets.expire,
         offload=ports.offload,
     )
     spilling = Spilling(
@@ -380,7 +382,7 @@ def _make_purger(
     base: _Base,
     checkpointer: Checkpointer,
     snapshots: Snapshots,
-    loans: Loans,
+    pin_sets: PinSets,
     new_archiver: Callable[[], Archiver],
     spawn: _Spawn,
 ) -> Purger:
@@ -403,7 +405,7 @@ def _make_purger(
         make_archiver=make_archiver,
         run_archiver=run_archiver,
         is_receiving=snapshots.is_receiving,
-        expire=loans.expire,
+        expire=pin_sets.expire,
         report=base.ports.report,
         offload=base.ports.offload,
     )
@@ -512,7 +514,7 @@ def running_work(
         parts.checkpointer.run(),
         parts.checkpointer.merger.run(),
         parts.spilling.run(PollInterval(store)),
-        parts.copies.tidy(),
+        parts.copies.maintain(),
         parts.verifier.run(),
         parts.capacity.watch_disk(),
         ZoneKeeper(ports.coordinator, store.catalog, may_change_clocks, ports.clock.now_ns).run(),

@@ -135,7 +135,7 @@ class CoordinatorListener:
         """Tell a replica to which nodes its partition is assigned."""
         replica = self._replica(partition)
         if replica is not None:
-            self._store.replicating.call(partition, replica.set_wish, nodes)
+            self._store.replicating.call(partition, replica.set_assignment, nodes)
 
     def on_founded(self, partition: int, membership: Membership) -> None:
         """Tell a replica its partition's first members."""

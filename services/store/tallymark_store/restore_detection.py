@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_runtime.cluster.assignments import Assignment, Life, assignment_key, life_key
+from tallymark_runtime.cluster.assignments import Assignment, DiskVersion, assignment_key, disk_version_key
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_store.checkpoints.recovery import Recovered
@@ -26,7 +26,7 @@ from tallymark_store.replication.wal_log import WalLog
 from tallymark_store.wal import DamagedError
 
 
-async def begin_life(
+async def begin_disk_version(
     node_id: str,
     coordinator: Coordinator,
     file: ReplicasFile,
@@ -41,12 +41,12 @@ async def begin_life(
         UnavailableError: the coordinator can't be reached.
         DiskError: a disk operation has failed.
     """
-    key = life_key(node_id)
+    key = disk_version_key(node_id)
     item = await coordinator.get(key)
-    recorded = 0 if item is None else decode_value(Life, item).number
+    recorded = 0 if item is None else decode_value(DiskVersion, item).number
     outdated: set[int] = set()
     restored: list[int] = []
-    if not file.is_new and file.life < recorded:
+    if not file.is_new and file.disk_version < recorded:
         for number in sorted(file.states):
             own = (Member(node_id, file.states[number].copy_id),)
             assignment = await coordinator.get(assignment_key(number))
@@ -68,8 +68,8 @@ async def begin_life(
         number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
         for number, state in file.states.items()
     }
-    file.begin_life(max(file.life, recorded) + 1, states)
-    await coordinator.put(key, msgspec.msgpack.encode(Life(file.life)))
+    file.begin_disk_version(max(file.disk_version, recorded) + 1, states)
+    await coordinator.put(key, msgspec.msgpack.encode(DiskVersion(file.disk_version)))
     return frozenset(outdated)
 
 

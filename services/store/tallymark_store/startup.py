@@ -43,8 +43,8 @@ from tallymark_store.replication.ports import Member, Membership
 from tallymark_store.replication.promises import NAME as REPLICAS
 from tallymark_store.replication.promises import ReplicasFile, ReplicasFileError
 from tallymark_store.replication.wal_log import WalLog
-from tallymark_store.restore_detection import begin_life
-from tallymark_store.wal import Wal, kept_room
+from tallymark_store.restore_detection import begin_disk_version
+from tallymark_store.wal import Wal, reserved_space
 
 
 class OpenedData(NamedTuple):
@@ -120,7 +120,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> OpenedData:
             rng=ports.rng,
             is_host=ports.hosts_coordinator,
         )
-        outdated = await begin_life(
+        outdated = await begin_disk_version(
             config.node_id, ports.coordinator, file, recovered, foundings, histories, ports.report
         )
         return OpenedData(
@@ -204,7 +204,7 @@ async def _reserve_space(config: StoreConfig, ports: Ports) -> tuple[Disk, Reser
     """On a copy-on-write file system, reserve space for the writes that must succeed on a full disk."""
     if ports.disk.overwrite_bytes() is None:
         return ports.disk, None
-    reserve = Reserve(ports.disk, kept_room.disk_bytes(config.wal.segment_bytes))
+    reserve = Reserve(ports.disk, reserved_space.disk_bytes(config.wal.segment_bytes))
     await ports.offload(reserve.restore)
     return ReservedDisk(ports.disk, reserve), reserve
 

@@ -127,7 +127,7 @@ class Player:
             is_damaged=name in self.damaged,
             now_ns=self.now,
         )
-        self.do(name, effects_of(self.replicas[name].set_wish, self.wished, self.now))
+        self.do(name, effects_of(self.replicas[name].set_assignment, self.wished, self.now))
 
     def new_copy_id(self):
         self.copies += 1
@@ -192,7 +192,7 @@ class Player:
     def on_wish(self, *names):
         self.wished = names
         for name, replica in self.replicas.items():
-            self.do(name, effects_of(replica.set_wish, names, self.now))
+            self.do(name, effects_of(replica.set_assignment, names, self.now))
 
     def on_hand_over(self, name, target):
         self.do(name, effects_of(self.replicas[name].hand_over, target, self.now))

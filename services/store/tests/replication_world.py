@@ -93,7 +93,7 @@ class Node:
         )
         self.seen_high_watermark = self.replica.high_watermark
         world, life = self.world, self.life
-        self.do(effects_of(self.replica.set_wish, world.wish, world.now))
+        self.do(effects_of(self.replica.set_assignment, world.assignment, world.now))
         world.after(world.delay(), lambda: self.alive(life) and self.learn_key())
         self.tick()
         if self.alive(life):
@@ -327,7 +327,7 @@ class World:
         self.recycled = self.installed = 0  # numbers of dropped logs and installed snapshots
         self.cut = set()  # (from, to)
         self.founding = [Membership(tuple(Member(name, f"{name}-copy0") for name in names))]
-        self.wish = tuple(names)
+        self.assignment = tuple(names)
         self.nodes = {name: Node(self, name) for name in (*names, *spare)}
         self.committed = {}  # all committed records: offset -> (epoch, payload)
         self.committers = {}  # epoch -> node life that committed in it

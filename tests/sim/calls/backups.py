@@ -1,7 +1,7 @@
 """A backup that is taken while calls meet, and restored into another cluster.
 
 There has to be a moment at which every account of a partition was as the restored cluster says: with all
-calls that were answered before, and without those that began later. The leaders of several partitions lend
+calls that were answered before, and without those that began later. The leaders of several partitions pin
 their states as soon as they are asked, so these moments lie a little apart.
 """
 

@@ -4,7 +4,7 @@
     copies/<partition>/<node>    `ReplicaRecord`: the replica id of the node's replica
     founding/<partition>         `Founding`: the initial members of the empty log; written once
     draining/<node>              `Draining`: the node should hold no replicas
-    lives/<node>                 `Life`: the store's start counter; an outdated disk has a lower number
+    lives/<node>                 `DiskVersion`: a counter that is lower on an outdated disk
 
 These records are the desired state. The actual members of a partition's quorum are recorded in its log. See
 docs/internals/replication.md.
@@ -52,7 +52,7 @@ class Draining(msgspec.Struct, frozen=True):
     successor: str = ""  # the node that was chosen to take its copies; "" for any
 
 
-class Life(msgspec.Struct, frozen=True):
+class DiskVersion(msgspec.Struct, frozen=True):
     """A number that rises with each start of a store, and from time to time while the store takes events.
 
     The store's disk has the number as well. A disk with a lower number was restored from a backup.
@@ -81,6 +81,6 @@ def draining_key(node_id: str) -> bytes:
     return DRAINING + node_id.encode()
 
 
-def life_key(node_id: str) -> bytes:
-    """Return the key of a node's `Life`."""
+def disk_version_key(node_id: str) -> bytes:
+    """Return the key of a node's `DiskVersion`."""
     return LIVES + node_id.encode()

@@ -12,8 +12,8 @@ lag behind the keys: the restored server's leaders then write the missing defini
 without a leader. If a key changed, the cut starts over. The cut also starts over if a partition changed its
 leader, because the old leader might lack events that the new leader acknowledged.
 
-A pin (`Loan`) lasts until it is released. Reading may take hours, and every piece reflects the moment of the
-cut.
+A pin (`PinSet`) lasts until it is released. Reading may take hours, and every piece reflects the moment of
+the cut.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ PIECE_BYTES: Final = 1024 * 1024
 KEEP_S: Final = 30.0
 _UNHEARD_MAX: Final = 4  # unanswered keep-alives, after which the store has released the pin
 _RELEASE_S: Final = 2.0  # for telling a store that a partition was read
-_OLD_LOANS_MAX: Final = 16  # at a time, of a store whose release reads a checkpoint before it lends it
+_LEGACY_PIN_SETS_MAX: Final = 16  # at a time, of a store whose release reads a checkpoint before it lends it
 # Keys that say what counts. Metrics' clock changes go with the version of their time zone data: beside
 # another version, a store with an older `tzdata` package would undo the changes.
 _COUNTING: Final = (
@@ -76,7 +76,7 @@ class UnsettledError(UnavailableError):
     """The cut failed although all servers respond. A retry may succeed."""
 
 
-class Loan:
+class PinSet:
     """The state of one partition, which a store has pinned for reading.
 
     Args:
@@ -164,16 +164,16 @@ class Cut(NamedTuple):
 
     items: list[KeyValue]  # the coordinator's keys, without those that end with a lease
     revision: int  # of the coordinator
-    loans: list[Loan]  # by partition
+    pin_sets: list[PinSet]  # by partition
 
     def check(self) -> None:
         """See that all partitions are still lent: a backup that lacks one is of no use.
 
         Raises TallymarkError.
         """
-        for loan in self.loans:
-            if loan.lost is not None:
-                raise loan.lost
+        for pin_set in self.pin_sets:
+            if pin_set.lost is not None:
+                raise pin_set.lost
 
 
 class Cutter:
@@ -211,8 +211,8 @@ class Cutter:
         """
         # The progress of webhooks must not be ahead of the alerts in the logs, so the backup gets these keys.
         before = await self._coordinator.range(b"")
-        loans = await self._borrow(_leaders(before.items, partition_count))
-        keeping = asyncio.get_running_loop().create_task(_keep(loans))
+        pin_sets = await self._borrow(_leaders(before.items, partition_count))
+        keeping = asyncio.get_running_loop().create_task(_keep(pin_sets))
         try:
             after = await self._coordinator.range(b"")
             changed = first_change(before.items, after.items)
@@ -224,25 +224,25 @@ class Cutter:
                     "changes"
                 )
             lasting = [item for item in before.items if not item.lease and item.key != OUTDATED]
-            yield Cut(lasting, after.revision, loans)
+            yield Cut(lasting, after.revision, pin_sets)
         finally:
             keeping.cancel()
-            await asyncio.gather(*(loan.end() for loan in loans))
+            await asyncio.gather(*(pin_set.end() for pin_set in pin_sets))
 
-    async def _borrow(self, leaders: list[str]) -> list[Loan]:
+    async def _borrow(self, leaders: list[str]) -> list[PinSet]:
         """Have the stores at these addresses lend a partition each, all at the same moment."""
         answers = await asyncio.gather(
             *(self._ask(number, address, len(leaders)) for number, address in enumerate(leaders)),
             return_exceptions=True,
         )
-        loans = [answer for answer in answers if isinstance(answer, Loan)]
-        if len(loans) == len(leaders):
-            return loans
-        await asyncio.gather(*(loan.end() for loan in loans))
+        pin_sets = [answer for answer in answers if isinstance(answer, PinSet)]
+        if len(pin_sets) == len(leaders):
+            return pin_sets
+        await asyncio.gather(*(pin_set.end() for pin_set in pin_sets))
         counts = Counter(leaders)
-        for loan in loans:
-            address = leaders[loan.number]
-            if loan.is_listed and counts[address] > _OLD_LOANS_MAX:
+        for pin_set in pin_sets:
+            address = leaders[pin_set.number]
+            if pin_set.is_listed and counts[address] > _LEGACY_PIN_SETS_MAX:
                 raise ServerError(
                     f"the store {address} runs an earlier release, which can't pin all {counts[address]} "
                     "partitions that "
@@ -250,7 +250,7 @@ class Cutter:
                 )
         raise next(answer for answer in answers if isinstance(answer, BaseException))
 
-    async def _ask(self, number: int, address: str, partition_count: int) -> Loan:
+    async def _ask(self, number: int, address: str, partition_count: int) -> PinSet:
         if address not in self._peers:
             self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark cluster backup")
         peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
@@ -259,7 +259,7 @@ class Cutter:
             BackupPlan,
             timeout_s=self._timeout_s * partition_count,  # a store may have to do them in turn
         )
-        return Loan(number, peer, plan, is_listed=plan.token != token, timeout_s=self._timeout_s)
+        return PinSet(number, peer, plan, is_listed=plan.token != token, timeout_s=self._timeout_s)
 
 
 def first_change(before: list[KeyValue], after: list[KeyValue]) -> str:
@@ -292,7 +292,7 @@ def _leaders(items: list[KeyValue], partition_count: int) -> list[str]:
     return [decode_value(Leader, found[leader_key(number)]).address for number in range(partition_count)]
 
 
-async def _keep(loans: list[Loan]) -> None:
+async def _keep(pin_sets: list[PinSet]) -> None:
     while True:
         await asyncio.sleep(KEEP_S)
-        await asyncio.gather(*(loan.keep() for loan in loans))
+        await asyncio.gather(*(pin_set.keep() for pin_set in pin_sets))

@@ -16,13 +16,13 @@ import msgspec
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.cluster.assignments import (
     Assignment,
+    DiskVersion,
     Founding,
-    Life,
     ReplicaRecord,
     assignment_key,
     copy_key,
+    disk_version_key,
     founding_key,
-    life_key,
 )
 from tallymark_runtime.cluster.move_switch import OF_NODES
 from tallymark_runtime.cluster.placement import PLACEMENT, Placement
@@ -45,7 +45,7 @@ from tallymark_store.replication.ports import DurableState, Member
 from tallymark_store.replication.promises import ReplicasFile
 from tallymark_store.wal import RecordKind, RecordMeta, Wal, WalConfig, open_wal
 
-_LIFE: Final = 1
+_DISK_VERSION: Final = 1
 
 
 class NewCluster:
@@ -114,7 +114,7 @@ class NewCluster:
                     promised=0 if index is None else index.last_epoch(),
                     high_watermark=wal.log_end(number),
                 )
-            file.begin_life(_LIFE, states)
+            file.begin_disk_version(_DISK_VERSION, states)
         finally:
             file.close()
 
@@ -137,7 +137,7 @@ class NewCluster:
         made: dict[bytes, msgspec.Struct] = {
             CLUSTER: self.cluster,
             PLACEMENT: Placement(1, tuple(wish for _ in self.copy_ids)),
-            life_key(self._node_id): Life(_LIFE),
+            disk_version_key(self._node_id): DiskVersion(_DISK_VERSION),
         }
         for number, copy_id in self.copy_ids.items():
             made[assignment_key(number)] = wish

@@ -21,7 +21,7 @@ import google_crc32c
 import msgspec
 
 from tallymark_node.backup import layout
-from tallymark_node.backup.cuts import Cut, Cutter, Loan, UnsettledError
+from tallymark_node.backup.cuts import Cut, Cutter, PinSet, UnsettledError
 from tallymark_node.backup.layout import Backup, BackupObject, LogPart, PartitionBackup
 from tallymark_protocol.errors import (
     ErrorCode,
@@ -189,17 +189,19 @@ class Taker:
         raise AssertionError("the last attempt returns or raises")
 
     async def _read_partitions(self, cut: Cut) -> list[PartitionBackup]:
-        for loan in cut.loans:
-            log = await self._repeated(cut, loan, partial(self._log, loan, self._logs.get(loan.number, ())))
-            self._logs[loan.number] = tuple(log)
-            await loan.release_log()
+        for pin_set in cut.pin_sets:
+            log = await self._repeated(
+                cut, pin_set, partial(self._log, pin_set, self._logs.get(pin_set.number, ()))
+            )
+            self._logs[pin_set.number] = tuple(log)
+            await pin_set.release_log()
         found = []
-        for loan in cut.loans:
-            found.append(await self._repeated(cut, loan, partial(self._partition, cut, loan)))
-            await loan.end()
+        for pin_set in cut.pin_sets:
+            found.append(await self._repeated(cut, pin_set, partial(self._partition, cut, pin_set)))
+            await pin_set.end()
         return found
 
-    async def _repeated(self, cut: Cut, loan: Loan, read: Callable[[], Awaitable[T]]) -> T:
+    async def _repeated(self, cut: Cut, pin_set: PinSet, read: Callable[[], Awaitable[T]]) -> T:
         """Read something of a loan, again where that fails: the state is still the same."""
         for attempt in range(ATTEMPTS):
             cut.check()
@@ -209,7 +211,7 @@ class Taker:
                 if not error.retriable:
                     raise
                 if attempt == ATTEMPTS - 1:
-                    if await loan.keep():  # another cut wouldn't help
+                    if await pin_set.keep():  # another cut wouldn't help
                         raise ServerError(error.message, code=error.code) from error
                     raise
                 await asyncio.sleep(RETRY_S * (attempt + 1))
@@ -217,14 +219,14 @@ class Taker:
 
     # ------------------------------------------------------------ one partition
 
-    async def _partition(self, cut: Cut, loan: Loan) -> PartitionBackup:
+    async def _partition(self, cut: Cut, pin_set: PinSet) -> PartitionBackup:
         """Read the files of a partition, whose log was read."""
-        number, plan = loan.number, loan.plan
+        number, plan = pin_set.number, pin_set.plan
         self._progress(f"partition {number}")
         archive, problem, archive_files = plan.archive, plan.archive_problem, []
         checkpoint_files = []
-        for file in await loan.list_checkpoint():
-            checkpoint_files.append(await self._file(loan, file))
+        for file in await pin_set.list_checkpoint():
+            checkpoint_files.append(await self._file(pin_set, file))
             cut.check()
         wanted = files_of(msgspec.msgpack.decode(plan.checkpoint, type=Manifest)) if plan.checkpoint else []
         if {file.name for file in checkpoint_files} != set(wanted):
@@ -237,7 +239,7 @@ class Taker:
             if file.kind == "checkpoint" or problem:
                 continue
             try:
-                archive_files.append(await self._file(loan, file))
+                archive_files.append(await self._file(pin_set, file))
             except _ArchiveDamagedError as error:
                 # An archive that lacks a file would look whole, so it is left out. State and log are worth
                 # having without it.
@@ -255,8 +257,8 @@ class Taker:
             archive_problem=problem,
         )
 
-    async def _file(self, loan: Loan, file: BackupFile) -> BackupObject:
-        number = loan.number
+    async def _file(self, pin_set: PinSet, file: BackupFile) -> BackupObject:
+        number = pin_set.number
         name = layout.object_name(f"{file.kind}-{number:04d}", file.name, file.crc32c, file.bytes)
         found = BackupObject(name, file.name, file.bytes, file.crc32c)
         if await self._is_there(name, file.bytes):
@@ -266,7 +268,7 @@ class Taker:
             position = crc = 0
             while position < file.bytes:
                 try:
-                    data = (await loan.read(file.name, position)).data
+                    data = (await pin_set.read(file.name, position)).data
                 except UnavailableError as error:
                     if file.kind == "archive" and error.code == ErrorCode.PARTITION_DAMAGED:
                         raise _ArchiveDamagedError(error.message) from error
@@ -301,22 +303,22 @@ class Taker:
 
     # ------------------------------------------------------------ the log
 
-    async def _log(self, loan: Loan, earlier: tuple[LogPart, ...]) -> list[LogPart]:
-        number, plan = loan.number, loan.plan
+    async def _log(self, pin_set: PinSet, earlier: tuple[LogPart, ...]) -> list[LogPart]:
+        number, plan = pin_set.number, pin_set.plan
         state_end = msgspec.msgpack.decode(plan.checkpoint, type=Manifest).offset if plan.checkpoint else 0
         if state_end < plan.log_start:
             raise UnavailableError(
                 f"partition {number}: the store has no checkpoint that reaches the start of its log",
                 retriable=False,
             )
-        kept = await self._kept(loan, earlier)
+        kept = await self._kept(pin_set, earlier)
         offset = kept[-1].end if kept else plan.log_start
         parts, skip = list(kept), 0
         data = bytearray()
         first: BackupPiece | None = None  # of the object that is being made
         start = offset
         while offset < plan.log_end:
-            piece = await loan.read("", offset, skip=skip)
+            piece = await pin_set.read("", offset, skip=skip)
             if not piece.data:
                 raise UnavailableError(
                     f"partition {number}: its log ends at offset {offset}", retriable=False
@@ -330,9 +332,9 @@ class Taker:
                 data, first, start = bytearray(), None, offset
         return parts
 
-    async def _kept(self, loan: Loan, earlier: tuple[LogPart, ...]) -> list[LogPart]:
+    async def _kept(self, pin_set: PinSet, earlier: tuple[LogPart, ...]) -> list[LogPart]:
         """Return the parts of an earlier backup that are of this very log, and are still needed."""
-        plan = loan.plan
+        plan = pin_set.plan
         parts = [part for part in earlier if part.end <= plan.log_end]
         del parts[lasting_parts([part.bytes for part in parts]) :]
         needed = [part for part in parts if part.end > plan.log_start]
@@ -344,7 +346,7 @@ class Taker:
         # Two logs in which records of one epoch end at one offset are the same below.
         last = needed[-1]
         try:
-            piece = await loan.read("", last.end)
+            piece = await pin_set.read("", last.end)
         except InvalidRequestError:
             return []  # no record ends there
         if (piece.epoch, piece.append_ns) != (last.end_epoch, last.end_append_ns):

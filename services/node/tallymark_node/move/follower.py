@@ -1,6 +1,6 @@
 """Copies one partition of the old cluster into a `PartitionSplit`, and follows the partition's log.
 
-The follower always holds a pin (`Loan`) on the partition, and takes the next pin before it releases the
+The follower always holds a pin (`PinSet`) on the partition, and takes the next pin before it releases the
 previous pin. The store therefore keeps the log from the follower's offset on. If a store crash ends the pin
 and the store then drops that part of the log, the follower copies the partition again.
 """
@@ -18,7 +18,7 @@ from typing import Any
 import google_crc32c
 import msgspec
 
-from tallymark_node.backup.cuts import KEEP_S, Loan
+from tallymark_node.backup.cuts import KEEP_S, PinSet
 from tallymark_node.backup.writer import PART_BYTES
 from tallymark_node.move.old_cluster import OldCluster
 from tallymark_protocol.errors import ErrorCode, RemoteProtocolError, ServerError, UnavailableError
@@ -71,7 +71,7 @@ class Follower:
         self._rng = rng
         self._progress = progress
         self._split: PartitionSplit | None = None  # None while there is no whole copy
-        self._loan: Loan | None = None
+        self._pin_set: PinSet | None = None
         self._keeping = asyncio.get_running_loop().create_task(self._keep())
 
     async def close(self) -> None:
@@ -88,14 +88,14 @@ class Follower:
     async def _keep(self) -> None:
         while True:
             await asyncio.sleep(KEEP_S)
-            if self._loan is not None:
-                await self._loan.keep()
+            if self._pin_set is not None:
+                await self._pin_set.keep()
 
-    async def _hold(self, loan: Loan | None) -> None:
+    async def _hold(self, pin_set: PinSet | None) -> None:
         """Hold a loan in place of the last one."""
-        last, self._loan = self._loan, loan
-        if loan is not None:
-            self.clock_ahead_ns = loan.plan.now_ns - int(asyncio.get_running_loop().time() * 1e9)
+        last, self._pin_set = self._pin_set, pin_set
+        if pin_set is not None:
+            self.clock_ahead_ns = pin_set.plan.now_ns - int(asyncio.get_running_loop().time() * 1e9)
         if last is not None:
             await last.end()
 
@@ -127,28 +127,28 @@ class Follower:
 
     async def _follow(self, split: PartitionSplit, *, is_last: bool) -> None:
         try:
-            loan = await self._old.borrow(self._number, log_from=split.log_end.offset, is_last=is_last)
+            pin_set = await self._old.borrow(self._number, log_from=split.log_end.offset, is_last=is_last)
         except UnavailableError as error:
             if error.details.get("is_gone"):
                 self._drop_copy()
             raise
-        await self._hold(loan)
-        await self._read_log(split, loan)
+        await self._hold(pin_set)
+        await self._read_log(split, pin_set)
 
-    async def _read_log(self, split: PartitionSplit, loan: Loan) -> None:
-        while (end := split.log_end).offset < loan.plan.log_end:
-            self._progress(f"partition {self._number}: log, offset {end.offset} of {loan.plan.log_end}")
-            piece = await loan.read("", end.offset)
+    async def _read_log(self, split: PartitionSplit, pin_set: PinSet) -> None:
+        while (end := split.log_end).offset < pin_set.plan.log_end:
+            self._progress(f"partition {self._number}: log, offset {end.offset} of {pin_set.plan.log_end}")
+            piece = await pin_set.read("", end.offset)
             if (piece.epoch, piece.append_ns) != (end.epoch, end.append_ns):
                 self._drop_copy()
                 raise UnavailableError(f"partition {self._number}: its log was rolled back")
             data = bytearray(piece.data)
-            while piece.next_skip or (len(data) < PART_BYTES and piece.next_offset < loan.plan.log_end):
-                piece = await loan.read("", piece.next_offset, skip=piece.next_skip)
+            while piece.next_skip or (len(data) < PART_BYTES and piece.next_offset < pin_set.plan.log_end):
+                piece = await pin_set.read("", piece.next_offset, skip=piece.next_skip)
                 data += piece.data
                 if not piece.data:
                     raise RemoteProtocolError(
-                        f"partition {self._number}: its log ends before offset {loan.plan.log_end}"
+                        f"partition {self._number}: its log ends before offset {pin_set.plan.log_end}"
                     )
             await _in_thread(split.take, unpack_records(self._number, memoryview(data)))
 
@@ -156,9 +156,9 @@ class Follower:
 
     async def _copy(self) -> PartitionSplit:
         """Copy checkpoint, archive and log as they are now."""
-        loan = await self._old.borrow(self._number)
-        await self._hold(loan)
-        plan = loan.plan
+        pin_set = await self._old.borrow(self._number)
+        await self._hold(pin_set)
+        plan = pin_set.plan
         if plan.archive_problem:
             raise ServerError(f"partition {self._number} would lose its archive: {plan.archive_problem}")
         try:
@@ -173,20 +173,20 @@ class Follower:
         split: PartitionSplit = await _in_thread(self._new_split)
         with contextlib.ExitStack() as unless_whole:
             unless_whole.callback(split.close)
-            for file in await loan.list_checkpoint():
-                await self._fetch(loan, file, split.checkpoint_folder)
-            first = await loan.read("", plan.log_start)
+            for file in await pin_set.list_checkpoint():
+                await self._fetch(pin_set, file, split.checkpoint_folder)
+            first = await pin_set.read("", plan.log_start)
             await _in_thread(
                 split.begin, manifest, archive, RecordEnd(plan.log_start, first.epoch, first.append_ns)
             )
             for listed in () if archive is None else archive.files:
                 await self._fetch(
-                    loan,
+                    pin_set,
                     BackupFile("archive", listed.name, listed.bytes, listed.crc32c),
                     split.archive_folder,
                 )
                 await _in_thread(split.add_archived, listed)
-            await self._read_log(split, loan)
+            await self._read_log(split, pin_set)
             await _in_thread(split.split_cold)
             unless_whole.pop_all()
         self._split = split
@@ -205,10 +205,10 @@ class Follower:
         disks = RealDisk(self._scratch), RealDisk(self._store)
         return PartitionSplit(self._successors, *disks, dedup_window_ns=self._dedup_window_ns, rng=self._rng)
 
-    async def _fetch(self, loan: Loan, listed: BackupFile, disk: Disk) -> None:
+    async def _fetch(self, pin_set: PinSet, listed: BackupFile, disk: Disk) -> None:
         with contextlib.closing(disk.create(listed.name)) as file:
             position = crc = 0
-            while position < listed.bytes and (data := (await loan.read(listed.name, position)).data):
+            while position < listed.bytes and (data := (await pin_set.read(listed.name, position)).data):
                 await _in_thread(file.write, position, [data])
                 position, crc = position + len(data), google_crc32c.extend(crc, data)
                 self._progress(f"partition {self._number}: {listed.name}, {position} of {listed.bytes} bytes")

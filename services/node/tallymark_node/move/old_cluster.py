@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from tallymark_node.backup.cuts import Loan
+from tallymark_node.backup.cuts import PinSet
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import BackupPlan, StoreBackup
 from tallymark_runtime.cluster.records import Leader, decode_value, leader_key
@@ -88,7 +88,7 @@ class OldCluster:
                 await self._disconnect()
             await asyncio.sleep(_RETRY_S)
 
-    async def borrow(self, number: int, *, log_from: int = -1, is_last: bool = False) -> Loan:
+    async def borrow(self, number: int, *, log_from: int = -1, is_last: bool = False) -> PinSet:
         """Have a partition's leader pin it for reading; the options are those of `StoreBackup`.
 
         Raises TallymarkError.
@@ -102,4 +102,4 @@ class OldCluster:
         peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
         call = StoreBackup(number, token=token, log_from=log_from, is_last=is_last)
         plan = await peer.call(call, BackupPlan, timeout_s=self._timeout_s)
-        return Loan(number, peer, plan, is_listed=False, timeout_s=self._timeout_s)
+        return PinSet(number, peer, plan, is_listed=False, timeout_s=self._timeout_s)

@@ -331,7 +331,7 @@ class Store:
             partition.epoch = epoch
             partition.epoch_due = True
             self.progress.notify()
-        elif self.replicating.fitness.others_have_room(partition.partition):
+        elif self.replicating.fitness.others_have_space(partition.partition):
             self.replicating.call(
                 partition.partition, replica.resign, "the log has no space to begin the epoch"
             )

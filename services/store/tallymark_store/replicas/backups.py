@@ -3,7 +3,7 @@
 A partition's backup consists of its newest checkpoint, its archive files, and its log from the first
 remaining record to the last record written at that moment, once that record is committed. It therefore
 contains every event that an earlier receipt acknowledged. The backup is consistent whatever happens
-meanwhile: committed records never change, and a `loans.Loan` pins the files and the log.
+meanwhile: committed records never change, and a `pin_sets.PinSet` pins the files and the log.
 
 A backup pins all partitions at the same moment and then reads them one by one, which may take hours. Pinning
 therefore doesn't read the checkpoint, and the calls arrive in this order::
@@ -36,14 +36,15 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
-from tallymark_store.replicas.loans import LentFile, Loan, Loans, Terms, archived
 from tallymark_store.replicas.packed_records import pack_record
+from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, archived
 from tallymark_store.wal import DamagedError
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TOKEN_CHARACTERS_MAX: Final = 64
-# A store may lead all partitions, and a backup pins all of them at once. The limit allows for four backups, including killed ones whose pins haven't expired.
-TERMS: Final = Terms(count_max=4 * limits.PARTITIONS_MAX, idle_ns=120_000_000_000)
+# A store may lead all partitions, and a backup pins all of them at once. The limit allows for four backups,
+# including killed ones whose pins haven't expired.
+PIN_LIMITS: Final = PinLimits(count_max=4 * limits.PARTITIONS_MAX, idle_ns=120_000_000_000)
 
 
 class Backups:
@@ -52,7 +53,7 @@ class Backups:
     Args:
         store: the store whose partitions are backed up.
         disk: the store's folder.
-        loans: pins the files and the log during a backup.
+        pin_sets: pins the files and the log during a backup.
         archiving: provides the archive, if archiving is on.
         new_token: returns a random backup token.
         offload: runs blocking disk I/O on a thread.
@@ -62,7 +63,7 @@ class Backups:
         self,
         store: Store,
         disk: Disk,
-        loans: Loans,
+        pin_sets: PinSets,
         *,
         archiving: Archiving,
         new_token: Callable[[], str],
@@ -70,7 +71,7 @@ class Backups:
     ) -> None:
         self._store = store
         self._disk = disk
-        self._loans = loans
+        self._pin_sets = pin_sets
         self._archiving = archiving
         self._new_token = new_token
         self._offload = offload
@@ -81,72 +82,74 @@ class Backups:
 
         Raises:
             InvalidRequestError: the token is too long or already in use.
-            UnavailableError: this store doesn't lead the partition, has too many pin sets, or hasn't yet published the snapshot at which its log begins.
+            UnavailableError: this store doesn't lead the partition, has too many pin sets, or hasn't yet
+                published the snapshot at which its log begins.
             DamagedError: a file of the checkpoint is damaged.
             DiskError: a file can't be read.
         """
         if call.is_kept:
             return await self._list_checkpoint(self._asked(call.token))
         number = call.partition
-        if len(call.token) > _TOKEN_CHARACTERS_MAX or self._loans.get(call.token) is not None:
+        if len(call.token) > _TOKEN_CHARACTERS_MAX or self._pin_sets.get(call.token) is not None:
             raise InvalidRequestError("the backup token is too long or already in use")
         if call.log_from >= 0:
-            return await self._lend_log(call)
+            return await self._pin_log(call)
         partition = self._store.serving(number)
         start = partition.index.log_start  # the checkpoint and the archive cover earlier records
         token = call.token or self._new_token()
-        loan = self._begin_loan(token, partition, start)
-        manifest = loan.manifest
+        pin_set = self._begin_pin_set(token, partition, start)
+        manifest = pin_set.manifest
         try:
             if start > (0 if manifest is None else manifest.offset):
                 raise UnavailableError(
                     f"partition {number}: its log begins at offset {start}, which no checkpoint reaches yet; "
                     "try again later"
                 )
-            # Pin the archive before choosing the log's end, so that the archive doesn't reach beyond that end.
+            # Pin the archive before choosing the log's end, so that the archive doesn't reach beyond that
+            # end.
             archive = (
                 None
                 if self._archiving.archiver is None
-                else await self._archiving.archiver.snapshots.pin_current(loan, number)
+                else await self._archiving.archiver.snapshots.pin_current(pin_set, number)
             )
             problem = "" if archive is not None else await self._archive_problem(number, start)
             if archive is not None:
                 archive = archives.all_local(archive)  # the backup includes files in remote storage
-                loan.files += archived(archive.files)
+                pin_set.files += archived(archive.files)
             # The receipt of an ASYNC append may have been sent before its record was committed.
             await self._store.wait_committed(partition, partition.log_end)
-            loan.log_end, digest = partition.high_watermark, ""
+            pin_set.log_end, digest = partition.high_watermark, ""
             if call.digest:
-                digest, loan.log_end = await self._store.folding.digest(partition)
+                digest, pin_set.log_end = await self._store.folding.digest(partition)
             if not call.token:
-                await self._loans.check(loan, is_incremental=True)
+                await self._pin_sets.check(pin_set, is_incremental=True)
             if self._store.serving(number) is not partition:
                 raise UnavailableError(f"this replica of partition {number} was discarded")
-            self._loans.open(loan)
+            self._pin_sets.open(pin_set)
         except BaseException:
-            self._loans.end(loan)
+            self._pin_sets.end(pin_set)
             raise
         return BackupPlan(
             token=token,
             log_start=start,
-            log_end=loan.log_end,
+            log_end=pin_set.log_end,
             checkpoint=b"" if manifest is None else msgspec.msgpack.encode(manifest),
             archive=b"" if archive is None else msgspec.json.encode(archives.versioned(archive)),
-            files=_listed(loan.files),
+            files=_listed(pin_set.files),
             digest=digest,
             archive_problem=problem,
             now_ns=self._store.clock.now_ns(),
         )
 
-    def _begin_loan(self, token: str, partition: Partition, log_start: int) -> Loan:
-        loan = self._loans.begin(token, partition, TERMS, log_start=log_start)
-        if loan is None:
+    def _begin_pin_set(self, token: str, partition: Partition, log_start: int) -> PinSet:
+        pin_set = self._pin_sets.begin(token, partition, PIN_LIMITS, log_start=log_start)
+        if pin_set is None:
             raise UnavailableError(
                 "this store has reached its limit of data pinned for other backups; try again later"
             )
-        return loan
+        return pin_set
 
-    async def _lend_log(self, call: StoreBackup) -> BackupPlan:
+    async def _pin_log(self, call: StoreBackup) -> BackupPlan:
         """Pin a partition's log from an offset to its current end. Raises as `begin`."""
         store = self._store
         if call.is_last:
@@ -156,21 +159,25 @@ class Backups:
         partition = store.serving(call.partition, also_closed=True)
         if call.log_from < partition.index.log_start:
             raise _gone(call.partition)
-        loan = self._begin_loan(call.token, partition, call.log_from)
+        pin_set = self._begin_pin_set(call.token, partition, call.log_from)
         try:
             await store.wait_committed(partition, partition.log_end)
-            loan.log_end = partition.high_watermark
-            self._loans.open(loan)
+            pin_set.log_end = partition.high_watermark
+            self._pin_sets.open(pin_set)
         except BaseException:
-            self._loans.end(loan)
+            self._pin_sets.end(pin_set)
             raise
-        return BackupPlan(call.token, call.log_from, loan.log_end, b"", b"", [], now_ns=store.clock.now_ns())
+        return BackupPlan(
+            call.token, call.log_from, pin_set.log_end, b"", b"", [], now_ns=store.clock.now_ns()
+        )
 
-    async def _list_checkpoint(self, loan: Loan) -> BackupPlan:
+    async def _list_checkpoint(self, pin_set: PinSet) -> BackupPlan:
         """Verify and list the checkpoint files of a pin set. Raises as `begin`."""
-        await self._loans.check(loan, is_incremental=True)
-        files = _listed(file for file in loan.files if file.is_of_checkpoint)
-        return BackupPlan(loan.name, loan.log_start, loan.log_end, checkpoint=b"", archive=b"", files=files)
+        await self._pin_sets.check(pin_set, is_incremental=True)
+        files = _listed(file for file in pin_set.files if file.is_of_checkpoint)
+        return BackupPlan(
+            pin_set.name, pin_set.log_start, pin_set.log_end, checkpoint=b"", archive=b"", files=files
+        )
 
     async def _archive_problem(self, number: int, start: int) -> str:
         """Return why the backup can't include the partition's archive, or "" if it needs no archive."""
@@ -197,42 +204,43 @@ class Backups:
             DamagedError: the log is damaged, or a file of the archive is missing or can't be read.
             DiskError: another file can't be read.
         """
-        loan = self._asked(call.token)
+        pin_set = self._asked(call.token)
         if call.length == 0:
-            self._loans.end(loan)
+            self._pin_sets.end(pin_set)
             return BackupPiece(b"")
         length = min(call.length, PIECE_BYTES_MAX)
         if length < 0 or call.position < 0 or call.skip < 0:
             raise InvalidRequestError("the length, position and skip of a backup read must not be negative")
         if call.has_log:
-            self._loans.release_log(loan)
+            self._pin_sets.release_log(pin_set)
             return BackupPiece(b"")
         if not call.name:
-            return await self._read_log(loan, call, length)
-        file = next((file for file in loan.files if file.name == call.name), None)
+            return await self._read_log(pin_set, call, length)
+        file = next((file for file in pin_set.files if file.name == call.name), None)
         if file is None or call.position > file.size:
             raise InvalidRequestError(
                 f"{call.name!r:.80} is not a file of this backup, or the position is beyond its end"
             )
-        return BackupPiece(await self._read_file(loan, file, call.position, length))
+        return BackupPiece(await self._read_file(pin_set, file, call.position, length))
 
-    def _asked(self, token: str) -> Loan:
-        loan = self._loans.asked(token, TERMS)
-        if loan is None:
+    def _asked(self, token: str) -> PinSet:
+        pin_set = self._pin_sets.asked(token, PIN_LIMITS)
+        if pin_set is None:
             raise UnavailableError(
                 "the files of this backup are not pinned any more: begin again", retriable=False
             )
-        return loan
+        return pin_set
 
-    async def _read_file(self, loan: Loan, file: LentFile, position: int, length: int) -> bytes:
-        number = loan.number
+    async def _read_file(self, pin_set: PinSet, file: PinnedFile, position: int, length: int) -> bytes:
+        number = pin_set.number
         try:
-            return await self._loans.read(loan, file, position, length)
+            return await self._pin_sets.read(pin_set, file, position, length)
         except FileMissingError:
             archive = (
                 None if self._archiving.archiver is None else self._archiving.archiver.archives.get(number)
             )
-            # A missing file is damage only if the manifest in memory is known to match the disk. Otherwise the manifest on disk may list a merged file in its stead.
+            # A missing file is damage only if the manifest in memory is known to match the disk. Otherwise
+            # the manifest on disk may list a merged file in its stead.
             is_listed = (
                 archive is not None
                 and archive.is_certain
@@ -242,24 +250,25 @@ class Backups:
                 raise DamagedError(
                     f"partition {number}: the archive's file {file.name} is missing", partition=number
                 ) from None
-            self._loans.end(loan)
+            self._pin_sets.end(pin_set)
             raise UnavailableError(
                 f"partition {number}: {file.name} is gone: begin again", retriable=False
             ) from None
         except DiskError as error:
             if file.archived is None or not error.is_bad_sector:
                 raise
-            # Report a bad sector as damage of this one file, so that the backup continues with the other files.
+            # Report a bad sector as damage of this one file, so that the backup continues with the other
+            # files.
             raise DamagedError(
                 f"partition {number}: the archive's file {file.name} can't be read: {error}",
                 partition=number,
             ) from error
 
-    async def _read_log(self, loan: Loan, call: StoreBackupRead, length: int) -> BackupPiece:
-        number, offset = loan.number, call.position
+    async def _read_log(self, pin_set: PinSet, call: StoreBackupRead, length: int) -> BackupPiece:
+        number, offset = pin_set.number, call.position
         partition = self._store.partitions.get(number)
         index = self._store.wal.partitions.get(number)
-        if partition is None or index is None or not loan.log_start <= offset <= loan.log_end:
+        if partition is None or index is None or not pin_set.log_start <= offset <= pin_set.log_end:
             raise InvalidRequestError("the offset is outside the log of this backup")
         if offset < index.log_start:
             raise _gone(number)
@@ -267,7 +276,7 @@ class Backups:
             raise InvalidRequestError("no record begins at that offset")
         epoch, append_ns = index.epoch_before(offset), index.append_ns_before(offset)
         data, next_offset, next_skip = await self._offload(
-            self._packed, number, offset, loan.log_end, call.skip, length
+            self._packed, number, offset, pin_set.log_end, call.skip, length
         )
         self._store.folding.check_kept(partition)
         return BackupPiece(data, next_offset, next_skip, epoch, append_ns)
@@ -303,7 +312,7 @@ def _gone(number: int) -> UnavailableError:
     )
 
 
-def _listed(files: Iterable[LentFile]) -> list[BackupFile]:
+def _listed(files: Iterable[PinnedFile]) -> list[BackupFile]:
     return [
         BackupFile("checkpoint" if file.is_of_checkpoint else "archive", file.name, file.size, file.crc32c)
         for file in files

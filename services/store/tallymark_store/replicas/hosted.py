@@ -29,8 +29,8 @@ from tallymark_store.replication.ports import DurableState, Member, Membership
 
 _log = logging.getLogger(__name__)
 
-TIDY_S = 1.0  # seconds between two polls for removed replicas
-WATERMARKS_EVERY = 5  # the high watermarks are saved at every fifth poll
+POLL_S = 1.0  # seconds between two polls for removed replicas
+POLLS_PER_SAVE = 5  # the high watermarks are saved at every fifth poll
 
 
 class HostedReplicas:
@@ -83,12 +83,16 @@ class HostedReplicas:
                     store.wal.reset(number, 0, epoch=0, append_ns=0)
                     store.forget(number)
         for number, state in sorted(file.states.items()):
-            # Only replicas from before the loss of the log are damaged. A replica that was created later has all its records in the current log.
+            # Only replicas from before the loss of the log are damaged. A replica that was created later has
+            # all its records in the current log.
             damage = ""
             if file.is_lost(number):
                 damage = "its log is gone: a new log replaced it"
             elif number in older:
-                damage = "the data directory is older than this store's record at the coordinator: it was restored from a backup"
+                damage = (
+                    "the data directory is older than this store's record at the coordinator: "
+                    "it was restored from a backup"
+                )
             self._add(number, state, foundings.get(number), damage)
 
     def _add(self, number: int, state: DurableState, founding: Membership | None, damage: str) -> None:
@@ -118,16 +122,16 @@ class HostedReplicas:
         partition.error = WireError(int(ErrorCode.PARTITION_DAMAGED), False, message)
         self._report(message)
 
-    async def take_up(self, number: int) -> None:
+    async def host(self, number: int) -> None:
         """Host a replica of a partition, under a replica id that is durable and registered.
 
         Raises:
             TallymarkError: the coordinator didn't answer, or another change is in progress. Retry.
         """
         async with self._snapshots.installer.changing(number):
-            await self._take_up(number)
+            await self._host(number)
 
-    async def _take_up(self, number: int) -> None:
+    async def _host(self, number: int) -> None:
         store, coordination = self._store, self._coordination
         if number in store.replicas and not await self._settle_removal(number):
             raise UnavailableError(f"partition {number}: the removed replica is still present")
@@ -142,12 +146,14 @@ class HostedReplicas:
         await coordination.know_foundings()
         founding = coordination.founding(number)
         damage = ""
-        # An earlier attempt may have registered this replica without getting a response, or its request may still arrive.
+        # An earlier attempt may have registered this replica without getting a response, or its request may
+        # still arrive.
         begun = store.replicating.file.states.get(number)
         if begun is not None and begun.copy_id == registered:
             state = begun
         elif registered and founding is not None:
-            # The files of the registered replica are gone. A new replica replaces it only once a majority of the other replicas is reachable, because the disk may just be unmounted.
+            # The files of the registered replica are gone. A new replica replaces it only once a majority of
+            # the other replicas is reachable, because the disk may just be unmounted.
             state = DurableState(registered, is_damaged=True)
             store.replicating.persist(number, state)  # so that a restart also knows of the damage
             damage = "its files are gone, though the replica is registered"
@@ -163,7 +169,7 @@ class HostedReplicas:
                 )
         self._add(number, state, founding, damage)
         replica = store.replicas[number]
-        store.replicating.call(number, replica.set_wish, coordination.assignment(number))
+        store.replicating.call(number, replica.set_assignment, coordination.assignment(number))
         store.replicating.call(number, replica.set_registered, coordination.registered(number))
         late = coordination.founding(number)
         if late is not None and founding is None:
@@ -176,7 +182,7 @@ class HostedReplicas:
 
     # ------------------------------------------------------------ removing
 
-    async def tidy(self) -> None:
+    async def maintain(self) -> None:
         """Until the store stops: save high watermarks, and remove replicas that aren't assigned any more.
 
         A leader flags such replicas as removed, and each store discards its own flagged replicas.
@@ -185,19 +191,19 @@ class HostedReplicas:
         noted = 0  # the last disk version that the coordinator has confirmed, or 0
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TIDY_S):
+                async with asyncio.timeout(POLL_S):
                     await self._coordination.removed.wait()
             self._coordination.removed.clear()
             if self._store.stopped.is_set():
                 return
             turns += 1
             try:
-                if turns % WATERMARKS_EVERY == 0:
+                if turns % POLLS_PER_SAVE == 0:
                     if not await self.save_watermarks():
                         return
-                    if noted != (life := self._store.replicating.file.life):
-                        await self._coordination.note_life(life)
-                        noted = life
+                    if noted != (disk_version := self._store.replicating.file.disk_version):
+                        await self._coordination.record_disk_version(disk_version)
+                        noted = disk_version
                 for number, replica in sorted(self._store.replicas.items()):
                     settled = replica.membership.offset < replica.high_watermark
                     if replica.role is Role.LEADER and settled:
@@ -215,7 +221,11 @@ class HostedReplicas:
 
         Returns False if the caller must try again.
 
-        The flag says that the replica was neither a member, according to the leader of that epoch, nor assigned to this store. The flag may be stale when it is read: the replica may be a member again, and its acknowledgements may count. That needs either a later assignment, or a later leader whose epoch the replica has promised. Without either, no quorum depends on the replica. After that check the replica sends no more messages under its id.
+        The flag says that the replica was neither a member, according to the leader of that epoch, nor
+        assigned to this store. The flag may be stale when it is read: the replica may be a member again, and
+        its acknowledgements may count. That needs either a later assignment, or a later leader whose epoch
+        the replica has promised. Without either, no quorum depends on the replica. After that check the
+        replica sends no more messages under its id.
         """
         store, coordination = self._store, self._coordination
         removal = await coordination.removal(number)
@@ -225,7 +235,7 @@ class HostedReplicas:
         if replica is None:  # the replica is already discarded, but is still registered
             return await coordination.unregister_copy(removal)
         if (
-            removal.wish is None
+            removal.assignment is None
             or replica.copy_id != removal.copy.copy_id
             or replica.promised > removal.copy.removed_at
         ):
@@ -249,7 +259,9 @@ class HostedReplicas:
     async def save_watermarks(self) -> bool:
         """Save the high watermarks if they have risen, so that a restart can detect a log that lost records.
 
-        Each save raises the disk version, which `tidy` reports to the coordinator. A disk that is restored from an image is thus recognized, even if the image was taken after the last start. The same file stops earlier releases from opening a log with newer rules (`replication.promises`).
+        Each save raises the disk version, which `maintain` reports to the coordinator. A disk that is
+        restored from an image is thus recognized, even if the image was taken after the last start. The same
+        file stops earlier releases from opening a log with newer rules (`replication.promises`).
 
         Returns False if the disk has failed, in which case the process exits.
         """

@@ -47,9 +47,7 @@ class Placement:
         self._copies = copies
         self._partition_count = partition_count
         self._replication_factor = replication_factor
-        self._assigned: dict[
-            int, int
-        ] = {}  # by partition, the revision of the last handled assignment
+        self._assigned: dict[int, int] = {}  # by partition, the revision of the last handled assignment
         self._background = Background()
 
     async def run(self) -> None:
@@ -71,18 +69,18 @@ class Placement:
                 try:
                     # Each partition gets its own task, so that a blocked partition doesn't delay the others.
                     for number in self._newly_assigned():
-                        self._background.spawn(self._take_up(number))
+                        self._background.spawn(self._host(number))
                 except TallymarkError as error:
                     _log.warning("an assignment could not be read: %s", error)
                 await changed.wait()
         finally:
             self._background.cancel()
 
-    async def _take_up(self, number: int) -> None:
+    async def _host(self, number: int) -> None:
         """Host a partition, and retry until that succeeds."""
         while True:
             try:
-                await self._copies.take_up(number)
+                await self._copies.host(number)
             except (TallymarkError, DiskError) as error:
                 _log.warning("partition %d could not be hosted yet: %s", number, error)
                 await asyncio.sleep(RETRY_S)
@@ -104,7 +102,7 @@ class Placement:
             return
         await self._coordination.know_assignments()
         assigned = self._coordination.own_assignments()
-        await asyncio.gather(*(self._copies.take_up(number) for number in assigned))
+        await asyncio.gather(*(self._copies.host(number) for number in assigned))
         self._assigned = assigned
         if not await found_partitions(self._coordinator, self._partition_count):
             await self._coordination.know_foundings()

@@ -23,7 +23,7 @@ from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
 from tallymark_store.engine.disk_reserve import DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
-from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, TERMS
+from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, PIN_LIMITS
 from tallymark_store.replicas.transfers import GivenUpError, Transfer, piece_count
 from tallymark_store.replication.messages import Ask
 from tallymark_store.replication.ports import ReplicaConfig
@@ -57,7 +57,8 @@ class Fetcher:
         self._clock = clock
         self._config = config
         self._offload = offload
-        # The transfers that passed the check for disk space. Each event is set when a piece arrives or the transfer is dropped.
+        # The transfers that passed the check for disk space. Each event is set when a piece arrives or the
+        # transfer is dropped.
         self._running: dict[Transfer, asyncio.Event] = {}
 
     def wake(self, transfer: Transfer) -> None:
@@ -68,7 +69,7 @@ class Fetcher:
     async def fetch_checkpoint(self, transfer: Transfer, disk: Disk) -> None:
         """Fetch the checkpoint's files into the partition's folder, and sync them. Raises as `fetch`."""
         sizes = enumerate(size for _, size, _ in transfer.offer.files)
-        await self.fetch(transfer, disk, {place: (incoming_name(place), size) for place, size in sizes})
+        await self.fetch(transfer, disk, {index: (incoming_name(index), size) for index, size in sizes})
 
     async def fetch_archive(self, transfer: Transfer) -> None:
         """Fetch the snapshot's archive files, and record durably that they are complete.
@@ -90,9 +91,9 @@ class Fetcher:
         manifest = await self._offload(_offered_archive, disk, size, crc, number, offer.offset)
         missing = await archiver.snapshots.files_to_fetch(number, manifest, offer.offset)
         transfer.check()
-        files = {first + 1 + place: manifest.files[place] for place in missing}
+        files = {first + 1 + index: manifest.files[index] for index in missing}
         wanted = {
-            place: (incoming_archive.staged_name(file.name), file.bytes) for place, file in files.items()
+            index: (incoming_archive.staged_name(file.name), file.bytes) for index, file in files.items()
         }
         await self.fetch(transfer, disk, wanted)
         transfer.check()
@@ -117,7 +118,7 @@ class Fetcher:
             others = sum(other.left for other in self._running) * PIECE_BYTES
             size = sum(size for _, size in wanted.values())
             DiskReserve(self._store.wal.segment_bytes).check_free(free_bytes, "snapshot", size + others)
-        transfer.expect({place: size for place, (_, size) in wanted.items()}, self._clock.monotonic_ns())
+        transfer.expect({index: size for index, (_, size) in wanted.items()}, self._clock.monotonic_ns())
         self._running[transfer] = asyncio.Event()
         try:
             await self._write_pieces(transfer, disk, wanted)
@@ -128,7 +129,7 @@ class Fetcher:
     async def _write_pieces(
         self, transfer: Transfer, disk: Disk, wanted: Mapping[int, tuple[str, int]]
     ) -> None:
-        left = {place: piece_count(size) for place, (_, size) in wanted.items()}  # missing pieces, by file
+        left = {index: piece_count(size) for index, (_, size) in wanted.items()}  # missing pieces, by file
         files: dict[int, File] = {}  # the partly written files; the request window bounds their number
         try:
             while transfer.left:
@@ -151,8 +152,8 @@ class Fetcher:
 
     async def _wait_pieces(self, transfer: Transfer) -> None:
         """Request pieces, and wait briefly for one to arrive."""
-        for place in transfer.to_ask(self._clock.monotonic_ns()):
-            self._ask(transfer, place.file, place.position)
+        for piece_id in transfer.to_ask(self._clock.monotonic_ns()):
+            self._ask(transfer, piece_id.file, piece_id.position)
         if not transfer.arrived and not transfer.is_dropped:
             news = self._running[transfer]
             news.clear()
@@ -175,7 +176,7 @@ class Fetcher:
         async def keep() -> None:
             while True:
                 self._ask(transfer, -1, 0)
-                await asyncio.sleep(TERMS.idle_ns / 4e9)
+                await asyncio.sleep(PIN_LIMITS.idle_ns / 4e9)
 
         task = asyncio.get_running_loop().create_task(keep())
         try:

@@ -37,8 +37,8 @@ from tallymark_store.replication.ports import Member, Membership
 
 _log = logging.getLogger(__name__)
 
-_ROOM_S: Final = 1.0  # seconds between two attempts while the log is full
-_ROOM_TRIES: Final = 30
+_FULL_LOG_RETRY_S: Final = 1.0  # seconds between two attempts while the log is full
+_FULL_LOG_ATTEMPTS: Final = 30
 
 
 class Installer:
@@ -111,10 +111,10 @@ class Installer:
         partition: Partition = await self._offload(self._load, transfer, disk)
         transfer.check()
         await self._offload(incoming_checkpoint.complete, disk, transfer.manifest, transfer.offer)
-        for _ in range(_ROOM_TRIES):
+        for _ in range(_FULL_LOG_ATTEMPTS):
             if await self._try(transfer, disk, partition):
                 return
-            await asyncio.sleep(_ROOM_S)
+            await asyncio.sleep(_FULL_LOG_RETRY_S)
         raise GivenUpError("the log has no space to install the snapshot")
 
     def _load(self, transfer: Transfer, disk: Disk) -> Partition:
@@ -206,5 +206,6 @@ class Installer:
                 self._store, self._manifests, self._archiving, partition, transfer.manifest
             )
         except (DiskError, checkpoint.CheckpointError) as error:
-            # The next change of checkpoint files retries the publication (`publish_late`), and so does a restart.
+            # The next change of checkpoint files retries the publication (`publish_late`), and so does a
+            # restart.
             _log.warning("partition %d: the snapshot is installed, but was not published: %s", number, error)

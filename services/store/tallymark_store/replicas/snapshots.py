@@ -23,7 +23,7 @@ from tallymark_store.checkpoints.checkpoint import CheckpointError
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
-from tallymark_store.replicas.loans import Loans
+from tallymark_store.replicas.pin_sets import PinSets
 from tallymark_store.replicas.snapshot_fetcher import Fetcher
 from tallymark_store.replicas.snapshot_installer import Installer
 from tallymark_store.replicas.snapshot_sender import Sending
@@ -44,7 +44,7 @@ class Snapshots:
     Args:
         store: the store that runs the replicas.
         manifests: publishes the checkpoints.
-        loans: pins the files that are sent.
+        pin_sets: pins the files that are sent.
         clock: measures timeouts.
         archiving: provides the archive, whose files are part of a snapshot if archiving is on.
         on_erasure: asks the store to turn archiving on.
@@ -65,7 +65,7 @@ class Snapshots:
         self,
         store: Store,
         manifests: Manifests,
-        loans: Loans,
+        pin_sets: PinSets,
         clock: Clock,
         *,
         archiving: Archiving,
@@ -78,7 +78,7 @@ class Snapshots:
     ) -> None:
         self.installed = self.received_bytes = 0
         self._background = Background()
-        self.sending = Sending(store, manifests, loans, archiving=archiving, spawn=self._background.spawn)
+        self.sending = Sending(store, manifests, pin_sets, archiving=archiving, spawn=self._background.spawn)
         self.installer = Installer(
             store,
             manifests,
@@ -90,15 +90,18 @@ class Snapshots:
         )
         self._store = store
         self._manifests = manifests
-        self._loans = loans
+        self._pin_sets = pin_sets
         self._clock = clock
         self._archiving = archiving
         self._on_erasure = on_erasure
         self._config = config
         self._fetcher = Fetcher(store, archiving=archiving, clock=clock, config=config, offload=offload)
         self._transfers: dict[int, Transfer] = {}  # by partition
-        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # guards each partition's incoming files
-        # By partition: the number of consecutive failed snapshots, and the time until which offers are ignored.
+        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(
+            asyncio.Lock
+        )  # guards each partition's incoming files
+        # By partition: the number of consecutive failed snapshots, and the time until which offers are
+        # ignored.
         self._failed: dict[int, tuple[int, int]] = {}
         self._is_running = False
 
@@ -153,7 +156,8 @@ class Snapshots:
         if not self._is_running or (number in self._failed and now_ns < self._failed[number][1]):
             return
         if offer.has_erasure and self._archiving.archiver is None:
-            # This store hasn't yet learned of the erasure from the coordinator. Without an archive, this replica would lose the raw events below the snapshot. The leader repeats the offer.
+            # This store hasn't yet learned of the erasure from the coordinator. Without an archive, this
+            # replica would lose the raw events below the snapshot. The leader repeats the offer.
             self._on_erasure()
             return
         before = self._transfers.get(number)
@@ -169,7 +173,7 @@ class Snapshots:
         transfer = self._transfers.get(number)
         if transfer is not None:
             self._drop(transfer)
-        self._loans.forget(number)
+        self._pin_sets.forget(number)
         if self._archiving.archiver is not None:
             self._archiving.archiver.snapshots.copy_discarded(number)
 
@@ -201,9 +205,10 @@ class Snapshots:
                 _log.warning("partition %d: no snapshot was installed: %s", number, error)
                 self._back_off(transfer)
                 if isinstance(error, DiskFullError):
-                    await self._give_room_back(transfer)
+                    await self._free_disk_space(transfer)
             except Exception:
-                # The files are invalid, or the code has a defect. Back off, or the files would be fetched in a tight loop.
+                # The files are invalid, or the code has a defect. Back off, or the files would be fetched in
+                # a tight loop.
                 _log.exception("partition %d: no snapshot was installed", number)
                 self._back_off(transfer)
             finally:
@@ -222,7 +227,7 @@ class Snapshots:
             transfer.is_here = True
             await self.installer.install(transfer)
 
-    async def _give_room_back(self, transfer: Transfer) -> None:
+    async def _free_disk_space(self, transfer: Transfer) -> None:
         """Delete the fetched files, because the log needs the disk space.
 
         The next attempt deletes any file that can't be deleted now.

@@ -25,7 +25,7 @@ class GivenUpError(Exception):
     """The snapshot was abandoned; the next offer may be accepted immediately."""
 
 
-class Place(NamedTuple):
+class PieceId(NamedTuple):
     """Identifies a piece of a snapshot by its file and byte position."""
 
     file: int  # the file's index in the offer
@@ -37,10 +37,10 @@ def piece_count(size: int) -> int:
     return -(-size // PIECE_BYTES)
 
 
-def _places(sizes: Mapping[int, int]) -> Iterator[Place]:
+def _piece_ids(sizes: Mapping[int, int]) -> Iterator[PieceId]:
     for number, size in sizes.items():
         for position in range(0, size, PIECE_BYTES):
-            yield Place(number, position)
+            yield PieceId(number, position)
 
 
 class Transfer:
@@ -73,8 +73,8 @@ class Transfer:
         self.is_dropped = self.is_here = False
         self._config = config
         self._sizes: dict[int, int] = {}  # the sizes of the expected files, by index in the offer
-        self._places: Iterator[Place] = iter(())  # the pieces that aren't requested yet
-        self._asked: dict[Place, int] = {}  # when each outstanding piece was requested
+        self._piece_ids: Iterator[PieceId] = iter(())  # the pieces that aren't requested yet
+        self._asked: dict[PieceId, int] = {}  # when each outstanding piece was requested
         self._allowance_bytes = 0  # the token bucket of the rate limit; negative after a large piece
         self._allowance_ns = now_ns  # when the bucket was last refilled
 
@@ -86,45 +86,47 @@ class Transfer:
     def expect(self, sizes: Mapping[int, int], now_ns: int) -> None:
         """Set the files to fetch next. `sizes` has each file's size by its index in the offer."""
         self._sizes = dict(sizes)
-        self._places = _places(self._sizes)
+        self._piece_ids = _piece_ids(self._sizes)
         self.left = sum(piece_count(size) for size in sizes.values())
         self.heard_ns = now_ns  # the timeout starts now, with the first request
 
-    def _piece_bytes(self, place: Place) -> int:
-        return min(PIECE_BYTES, self._sizes[place.file] - place.position)
+    def _piece_bytes(self, piece_id: PieceId) -> int:
+        return min(PIECE_BYTES, self._sizes[piece_id.file] - piece_id.position)
 
-    def to_ask(self, now_ns: int) -> list[Place]:
+    def to_ask(self, now_ns: int) -> list[PieceId]:
         """Return the pieces to request now: overdue pieces, and new ones that window and rate allow."""
         rate = self._config.catch_up_bytes_per_s
         elapsed_ns = min(now_ns - self._allowance_ns, _BURST_NS)
         self._allowance_ns = now_ns
         burst = max(rate * _BURST_NS // 1_000_000_000, PIECE_BYTES)
         self._allowance_bytes = min(self._allowance_bytes + rate * elapsed_ns // 1_000_000_000, burst)
-        places = [
-            place for place, asked_ns in self._asked.items() if now_ns - asked_ns >= self._config.resend_ns
+        piece_ids = [
+            piece_id
+            for piece_id, asked_ns in self._asked.items()
+            if now_ns - asked_ns >= self._config.resend_ns
         ]
         # The bucket may go negative, so that a piece can be larger than the remaining tokens.
         while len(self._asked) + len(self.arrived) < WINDOW and self._allowance_bytes >= 0:
-            following = next(self._places, None)
+            following = next(self._piece_ids, None)
             if following is None:
                 break
             self._allowance_bytes -= self._piece_bytes(following)
             self._asked[following] = now_ns
-            places.append(following)
-        self._asked.update(dict.fromkeys(places, now_ns))
-        return places
+            piece_ids.append(following)
+        self._asked.update(dict.fromkeys(piece_ids, now_ns))
+        return piece_ids
 
     def take(self, piece: Piece, now_ns: int) -> bool:
         """Accept a received piece. Return False if it wasn't requested or is damaged."""
-        place = Place(piece.file, piece.position)
+        piece_id = PieceId(piece.file, piece.position)
         if (
             piece.snapshot != self.offer.snapshot
-            or place not in self._asked
-            or len(piece.data) != self._piece_bytes(place)
+            or piece_id not in self._asked
+            or len(piece.data) != self._piece_bytes(piece_id)
             or google_crc32c.value(piece.data) != piece.checksum
         ):
             return False
-        del self._asked[place]
+        del self._asked[piece_id]
         self.arrived.append(piece)
         self.heard_ns = now_ns
         return True

@@ -4,7 +4,7 @@ The coordinator may be unreachable at any time. The store watches the records, a
 the coordinator is back.
 
     leaders/<partition>          the node that leads, or is about to; `Replica.key_changed`
-    assignments/<partition>      the nodes that should host the partition; `Replica.set_wish`
+    assignments/<partition>      the nodes that should host the partition; `Replica.set_assignment`
     founding/<partition>         the first members; `Replica.set_founding`
     copies/<partition>/<node>    replica ids, registered before the replicas participate;
                                  `Replica.set_registered`
@@ -26,13 +26,13 @@ from tallymark_runtime.cluster.assignments import (
     COPIES,
     FOUNDING,
     Assignment,
+    DiskVersion,
     Founding,
-    Life,
     ReplicaRecord,
     assignment_key,
     copy_key,
+    disk_version_key,
     founding_key,
-    life_key,
 )
 from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import (
@@ -93,9 +93,7 @@ class Removal(NamedTuple):
 
     item: KeyValue
     copy: ReplicaRecord
-    wish: (
-        KeyValue | None
-    )  # the older assignment without this node; None if the flag is stale
+    assignment: KeyValue | None  # the older assignment without this node; None if the flag is stale
 
 
 class _Followed(Catalog):
@@ -279,9 +277,11 @@ class Coordination:
 
     # ------------------------------------------------------------ registrations of this node
 
-    async def note_life(self, number: int) -> None:
+    async def record_disk_version(self, number: int) -> None:
         """Record this store's disk version at the coordinator. The disk must already have it."""
-        await self._coordinator.put(life_key(self._node_id), msgspec.msgpack.encode(Life(number)))
+        await self._coordinator.put(
+            disk_version_key(self._node_id), msgspec.msgpack.encode(DiskVersion(number))
+        )
 
     async def registration(self, partition: int) -> KeyValue | None:
         """Read this node's registration for a partition. Raises TallymarkError."""
@@ -296,7 +296,8 @@ class Coordination:
             partition: the partition's number.
             copy_id: the new replica's id.
             before: the registration to replace, if any.
-            is_founded: whether the caller has read the partition's founding record. If it hasn't, that record must still be absent, because it may later name this replica.
+            is_founded: whether the caller has read the partition's founding record. If it hasn't, that record
+                must still be absent, because it may later name this replica.
 
         Raises:
             TallymarkError: the coordinator did not answer.
@@ -333,9 +334,11 @@ class Coordination:
     async def remove_copies(self, partition: int, *, epoch: int, members: Membership) -> None:
         """As leader, flag the replicas that are neither members nor assigned as removed.
 
-        The flag is set in the replica's registration, which has the replica id. Deleting the registration wouldn't do: a registration is also missing when the coordinator's state is older than the replica.
+        The flag is set in the replica's registration, which has the replica id. Deleting the registration
+        wouldn't do: a registration is also missing when the coordinator's state is older than the replica.
 
-        The flags are set only if the leader key is still that of this epoch, and the assignment is still the one that this node knows. No leader can then have made the replica a member again.
+        The flags are set only if the leader key is still that of this epoch, and the assignment is still the
+        one that this node knows. No leader can then have made the replica a member again.
 
         Raises TallymarkError.
         """
@@ -343,24 +346,27 @@ class Coordination:
         if self.registered(partition) <= staying:
             return
         leader = self._leaders.item(leader_key(partition))
-        wish = self._assignments.item(assignment_key(partition))
-        if leader is None or epoch_of(leader) != epoch or wish is None:
+        assignment = self._assignments.item(assignment_key(partition))
+        if leader is None or epoch_of(leader) != epoch or assignment is None:
             return
-        staying |= set(decode_value(Assignment, wish).nodes)
+        staying |= set(decode_value(Assignment, assignment).nodes)
         prefix = COPIES + b"%d/" % partition
-        compares = [Compare(leader.key, Target.CREATE_REVISION, "=", leader.create_revision), unchanged(wish)]
-        marks: list[Put] = []
+        compares = [
+            Compare(leader.key, Target.CREATE_REVISION, "=", leader.create_revision),
+            unchanged(assignment),
+        ]
+        removals: list[Put] = []
         for item in self._copies.items():
             if not item.key.startswith(prefix):
                 continue
             copy = decode_value(ReplicaRecord, item)
             if not copy.is_removed and item.key[len(prefix) :].decode("utf-8", "replace") not in staying:
-                mark = msgspec.structs.replace(copy, is_removed=True, removed_at=epoch)
+                flagged = msgspec.structs.replace(copy, is_removed=True, removed_at=epoch)
                 compares.append(unchanged(item))
-                marks.append(Put(item.key, msgspec.msgpack.encode(mark)))
-        if marks:
+                removals.append(Put(item.key, msgspec.msgpack.encode(flagged)))
+        if removals:
             await self._coordinator.txn(
-                compares, marks
+                compares, removals
             )  # if the comparison fails, the next call tries again
 
     def removed_copies(self) -> list[int]:
@@ -379,21 +385,22 @@ class Coordination:
         item = await self.registration(partition)
         if item is None or not decode_value(ReplicaRecord, item).is_removed:
             return None
-        wish = await self._coordinator.get(assignment_key(partition))
+        assignment = await self._coordinator.get(assignment_key(partition))
         stands = (
-            wish is not None
+            assignment is not None
             # Under a later assignment, the replica may have become a member again.
-            and wish.mod_revision < item.mod_revision
-            and self._node_id not in decode_value(Assignment, wish).nodes
+            and assignment.mod_revision < item.mod_revision
+            and self._node_id not in decode_value(Assignment, assignment).nodes
         )
-        return Removal(item, decode_value(ReplicaRecord, item), wish if stands else None)
+        return Removal(item, decode_value(ReplicaRecord, item), assignment if stands else None)
 
     async def confirm_removal(self, removal: Removal) -> bool:
         """Return whether the removal flag and its assignment are both unchanged. Raises TallymarkError."""
-        if removal.wish is None:
+        if removal.assignment is None:
             return False
-        compares = [unchanged(removal.item), unchanged(removal.wish)]
-        # The transaction includes a read, because a lagging etcd member may answer one that has no operations.
+        compares = [unchanged(removal.item), unchanged(removal.assignment)]
+        # The transaction includes a read, because a lagging etcd member may answer one that has no
+        # operations.
         return (await self._coordinator.txn(compares, [Get(removal.item.key)])).succeeded
 
     async def take_back_removal(self, removal: Removal, copy_id: str) -> bool:

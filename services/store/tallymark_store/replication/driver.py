@@ -57,7 +57,9 @@ from tallymark_store.wal import DamagedError, LogFailedError, Wal
 
 _log = logging.getLogger(__name__)
 
-RETRY_NS = 1_000_000_000  # the pause between two attempts to reset a log that is too full for the reset record
+RETRY_NS = (
+    1_000_000_000  # the pause between two attempts to reset a log that is too full for the reset record
+)
 _TIMER_MIN_S = 0.001
 _OUTBOX_MAX = 100_000  # the most messages to one peer in one loop iteration; never reached in practice
 
@@ -170,9 +172,7 @@ class Replicating:
         self.keys = keys
         self.file = file
         self.heard_ns: dict[int, int] = {}  # by partition, when the leader's last message arrived
-        self.grown: dict[
-            int, None
-        ] = {}  # the partitions with appends since the last `flush`, in order
+        self.grown: dict[int, None] = {}  # the partitions with appends since the last `flush`, in order
         self.fitness = Fitness(
             wal, clock, self.replicas, node_id=identity.node_id, lease_ns=config.lease_ns, call=self.call
         )
@@ -193,8 +193,12 @@ class Replicating:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = 2**63 - 1  # when the timer fires
         self._silent: set[int] = set()  # partitions whose replicas neither receive nor send messages
-        self._reset_due: dict[int, str] = {}  # by partition, the new id of a discarded replica whose log isn't reset yet
-        self._let_go: dict[int, None] = {}  # the partitions in `_reset_due` whose state in memory is already dropped
+        self._reset_due: dict[
+            int, str
+        ] = {}  # by partition, the new id of a discarded replica whose log isn't reset yet
+        self._state_dropped: dict[
+            int, None
+        ] = {}  # the partitions in `_reset_due` whose state in memory is already dropped
         self._emptying: set[int] = set()  # partitions whose log is reset, but not synced yet
         self._closed = False
 
@@ -256,7 +260,7 @@ class Replicating:
             self.logs,
             self.heard_ns,
             self._reset_due,
-            self._let_go,
+            self._state_dropped,
             self.grown,
         ):
             where.pop(number, None)
@@ -309,7 +313,7 @@ class Replicating:
 
     def _call(self, number: int, method: Callable[..., None], args: tuple[Any, ...]) -> None:
         try:
-            if number in self._reset_due and not self._reset(number) and not _is_news(method):
+            if number in self._reset_due and not self._reset(number) and not _is_coordinator_event(method):
                 return
             method(*args, self._clock.monotonic_ns())
             replica = self.replicas.get(number)
@@ -325,9 +329,7 @@ class Replicating:
         except RemoteProtocolError as error:
             _log.warning("partition %d: a message was dropped: %s", number, error.message)
         except Exception as error:
-            self._leadership.log_failed(
-                error
-            )  # after a programming error the state can't be trusted
+            self._leadership.log_failed(error)  # after a programming error the state can't be trusted
             raise
         self._arm(number)
 
@@ -379,7 +381,8 @@ class Replicating:
         replica = self.replicas[number]
         try:
             self._leadership.append_membership(self._partitions[number], replica.epoch, effect.membership)
-            # A membership takes effect when it is appended, so notify the replica at once. By the end of this loop iteration another node may lead, and this replica would never notice the record.
+            # A membership takes effect when it is appended, so notify the replica at once. By the end of this
+            # loop iteration another node may lead, and this replica would never notice the record.
             self._call(number, replica.appended, ())
         except (BackpressureError, UnavailableError) as error:
             # The replica won't find the record in the log, and proposes the change again later.
@@ -388,7 +391,8 @@ class Replicating:
             self._commits.sync_soon()
 
     def _on_truncated(self, number: int, effect: Truncated) -> None:
-        # Nothing to undo: at a follower, neither the fold nor the judge's state has records above the high watermark.
+        # Nothing to undo: at a follower, neither the fold nor the judge's state has records above the high
+        # watermark.
         partition = self._partitions[number]
         assert effect.log_end >= partition.high_watermark, "committed records are never cut off"
         assert partition.judged.end <= effect.log_end, "only a leader's judge is ahead of the high watermark"
@@ -405,7 +409,8 @@ class Replicating:
             partition.error = self._leadership.damage_error(number, error)
         self._wal.mark_damaged(number)
         self._commits.sync_soon()
-        # Persist the damage here too: the log records it only in its next marker, which waits until the log is idle.
+        # Persist the damage here too: the log records it only in its next marker, which waits until the log
+        # is idle.
         state = self.file.states.get(number)
         if state is not None and state.copy_id == self.replicas[number].copy_id:
             is_only = self.replicas[number].state.is_only
@@ -427,22 +432,22 @@ class Replicating:
 
     def _on_discarded(self, number: int, effect: Discarded) -> None:
         self._reset_due[number] = effect.copy_id
-        self._let_go.pop(number, None)
+        self._state_dropped.pop(number, None)
         self._reset(number)
 
     def _reset(self, number: int) -> bool:
         """Reset the log of a discarded replica, and return whether that succeeded."""
         try:
-            if number not in self._let_go:
+            if number not in self._state_dropped:
                 self._leadership.discarded(self._partitions[number], self._reset_due[number])
-                self._let_go[number] = None
+                self._state_dropped[number] = None
             self.logs[number].reset()
         except BackpressureError as error:
             _log.warning(
                 "partition %d: the discarded replica cannot be emptied now: %s", number, error.message
             )
             return False
-        del self._reset_due[number], self._let_go[number]
+        del self._reset_due[number], self._state_dropped[number]
         self._emptying.add(number)
         return True
 
@@ -503,7 +508,7 @@ class Replicating:
         if (sender and bundle.sender != sender) or bundle.sender == identity.node_id or not bundle.sender:
             raise RemoteProtocolError(f"{bundle.sender!r} is not a valid sender on this connection")
         known = self.fitness.rules_known
-        self.fitness.heard(bundle.sender, bundle.standing)
+        self.fitness.heard(bundle.sender, bundle.status)
         if self.fitness.rules_known is not known:
             for number in self.replicas:
                 self._note_outdated(number)
@@ -529,11 +534,11 @@ class Replicating:
             return
         outbox, self._outbox = self._outbox, {}
         identity = self.identity
-        standing = self.fitness.standing()
+        status = self.fitness.status()
         packed: wire.Packed = {}
         for node_id, outgoing in outbox.items():
             for parts in wire.encode(
-                identity.cluster_id, identity.node_id, node_id, outgoing, standing, packed
+                identity.cluster_id, identity.node_id, node_id, outgoing, status, packed
             ):
                 if not self._transport.send(node_id, parts):
                     break  # the next bundles would be out of order, and most likely be dropped as well
@@ -562,7 +567,8 @@ class Replicating:
         self._timer = None
         self._timer_ns = 0  # keeps `_arm` from setting the timer during this method
         now_ns = self._clock.monotonic_ns()
-        # Also tick the replicas that are due soon. That aligns all replicas' ticks, so that their heartbeats share bundles.
+        # Also tick the replicas that are due soon. That aligns all replicas' ticks, so that their heartbeats
+        # share bundles.
         soon_ns = now_ns + self._config.heartbeat_ns // 4
         self.fitness.consider(now_ns)
         for number in sorted(self.replicas):
@@ -609,17 +615,18 @@ _HANDLERS: dict[type, Callable[[Replicating, int, Any], None]] = {
 }
 
 
-# The methods that handle coordinator events. They run even while a log's reset is pending, because they don't touch the log, and an event isn't repeated.
-_NEWS = (
+# The methods that handle coordinator events. They run even while a log's reset is pending, because they don't
+# touch the log, and an event isn't repeated.
+_COORDINATOR_EVENTS = (
     Replica.key_created,
     Replica.key_refused,
     Replica.key_changed,
     Replica.lease_lost,
     Replica.set_founding,
     Replica.set_registered,
-    Replica.set_wish,
+    Replica.set_assignment,
 )
 
 
-def _is_news(method: Callable[..., None]) -> bool:
-    return getattr(method, "__func__", None) in _NEWS
+def _is_coordinator_event(method: Callable[..., None]) -> bool:
+    return getattr(method, "__func__", None) in _COORDINATOR_EVENTS

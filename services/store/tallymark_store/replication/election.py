@@ -9,7 +9,7 @@ from __future__ import annotations
 from tallymark_store.replication import follower, leader, waiting_times
 from tallymark_store.replication.effects import BeginEpoch, CreateKey, DeleteKey, Role
 from tallymark_store.replication.messages import Announce, Fetch, Fetched, HandOver, Promised, Record
-from tallymark_store.replication.replica_state import NEVER, ReplicaState, parting_point
+from tallymark_store.replication.replica_state import NEVER, ReplicaState, divergence_point
 
 # ------------------------------------------------------------ the key
 
@@ -23,7 +23,8 @@ def tick_candidacy(replica: ReplicaState, now_ns: int) -> None:
         and replica.key_holder == replica.node_id
         and not replica.creating_key
     ):
-        # The key is stale: an earlier process created it, or its deletion failed while the coordinator was unreachable.
+        # The key is stale: an earlier process created it, or its deletion failed while the coordinator was
+        # unreachable.
         if now_ns >= replica.resumed_key_ns:
             replica.resumed_key_ns = now_ns + replica.config.lease_ns // 2
             replica.effects.append(DeleteKey(replica.key_epoch))
@@ -72,7 +73,8 @@ def key_created(replica: ReplicaState, epoch: int, now_ns: int) -> None:
         replica.effects.append(DeleteKey(epoch))
         return
     if epoch <= replica.promised:
-        # This replica has promised an epoch that is at least as high. Only a later key can get a higher epoch.
+        # This replica has promised an epoch that is at least as high. Only a later key can get a higher
+        # epoch.
         replica.why = f"the epoch {epoch} of the key is not above the promised {replica.promised}"
         replica.not_before_ns = now_ns + waiting_times.KEY_REFUSED_NS
         replica.effects.append(DeleteKey(epoch))
@@ -177,7 +179,7 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
             _begin(replica, granted, now_ns)
             return
         promise = replica.promises[best]
-        point = parting_point(
+        point = divergence_point(
             replica.tail(), replica.log.log_end, promise.tail, promise.log_end, replica.high_watermark
         )
         if point < promise.log_start:

@@ -15,7 +15,7 @@ from tallymark_store.fold.rules import VERSION as RULES_VERSION
 from tallymark_store.replication.effects import LEADING, Role
 from tallymark_store.replication.peer_states import PeerStates, differs, outvoted_by_ns, unfit_to_begin_by_ns
 from tallymark_store.replication.replica import Replica
-from tallymark_store.replication.wire import Standing
+from tallymark_store.replication.wire import StoreStatus
 from tallymark_store.wal import Wal
 
 _log = logging.getLogger(__name__)
@@ -58,26 +58,26 @@ class Fitness:
         self.peers = PeerStates()
         self._synced_end = wal.synced_end
         self._synced_ns = clock.monotonic_ns()  # when the log was last idle or last finished a sync
-        self._lacks_room = False  # the log is full, or its disk hangs
+        self._lacks_space = False  # the log is full, or its disk hangs
         self._lacks_since_ns = _NEVER
         self._some_differ = False  # at the last check, some store had a skewed clock or a full log
         self.rules_known: Mapping[str, int] = {}
 
-    def standing(self) -> Standing:
+    def status(self) -> StoreStatus:
         """Return the status that this store sends with each bundle."""
-        return Standing(self._clock.now_ns(), self._lacks_room, RULES_VERSION)
+        return StoreStatus(self._clock.now_ns(), self._lacks_space, RULES_VERSION)
 
-    def heard(self, sender: str, standing: Standing) -> None:
+    def heard(self, sender: str, status: StoreStatus) -> None:
         """Record the status that another store has sent."""
         self.peers.heard(
             sender,
-            wall_ns=standing.wall_ns,
-            is_full=standing.is_full,
+            wall_ns=status.wall_ns,
+            is_full=status.is_full,
             now_ns=self._clock.monotonic_ns(),
-            rules_version=standing.rules_version,
+            rules_version=status.rules_version,
         )
-        if standing.rules_version != self.rules_known.get(sender):
-            self.rules_known = {**self.rules_known, sender: standing.rules_version}
+        if status.rules_version != self.rules_known.get(sender):
+            self.rules_known = {**self.rules_known, sender: status.rules_version}
 
     def outdated(self, version: int) -> frozenset[str]:
         """Return the stores that don't support this rules version, according to their last status."""
@@ -103,12 +103,14 @@ class Fitness:
         if replica is None or len(replica.membership.members) == 1:
             return ""
         by_ns = outvoted_by_ns(self._differences(replica, wall_ns, now_ns), len(replica.membership.members))
-        return _clock_words(by_ns, "a majority of members")
+        return _clock_skew_message(by_ns, "a majority of members")
 
     def may_begin(self, number: int, *, must_decide: bool) -> bool:
         """Return whether this node's clock may timestamp an epoch start record; False while undecided.
 
-        The rule is stricter than for an established leader, because the clock of a node that has just started may be wrong by any amount. If some members' clocks differ and other members haven't reported yet, the node waits for those members unless it `must_decide`. If the clock is unfit, the replica resigns.
+        The rule is stricter than for an established leader, because the clock of a node that has just started
+        may be wrong by any amount. If some members' clocks differ and other members haven't reported yet, the
+        node waits for those members unless it `must_decide`. If the clock is unfit, the replica resigns.
         """
         replica = self._replicas[number]
         members = len(replica.membership.members)
@@ -120,14 +122,15 @@ class Fitness:
             return False
         by_ns = by_ns or unfit_to_begin_by_ns(differences)
         if by_ns:
-            self._call(number, replica.resign, _clock_words(by_ns, "the reachable members"))
+            self._call(number, replica.resign, _clock_skew_message(by_ns, "the reachable members"))
             return False
         return True
 
     def rules_version(self, number: int, *, has_events: bool = True) -> int:
         """Return the newest rules version that all of a partition's stores support; 0 if one is silent.
 
-        A store that is about to get a replica counts too, because it will need the whole log. A log without events ignores silent stores: under the oldest rules its first events would draw on no feature.
+        A store that is about to get a replica counts too, because it will need the whole log. A log without
+        events ignores silent stores: under the oldest rules its first events would draw on no feature.
         """
         replica, now_ns = self._replicas[number], self._clock.monotonic_ns()
         nodes = {member.node_id for member in replica.membership.members} | set(replica.followers)
@@ -135,19 +138,19 @@ class Fitness:
         known = [self.peers.rules_version(node, now_ns) for node in nodes]
         return min([RULES_VERSION, *(version for version in known if version or has_events)])
 
-    def others_have_room(self, number: int) -> bool:
+    def others_have_space(self, number: int) -> bool:
         """Return whether another member of the partition last reported free space in its log."""
         now_ns = self._clock.monotonic_ns()
         members = self._replicas[number].membership.members
         return any(
-            member.node_id != self._node_id and self.peers.has_room(member.node_id, now_ns)
+            member.node_id != self._node_id and self.peers.has_space(member.node_id, now_ns)
             for member in members
         )
 
     def consider(self, now_ns: int) -> None:
         """Give up the leaderships for which this node is unfit, and tell its leaders the unfit members."""
-        self._consider_room(now_ns)
-        some_differ = self._lacks_room or not self.peers.all_are_alike(self._clock.now_ns(), now_ns)
+        self._check_space(now_ns)
+        some_differ = self._lacks_space or not self.peers.all_are_alike(self._clock.now_ns(), now_ns)
         if not some_differ and not self._some_differ:
             return
         self._some_differ = some_differ
@@ -160,15 +163,15 @@ class Fitness:
             elif replica.role is Role.LEADER:
                 replica.unfit = self._unfit_members(replica, now_ns)
                 if now_ns - self._lacks_since_ns >= self._lease_ns:
-                    self._hand_over_for_room(number, replica, now_ns)
+                    self._hand_over_for_space(number, replica, now_ns)
 
-    def _consider_room(self, now_ns: int) -> None:
-        """Update `_lacks_room`. A hanging disk counts as full, because the log's buffer then fills up."""
+    def _check_space(self, now_ns: int) -> None:
+        """Update `_lacks_space`. A hanging disk counts as full, because the log's buffer then fills up."""
         end = self._wal.synced_end
         if self._wal.idle or end != self._synced_end:
             self._synced_end, self._synced_ns = end, now_ns
-        self._lacks_room = self._wal.full or now_ns - self._synced_ns >= self._lease_ns
-        self._lacks_since_ns = min(self._lacks_since_ns, now_ns) if self._lacks_room else _NEVER
+        self._lacks_space = self._wal.full or now_ns - self._synced_ns >= self._lease_ns
+        self._lacks_since_ns = min(self._lacks_since_ns, now_ns) if self._lacks_space else _NEVER
 
     def _unfit_members(self, replica: Replica, now_ns: int) -> frozenset[str]:
         """Return the members that couldn't keep the leadership, because of a full log or a skewed clock."""
@@ -183,7 +186,7 @@ class Fitness:
                 unfit.add(node)
         return frozenset(unfit)
 
-    def _hand_over_for_room(self, number: int, replica: Replica, now_ns: int) -> None:
+    def _hand_over_for_space(self, number: int, replica: Replica, now_ns: int) -> None:
         """Hand over to a caught-up member with free space, since this log has been full for a lease time."""
         if not replica.accepts_appends:
             return  # the leadership is being handed over
@@ -195,7 +198,7 @@ class Fitness:
                 and not progress.is_probing
                 and progress.next_offset >= replica.log.log_end
                 and node not in replica.unfit
-                and self.peers.has_room(node, now_ns)
+                and self.peers.has_space(node, now_ns)
                 and progress.match_end > best_end
             ):
                 best, best_end = node, progress.match_end
@@ -204,7 +207,7 @@ class Fitness:
             self._call(number, replica.hand_over, best)
 
 
-def _clock_words(by_ns: int, whose: str) -> str:
+def _clock_skew_message(by_ns: int, whose: str) -> str:
     if not by_ns:
         return ""
     side = "behind" if by_ns > 0 else "ahead of"

@@ -19,7 +19,7 @@ from tallymark_store.replication.messages import (
     Record,
 )
 from tallymark_store.replication.ports import Membership
-from tallymark_store.replication.replica_state import ReplicaState, parting_point
+from tallymark_store.replication.replica_state import ReplicaState, divergence_point
 
 
 def on_announce(replica: ReplicaState, sender: str, message: Announce, now_ns: int) -> None:
@@ -56,7 +56,7 @@ def on_fetch(replica: ReplicaState, sender: str, message: Fetch, now_ns: int) ->
     """Send a candidate the records that it lacks, if this replica has promised its epoch."""
     if replica.role is Role.DAMAGED or message.epoch != replica.promised or sender != replica.leader:
         return
-    base = parting_point(
+    base = divergence_point(
         replica.tail(), replica.log.log_end, message.tail, message.log_end, message.high_watermark
     )
     if base < replica.log.log_start:
@@ -172,7 +172,9 @@ def _refuse(replica: ReplicaState, sender: str, message: Append, *, is_obeyed: b
 def lacks(replica: ReplicaState, offset: int, epoch: int) -> bool:
     """Return whether this replica needs the snapshot at `offset`, whose last record has `epoch`.
 
-    An epoch has one leader, so a log with that record is identical up to `offset`, and needs no snapshot. A log without that record loses nothing by the snapshot: its committed records lie below `offset`, and later leaders have overwritten its records above.
+    An epoch has one leader, so a log with that record is identical up to `offset`, and needs no snapshot. A
+    log without that record loses nothing by the snapshot: its committed records lie below `offset`, and later
+    leaders have overwritten its records above.
     """
     return (
         replica.role is Role.FOLLOWER
@@ -200,7 +202,8 @@ def on_offer(replica: ReplicaState, sender: str, message: Offer, now_ns: int) ->
 def installed(replica: ReplicaState, offset: int, membership: Membership, now_ns: int) -> None:
     """Continue from a snapshot that has replaced the log and state, which completes `Install`.
 
-    The log is empty and begins at `offset`, where `membership` is in force. The driver installs a snapshot only while `lacks` is true.
+    The log is empty and begins at `offset`, where `membership` is in force. The driver installs a snapshot
+    only while `lacks` is true.
     """
     assert replica.role is Role.FOLLOWER, "only followers install snapshots"
     assert replica.log.log_start == replica.log.log_end == offset, "the log begins at the snapshot"

@@ -6,14 +6,12 @@ from tallymark_store.replication import follower, membership_changes, waiting_ti
 from tallymark_store.replication.effects import LEADING, Committed, OfferSnapshot, Role, Serve
 from tallymark_store.replication.messages import Append, Appended, Mismatch, Promised, Record
 from tallymark_store.replication.progress import Progress
-from tallymark_store.replication.replica_state import ReplicaState, parting_point
+from tallymark_store.replication.replica_state import ReplicaState, divergence_point
 
 _BURST_NS = 250_000_000  # a learner's rate limit saves unused capacity for at most this long
 _PASSIVE = (Role.FOLLOWER, Role.DAMAGED)
 
-_Read = dict[
-    int, tuple[list[Record], int]
-]  # by start offset: the records of one message, and their size
+_Read = dict[int, tuple[list[Record], int]]  # by start offset: the records of one message, and their size
 
 
 # ------------------------------------------------------------ the leader's log
@@ -54,7 +52,7 @@ def lead(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: int
         if progress is not None:
             progress.copy_id = promise.copy_id
             progress.heard_ns = now_ns
-            point = parting_point(own, end, promise.tail, promise.log_end, promise.high_watermark)
+            point = divergence_point(own, end, promise.tail, promise.log_end, promise.high_watermark)
             progress.equal_end = progress.next_offset = min(point, end)
             progress.is_probing = False
             progress.is_behind = point < replica.log.log_start
@@ -77,7 +75,7 @@ def _replicate(replica: ReplicaState, progress: Progress, now_ns: int, read: _Re
     if progress.node_id in replica.outdated:
         return  # a store that can't read the records would drop the link, which all partitions share
     if progress.next_offset < replica.log.log_start:
-        _bring_in(replica, progress, now_ns)
+        _offer_snapshot(replica, progress, now_ns)
         return
     end = replica.log.log_end
     config = replica.config
@@ -105,10 +103,11 @@ def _replicate(replica: ReplicaState, progress: Progress, now_ns: int, read: _Re
             return
 
 
-def _bring_in(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
+def _offer_snapshot(replica: ReplicaState, progress: Progress, now_ns: int) -> None:
     """Offer a snapshot, at intervals, to a follower whose next record was dropped from this log.
 
-    The offer waits until the follower has confirmed that it is so far behind, because it may have more records than it has acknowledged.
+    The offer waits until the follower has confirmed that it is so far behind, because it may have more
+    records than it has acknowledged.
     """
     if not progress.is_behind:
         return
@@ -203,7 +202,7 @@ def on_mismatch(replica: ReplicaState, sender: str, message: Mismatch, now_ns: i
         return
     if progress.is_probing and message.base != progress.probe_base:
         return  # the response to an earlier message that was still in flight
-    point = parting_point(
+    point = divergence_point(
         replica.tail(), replica.log.log_end, message.tail, message.log_end, message.high_watermark
     )
     if progress.is_probing and point == progress.probe_base:
@@ -246,7 +245,7 @@ def _heard(replica: ReplicaState, sender: str, epoch: int, copy_id: str, now_ns:
 
 
 def _advance_commit(replica: ReplicaState, now_ns: int) -> None:
-    """Commit the records that a majority has on disk, if this epoch's start is among them (Ongaro, section 5.4.2)."""
+    """Commit what a majority has on disk, once that includes the epoch start (Ongaro, section 5.4.2)."""
     members = replica.history[-1].members
     if len(members) == 1 and members[0].node_id == replica.node_id:
         end = replica.durable_end

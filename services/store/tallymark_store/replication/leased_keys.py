@@ -32,7 +32,8 @@ _log = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.2  # seconds between two attempts
 CALL_S: Final = 5.0  # the timeout of one call to the coordinator
-# The most leader keys that are created concurrently. More calls would delay the watch events about other stores' keys, and replicas that miss those events request their keys again.
+# The most leader keys that are created concurrently. More calls would delay the watch events about other
+# stores' keys, and replicas that miss those events request their keys again.
 CREATING_MAX: Final = 16
 
 
@@ -128,7 +129,8 @@ class LeasedKeys:
             reason = await self._lease.keep()
             _log.warning("the lease of this store is lost: %s", reason)
             self._news.on_lease_lost()
-            # The coordinator may keep the lease's keys for a while, so revoke it. This store no longer relies on them.
+            # The coordinator may keep the lease's keys for a while, so revoke it. This store no longer relies
+            # on them.
             self._background.spawn(self._revoke(lease))
             while True:
                 try:
@@ -138,7 +140,8 @@ class LeasedKeys:
                 except (TallymarkError, TimeoutError) as error:
                     _log.warning("a lease could not be acquired: %s", str(error) or "timed out")
                     await asyncio.sleep(RETRY_S)
-            # Register in the background: replicas already lead under the new lease, so its renewal must not wait.
+            # Register in the background: replicas already lead under the new lease, so its renewal must not
+            # wait.
             self._background.spawn(self._register_again(self._lease.lease))
 
     async def _register_again(self, lease: int) -> None:
@@ -197,18 +200,23 @@ class LeasedKeys:
                 async with asyncio.timeout(CALL_S):
                     created = await create_leader_key(self._coordinator, partition, leader, lease)
                     if created:
-                        # The previous leader may already have copied events to a derived metric. Refresh the sources first, so that the new leader doesn't leave a gap in that metric.
+                        # The previous leader may already have copied events to a derived metric. Refresh the
+                        # sources first, so that the new leader doesn't leave a gap in that metric.
                         await self._sources.renew()
                         # A move may have copied the last records of the previous leader.
                         await self._moving.renew()
                     else:
-                        await self._coordination.know_leaders()  # otherwise the replica would request the key again
+                        await (
+                            self._coordination.know_leaders()
+                        )  # otherwise the replica would request the key again
                     epoch = created
             except (TallymarkError, TimeoutError) as error:
-                # The key may exist all the same. This store then sees it and deletes it, or it expires with the lease.
+                # The key may exist all the same. This store then sees it and deletes it, or it expires with
+                # the lease.
                 _log.warning("the leader key of partition %d could not be created: %s", partition, error)
             except Exception:
-                # A programming error. Answer anyway: the replica would otherwise wait for ever, and release no key meanwhile.
+                # A programming error. Answer anyway: the replica would otherwise wait for ever, and release
+                # no key meanwhile.
                 self._news.on_created(partition, 0, seen)
                 raise
             if lease != self._lease.lease:

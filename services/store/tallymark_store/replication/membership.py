@@ -45,11 +45,12 @@ class ReplicaView(NamedTuple):
 
 
 def next_membership(
-    membership: Membership, wish: tuple[str, ...], own_node: str, copies: Mapping[str, ReplicaView]
+    membership: Membership, assignment: tuple[str, ...], own_node: str, copies: Mapping[str, ReplicaView]
 ) -> tuple[Member, ...] | None:
     """Return the members after adding or removing one replica; None if no change is due and safe.
 
-    A change is proposed only if a majority of the resulting members is alive and has caught up, so that the change itself can be committed. The leader never removes itself: it hands the leadership over first.
+    A change is proposed only if a majority of the resulting members is alive and has caught up, so that the
+    change itself can be committed. The leader never removes itself: it hands the leadership over first.
     """
     members = membership.members
     nodes = {member.node_id for member in members}
@@ -58,12 +59,12 @@ def next_membership(
         view = copies.get(member.node_id)
         if member.node_id != own_node and view is not None and view.copy_id not in ("", member.copy_id):
             return _if_safe(tuple(m for m in members if m != member), own_node, copies)
-    for node in wish:
+    for node in assignment:
         view = copies.get(node)
         if node not in nodes and view is not None and view.copy_id and view.is_alive and view.has_caught_up:
             return _if_safe((*members, Member(node, view.copy_id)), own_node, copies)
-    if wish and all(node in nodes for node in wish):
-        surplus = [m for m in members if m.node_id not in wish and m.node_id != own_node]
+    if assignment and all(node in nodes for node in assignment):
+        surplus = [m for m in members if m.node_id not in assignment and m.node_id != own_node]
         if surplus:
             # Remove a member that isn't ready first, which leaves more ready members for the quorum.
             leaving = min(surplus, key=lambda member: _is_ready(member, own_node, copies))

@@ -20,7 +20,7 @@ _CAUGHT_UP_BYTES = 1024 * 1024  # a learner that lacks no more than this may bec
 
 def update_followers(replica: ReplicaState, now_ns: int) -> None:
     """Track the progress of every other node that is a member or is assigned, and of no other node."""
-    wanted = {member.node_id for member in replica.membership.members} | set(replica.wish)
+    wanted = {member.node_id for member in replica.membership.members} | set(replica.assignment)
     wanted.discard(replica.node_id)
     for node in sorted(wanted - replica.followers.keys()):
         replica.followers[node] = Progress(node, replica.start_offset, now_ns)
@@ -58,10 +58,10 @@ def is_settled(replica: ReplicaState, progress: Progress) -> bool:
 
     This is a quick check; `tick` finds the other reasons.
     """
-    membership, wish = replica.membership, replica.wish
+    membership, assignment = replica.membership, replica.assignment
     return (
-        len(membership.members) == len(wish)
-        and progress.node_id in wish
+        len(membership.members) == len(assignment)
+        and progress.node_id in assignment
         and membership.has(progress.node_id, progress.copy_id)
     )
 
@@ -76,21 +76,23 @@ def consider_membership(replica: ReplicaState, now_ns: int) -> None:
         )
         for node, progress in replica.followers.items()
     }
-    members = next_membership(replica.membership, replica.wish, replica.node_id, views)
+    members = next_membership(replica.membership, replica.assignment, replica.node_id, views)
     if members is not None:
         replica.membership_due = Membership(members, replica.log.log_end)
         replica.effects.append(AppendMembership(replica.membership_due))
-    elif replica.wish and replica.node_id not in replica.wish:
+    elif replica.assignment and replica.node_id not in replica.assignment:
         # Only this replica remains to be removed. Hand over, so that the next leader removes it.
         ready = [
             node
-            for node in replica.wish
+            for node in replica.assignment
             if node in views
             and node not in replica.unfit
             and views[node].has_caught_up
             and views[node].is_alive
         ]
-        if ready and all(any(m.node_id == node for m in replica.membership.members) for node in replica.wish):
+        if ready and all(
+            any(m.node_id == node for m in replica.membership.members) for node in replica.assignment
+        ):
             hand_over(replica, ready[0], now_ns)
 
 
@@ -161,7 +163,7 @@ def hand_over(replica: ReplicaState, target: str, now_ns: int) -> None:
 
 def consider_preference(replica: ReplicaState, now_ns: int) -> None:
     """Hand over to the preferred leader once it has had all records for a while."""
-    preferred = replica.followers.get(replica.wish[0]) if replica.wish else None
+    preferred = replica.followers.get(replica.assignment[0]) if replica.assignment else None
     if (
         replica.target
         or replica.membership_due is not None
@@ -174,7 +176,8 @@ def consider_preference(replica: ReplicaState, now_ns: int) -> None:
         replica.preferred_since_ns = NEVER
         return
     replica.preferred_since_ns = min(replica.preferred_since_ns, now_ns)
-    # Stagger the partitions: during many simultaneous hand-overs, other members would win the keys before the preferred leader.
+    # Stagger the partitions: during many simultaneous hand-overs, other members would win the keys before the
+    # preferred leader.
     wait_ns = replica.config.preference_ns + replica.partition * _TURN_NS
     if now_ns - replica.preferred_since_ns >= wait_ns:
         hand_over(replica, preferred.node_id, now_ns)

@@ -15,7 +15,8 @@ from tallymark_runtime.disk import BytesLike
 from tallymark_store.wal import RecordMeta
 
 Tail = list[tuple[int, int]]  # (epoch, end offset of its last record in this log), ascending
-# The most epochs in a tail. If two logs diverged before all of them, the leader resends from the follower's high watermark.
+# The most epochs in a tail. If two logs diverged before all of them, the leader resends from the follower's
+# high watermark.
 TAIL_EPOCHS_MAX = 64
 
 
@@ -127,7 +128,8 @@ class HandOver(Message, frozen=True, gc=False):
 class Offer(Message, frozen=True, gc=False):
     """The offer of a snapshot, because the leader's log no longer reaches the end of the follower's log.
 
-    The snapshot has the state after all records below `offset`, which are committed. The follower requests its files with `Ask`.
+    The snapshot has the state after all records below `offset`, which are committed. The follower requests
+    its files with `Ask`.
     """
 
     epoch: int
@@ -139,7 +141,8 @@ class Offer(Message, frozen=True, gc=False):
     members: list[tuple[str, str]]  # the members at `offset`, as (node id, replica id)
     members_offset: int  # the offset of their membership record; -1 for the founding members
     files: list[tuple[str, int, int]]  # name, length in bytes, CRC-32C
-    # The length and CRC-32C of the manifest of the archive below `offset`, or None without an archive. The manifest's file index is `len(files)`, and the files that it lists have the next indexes.
+    # The length and CRC-32C of the manifest of the archive below `offset`, or None without an archive. The
+    # manifest's file index is `len(files)`, and the files that it lists have the next indexes.
     archive: tuple[int, int] | None = None
     has_erasure: bool = False  # an account of any partition was erased, so every store has to archive
 

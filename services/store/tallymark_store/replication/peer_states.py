@@ -36,7 +36,8 @@ class PeerStates:
     """The last status of each peer, with its clock and its free log space, by node id.
 
     Attributes:
-        low_ns, high_ns: bounds for a quick check. While this node's wall time minus its monotonic time lies between them, its clock agrees with every known peer's.
+        low_ns, high_ns: bounds for a quick check. While this node's wall time minus its monotonic time lies
+            between them, its clock agrees with every known peer's.
     """
 
     def __init__(self) -> None:
@@ -106,7 +107,7 @@ class PeerStates:
         """Return the `differences` of all peers, ordered by node id."""
         return self.differences(sorted(self._peers), wall_ns, now_ns)
 
-    def has_room(self, node_id: str, now_ns: int) -> bool:
+    def has_space(self, node_id: str, now_ns: int) -> bool:
         """Return whether a peer has recently reported free space in its log."""
         peer = self._peers.get(node_id)
         return peer is not None and now_ns - peer.heard_ns <= HEARD_NS and not peer.is_full
@@ -153,7 +154,8 @@ def outvoted_by_ns(differences: Iterable[int], member_count: int) -> int:
 def unfit_to_begin_by_ns(differences: Iterable[int]) -> int:
     """Like `outvoted_by_ns`, but for a new leader: a majority of the known clocks suffices.
 
-    In a tie the slower clocks win, because log time that lags can catch up, while log time that ran ahead can't be rolled back. At least one member is therefore always fit to lead.
+    In a tie the slower clocks win, because log time that lags can catch up, while log time that ran ahead
+    can't be rolled back. At least one member is therefore always fit to lead.
     """
     known = list(differences)
     ahead, behind = _far(known)

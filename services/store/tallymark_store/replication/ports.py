@@ -28,7 +28,8 @@ class Log(Protocol):
     def tail(self, below: int, count: int) -> Tail:
         """Return the end offsets of the last `count` epochs in the log below offset `below`.
 
-        The first entry may be for the record just before `log_start`, the only dropped record whose epoch is known.
+        The first entry may be for the record just before `log_start`, the only dropped record whose epoch is
+        known.
         """
         ...
 
@@ -93,7 +94,9 @@ class DurableState(msgspec.Struct, frozen=True):
     promised: int = 0  # the highest promised epoch; messages of lower epochs are refused
     instance: str = ""  # the process instance to which that epoch was promised
     high_watermark: int = 0  # a lower bound of the high watermark
-    is_damaged: bool = False  # set by the driver: the replica counts for no quorum, even if its log looks intact
+    is_damaged: bool = (
+        False  # set by the driver: the replica counts for no quorum, even if its log looks intact
+    )
     is_only: bool = False  # the damage was found while this replica was the only member
 
 

@@ -3,8 +3,8 @@
 For each local replica, the file holds the `DurableState` (replica id, highest promise, a known high
 watermark) and the id of the log that contains the replica's records. A log that was lost and recreated has a
 different id, which shows that the replicas of the lost log are gone. `save` returns once the state is
-durable, and is called before sending any message that relies on it. The file also has the **disk version**, a counter that the coordinator records too:
-a disk that was restored from a backup has a lower version.
+durable, and is called before sending any message that relies on it. The file also has the **disk version**, a
+counter that the coordinator records too: a disk that was restored from a backup has a lower version.
 
 The file is created once, with space for all partitions of a cluster, and has two slots of `SLOT_BYTES`. A
 save writes the first slot, syncs, and writes the second. A replica can therefore make a promise on a full
@@ -12,7 +12,7 @@ disk, and one slot is always intact. The layout of a slot, little-endian::
 
     0   8s   magic "TMREPLC1"       16  u32  length of the body
     8   u64  sequence of the save   20  u32  CRC-32C of [0, 20) and the body
-    24       the body, MessagePack: (log id, life, list of (partition, state, log id of this replica))
+    24       the body, MessagePack: (log id, disk version, list of (partition, state, log id of this replica))
 
 The magic is "TMREPLC2" once any local log uses newer rules (`fold.rules`). A release that knows only the
 first rules would read such a log and keep counting by the first rules. The changed magic makes that release
@@ -55,7 +55,7 @@ class _ReplicaPromise(msgspec.Struct, frozen=True, array_like=True):
 
 class _Body(msgspec.Struct, frozen=True, array_like=True):
     log_id: bytes
-    life: int
+    disk_version: int
     entries: list[_ReplicaPromise]
 
 
@@ -65,7 +65,7 @@ class ReplicasFile:
     Attributes:
         states: each partition's state on disk. Its high watermark may still be being written.
         log_id: the id of the log to which new replicas write; empty before `use_log`.
-        life: the disk version, which rises with each start and each save of the high watermarks.
+        disk_version: the disk version, which rises with each start and each save of the high watermarks.
         is_new: the file didn't exist.
         has_newer_rules: whether any local log has ever used a rules version above 1.
     """
@@ -86,9 +86,11 @@ class ReplicasFile:
         self._written = 0  # the sequence of the last successful write
         self.states: dict[int, DurableState] = {}
         self.log_id = b""
-        self.life = 0
+        self.disk_version = 0
         self.has_newer_rules = False
-        self._log_ids: dict[int, bytes] = {}  # by partition, the id of the log in which the replica was created
+        self._log_ids: dict[
+            int, bytes
+        ] = {}  # by partition, the id of the log in which the replica was created
         try:
             self._file = disk.open(NAME)
         except FileMissingError:
@@ -103,7 +105,7 @@ class ReplicasFile:
             )
         self._sequence, body = max(whole, key=lambda item: item[0])
         self.log_id = body.log_id
-        self.life = body.life
+        self.disk_version = body.disk_version
         self.has_newer_rules = any(_parse(slot) and slot.startswith(_RULES_MAGIC) for slot in slots)
         self.states = {entry.partition: entry.state for entry in body.entries}
         self._log_ids = {entry.partition: entry.log_id for entry in body.entries}
@@ -124,13 +126,13 @@ class ReplicasFile:
         if log_id != self.log_id:
             self._replace(self.states, log_id)
 
-    def begin_life(self, life: int, states: dict[int, DurableState]) -> None:
+    def begin_disk_version(self, disk_version: int, states: dict[int, DurableState]) -> None:
         """Save the disk version of this start and the replicas' states, in one write. See `save`."""
-        before, self.life = self.life, life
+        before, self.disk_version = self.disk_version, disk_version
         try:
             self.save_all(states)
         except BaseException:
-            self.life = before
+            self.disk_version = before
             raise
 
     def raise_watermarks(
@@ -138,9 +140,10 @@ class ReplicasFile:
     ) -> Callable[[], None]:
         """Adopt states that differ only in their high watermarks, and raise the disk version.
 
-        Returns the function that saves both, which any thread may call. That function raises DiskError, after which the process must end.
+        Returns the function that saves both, which any thread may call. That function raises DiskError, after
+        which the process must end.
         """
-        self.life += 1
+        self.disk_version += 1
         self.has_newer_rules |= has_newer_rules
         self.states = states
         return self._prepare_write()
@@ -188,7 +191,7 @@ class ReplicasFile:
             _ReplicaPromise(partition, self.states[partition], self._log_ids[partition])
             for partition in sorted(self.states)
         ]
-        body = msgspec.msgpack.encode(_Body(self.log_id, self.life, entries))
+        body = msgspec.msgpack.encode(_Body(self.log_id, self.disk_version, entries))
         assert _HEAD.size + len(body) <= SLOT_BYTES, "there is room for every partition of a cluster"
         slot = _pack(_RULES_MAGIC if self.has_newer_rules else _MAGIC, self._sequence, body)
         return partial(self._write_slots, self._sequence, slot)

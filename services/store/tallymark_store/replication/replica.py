@@ -137,9 +137,9 @@ class Replica(ReplicaState):
             if self.role is Role.FOLLOWER:
                 self.consider_candidacy(now_ns)
 
-    def set_wish(self, nodes: tuple[str, ...], now_ns: int) -> None:
+    def set_assignment(self, nodes: tuple[str, ...], now_ns: int) -> None:
         """Record which nodes should host the partition, with the preferred leader first."""
-        self.wish = nodes
+        self.assignment = nodes
         if self.role in LEADING:
             membership_changes.update_followers(self, now_ns)
             leader.replicate_all(self, now_ns)

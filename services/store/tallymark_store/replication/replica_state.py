@@ -35,10 +35,12 @@ NEVER = 2**63 - 1
 _NO_MEMBERS = Membership(())
 
 
-def parting_point(own: Tail, own_end: int, other: Tail, other_end: int, floor: int) -> int:
+def divergence_point(own: Tail, own_end: int, other: Tail, other_end: int, floor: int) -> int:
     """Return the offset at which two logs diverge. Below it they are equal.
 
-    The logs are already known to be equal below `floor`. Each epoch has one leader, so in the highest epoch that both logs have, one log's records are a prefix of the other's, and all earlier records are equal (the log matching property; Ongaro, section 5.3).
+    The logs are already known to be equal below `floor`. Each epoch has one leader, so in the highest epoch
+    that both logs have, one log's records are a prefix of the other's, and all earlier records are equal (the
+    log matching property; Ongaro, section 5.3).
     """
     ends = dict(other)
     for epoch, end in reversed(own):
@@ -82,11 +84,14 @@ class ReplicaState:
         self.epoch = 0  # the epoch in which this replica leads or is a candidate; 0 as a follower
         self.leader = ""  # the node id of the current leader; "" if it is unknown
         self.why = ""  # the reason for the current role, for logs and the status
-        # The records below this offset are committed and in this log. It never falls, and never exceeds log_end. Records before the log's start were committed when they were dropped.
+        # The records below this offset are committed and in this log. It never falls, and never exceeds
+        # log_end. Records before the log's start were committed when they were dropped.
         self.high_watermark = max(min(state.high_watermark, log.log_end), log.log_start)
         self.durable_end = log.log_end  # the log below this offset is on disk; durable_end <= log_end
         self.state = state
-        self.wish: tuple[str, ...] = ()  # the nodes that should host the partition, preferred leader first
+        self.assignment: tuple[
+            str, ...
+        ] = ()  # the nodes that should host the partition, preferred leader first
         self.history = list(history)  # memberships, ascending by offset; the founding one at -1
         self.new_copy_id = new_copy_id
         self.effects: list[Effect] = []  # pending effects in order; the driver drains them after each call
@@ -102,7 +107,8 @@ class ReplicaState:
         self.verified_end = 0
         self.acknowledged_end = -1  # the `match_end` of the last acknowledgement
         self.leader_end = 0  # the highest known end of a leader's log, which gives this replica's lag
-        # Whether this replica has reached its leader's high watermark at least once since its start or its last snapshot.
+        # Whether this replica has reached its leader's high watermark at least once since its start or its
+        # last snapshot.
         self.has_caught_up = False
         self.candidate_since_ns = self.led_since_ns = 0
         self.ticked_ns = now_ns  # when `tick` was called last
@@ -120,7 +126,8 @@ class ReplicaState:
             self.why = (
                 "the log is damaged"
                 if is_damaged or state.is_damaged
-                else f"the log ends at {log.log_end}, below the high watermark {state.high_watermark} recorded before"
+                else f"the log ends at {log.log_end}, "
+                f"below the high watermark {state.high_watermark} recorded before"
             )
 
     # ------------------------------------------------------------ properties
@@ -178,7 +185,9 @@ class ReplicaState:
     def is_only_and_damaged(self) -> bool:
         """Whether this replica is damaged and the partition has no other replica.
 
-        Such a replica keeps the leader key, so that callers get the error that explains the damage. A replica that has lost its log may know only the founding members, so it checks the registrations: every later member was registered before it joined.
+        Such a replica keeps the leader key, so that callers get the error that explains the damage. A replica
+        that has lost its log may know only the founding members, so it checks the registrations: every later
+        member was registered before it joined.
         """
         return (
             self.role is Role.DAMAGED
@@ -197,7 +206,8 @@ class ReplicaState:
     def may_promise(self, epoch: int, instance: str) -> bool:
         """Return whether an epoch may be promised.
 
-        The promised epoch may be promised again only to the same instance, so that a restarted node can't resume its old epoch.
+        The promised epoch may be promised again only to the same instance, so that a restarted node can't
+        resume its old epoch.
         """
         state = self.state
         return epoch > state.promised or (epoch == state.promised and instance == state.instance)
@@ -215,7 +225,8 @@ class ReplicaState:
             self.state,
             promised=epoch,
             instance=instance,
-            # Save the durable part of the high watermark. A log that is shorter after a restart is then known to be damaged.
+            # Save the durable part of the high watermark. A log that is shorter after a restart is then known
+            # to be damaged.
             high_watermark=max(self.state.high_watermark, min(self.high_watermark, self.durable_end)),
         )
         self.effects.append(Persist(self.state))
@@ -274,10 +285,10 @@ class ReplicaState:
 
     def rank(self) -> int:
         """Return this node's rank among the candidates. The preferred leader has rank 0."""
-        if self.node_id in self.wish:
-            return self.wish.index(self.node_id)
+        if self.node_id in self.assignment:
+            return self.assignment.index(self.node_id)
         nodes = sorted(member.node_id for member in self.membership.members)
-        return len(self.wish) + nodes.index(self.node_id)
+        return len(self.assignment) + nodes.index(self.node_id)
 
     def fault(self, reason: str, now_ns: int) -> None:
         """Declare this replica damaged, so that it counts for no quorum any more."""

@@ -1,6 +1,7 @@
 """Election backoff: how long a deposed or defeated replica waits before it competes again.
 
-The time that other replicas wait for an unresponsive leader is the lease duration, set by `lease_ttl_seconds`.
+The time that other replicas wait for an unresponsive leader is the lease duration, set by
+`lease_ttl_seconds`.
 """
 
 from __future__ import annotations

@@ -92,7 +92,9 @@ class WalLog:
     def read(self, start: int, bytes_max: int) -> list[Record]:
         """Read the records from the boundary `start` on that fit in `bytes_max`, but at least one.
 
-        The result is empty if no record begins at `start`, since the offset may come from a peer. The payload of an unsynced record consists of the appended parts; that of a synced record is a view of the log's file.
+        The result is empty if no record begins at `start`, since the offset may come from a peer. The payload
+        of an unsynced record consists of the appended parts; that of a synced record is a view of the log's
+        file.
 
         Raises:
             DamagedError: a record of this replica is damaged.

@@ -43,7 +43,8 @@ from tallymark_store.wal.format import INTERNAL_KINDS, PAYLOAD_BYTES_MAX, crc_of
 MESSAGES_MAX: Final = 65_536  # the most messages in one bundle
 BUNDLE_BYTES_MAX: Final = limits.REPLICATE_FRAME_BYTES_MAX
 HEAD_BYTES_MAX: Final = 4 * 1024 * 1024
-# A bundle is closed at this size, and further messages start the next bundle, so that one large frame doesn't delay the others.
+# A bundle is closed at this size, and further messages start the next bundle, so that one large frame doesn't
+# delay the others.
 BUNDLE_BYTES_SOFT: Final = 8 * 1024 * 1024
 
 _PREFIX = struct.Struct("<II")
@@ -60,7 +61,8 @@ class Transport(Protocol):
     def send(self, node_id: str, parts: Sequence[BytesLike]) -> bool:
         """Send one bundle, made of `parts`, which are not copied and must not change. Never waits.
 
-        Returns False if the bundle was dropped at once, because the peer is unreachable or its send buffer is full.
+        Returns False if the bundle was dropped at once, because the peer is unreachable or its send buffer is
+        full.
         """
         ...
 
@@ -72,11 +74,12 @@ class Outgoing(NamedTuple):
     records: Sequence[Record]
 
 
-# A cache, by the `id` of a message's list of records: the packed metadata, the total payload length, and the list itself, which keeps the `id` from being reused.
+# A cache, by the `id` of a message's list of records: the packed metadata, the total payload length, and the
+# list itself, which keeps the `id` from being reused.
 Packed = dict[int, tuple[bytes, int, Sequence[Record]]]
 
 
-class Standing(msgspec.Struct, frozen=True, array_like=True):
+class StoreStatus(msgspec.Struct, frozen=True, array_like=True):
     """The status that a store includes in every bundle.
 
     An older release ignores fields that it doesn't know.
@@ -93,7 +96,7 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     sender: str  # node id
     receiver: str  # the node id, because an address may pass to another node
-    standing: Standing
+    status: StoreStatus
     messages: list[tuple[AnyMessage, bytes]]  # each message with its records' packed metadata
 
 
@@ -103,7 +106,7 @@ class Bundle(NamedTuple):
     cluster_id: str
     sender: str
     receiver: str
-    standing: Standing
+    status: StoreStatus
     messages: list[tuple[AnyMessage, list[Record]]]
 
 
@@ -112,7 +115,7 @@ def encode(
     sender: str,
     receiver: str,
     outgoing: Sequence[Outgoing],
-    standing: Standing = Standing(),  # noqa: B008 - it is frozen
+    status: StoreStatus = StoreStatus(),  # noqa: B008 - it is frozen
     packed: Packed | None = None,
 ) -> list[list[BytesLike]]:
     """Pack messages into bundles, in order. Each bundle is a list of byte strings to concatenate.
@@ -143,7 +146,7 @@ def encode(
             or head_bytes + room > HEAD_BYTES_MAX // 2
             or len(entries) >= MESSAGES_MAX
         ):
-            bundles.append(_close(cluster_id, sender, receiver, standing, entries, payloads))
+            bundles.append(_close(cluster_id, sender, receiver, status, entries, payloads))
             entries, payloads, head_bytes, body_bytes = [], [], 0, 0
         entries.append((message, metas))
         for record in records:
@@ -151,7 +154,7 @@ def encode(
         head_bytes += room
         body_bytes += payload_bytes
     if entries:
-        bundles.append(_close(cluster_id, sender, receiver, standing, entries, payloads))
+        bundles.append(_close(cluster_id, sender, receiver, status, entries, payloads))
     return bundles
 
 
@@ -187,11 +190,11 @@ def _close(
     cluster_id: str,
     sender: str,
     receiver: str,
-    standing: Standing,
+    status: StoreStatus,
     entries: list[tuple[AnyMessage, bytes]],
     payloads: list[BytesLike],
 ) -> list[BytesLike]:
-    head = _encode_head(Envelope(cluster_id, sender, receiver, standing, entries))
+    head = _encode_head(Envelope(cluster_id, sender, receiver, status, entries))
     length = len(head).to_bytes(4, "little")
     checksum = google_crc32c.extend(google_crc32c.value(length), head)
     return [_PREFIX.pack(checksum, len(head)) + head, *payloads]
@@ -218,8 +221,8 @@ def decode(data: bytes) -> Bundle:
         raise RemoteProtocolError(f"malformed bundle: {error}") from error
     if len(envelope.messages) > MESSAGES_MAX:
         raise RemoteProtocolError("malformed bundle: it holds too many messages")
-    if not 0 <= envelope.standing.wall_ns < 2**63:
-        raise RemoteProtocolError(f"malformed bundle: the sender's clock is at {envelope.standing.wall_ns}")
+    if not 0 <= envelope.status.wall_ns < 2**63:
+        raise RemoteProtocolError(f"malformed bundle: the sender's clock is at {envelope.status.wall_ns}")
     messages: list[tuple[AnyMessage, list[Record]]] = []
     for message, metas in envelope.messages:
         _check(message, metas)
@@ -230,7 +233,7 @@ def decode(data: bytes) -> Bundle:
         messages.append((message, records))
     if at != len(data):
         raise RemoteProtocolError("malformed bundle: it is longer than its records")
-    return Bundle(envelope.cluster_id, envelope.sender, envelope.receiver, envelope.standing, messages)
+    return Bundle(envelope.cluster_id, envelope.sender, envelope.receiver, envelope.status, messages)
 
 
 def _check(message: AnyMessage, metas: bytes) -> None:

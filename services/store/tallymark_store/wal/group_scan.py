@@ -83,7 +83,9 @@ class FoundGroup(msgspec.Struct, frozen=True):
 class ScanEnd(msgspec.Struct, frozen=True):
     """Where the log ends, and what lies after that end.
 
-    If `damaged`, bytes after `end` were once durable: they must be preserved, and nothing may be written among them. Otherwise the next group is written at `end`, and later bytes are a torn tail, which must be zeroed if `dirty`.
+    If `damaged`, bytes after `end` were once durable: they must be preserved, and nothing may be written
+    among them. Otherwise the next group is written at `end`, and later bytes are a torn tail, which must be
+    zeroed if `dirty`.
     """
 
     end: Position
@@ -169,7 +171,8 @@ def salvage(salt: int, data: ByteArray, start: int, end: int) -> list[tuple[Reco
 class Scan:
     """One pass over the segments of a log, which feeds a `Replay`.
 
-    `limits` has, for each existing segment file, the end of the space for groups. The scan begins at `start`, where it expects the group `number`. Everything before `start` is known to be durable.
+    `limits` has, for each existing segment file, the end of the space for groups. The scan begins at `start`,
+    where it expects the group `number`. Everything before `start` is known to be durable.
     """
 
     def __init__(
@@ -183,7 +186,9 @@ class Scan:
         self._number = number  # the number of the next expected group
         self._synced = start  # the highest synced end seen so far
         self._gap = Gap(start, number)  # the bytes after the last intact group
-        self._held: list[tuple[Gap | None, FoundGroup]] = []  # groups after a gap that may be damage or a torn tail
+        self._held: list[
+            tuple[Gap | None, FoundGroup]
+        ] = []  # groups after a gap that may be damage or a torn tail
         self._marker_last = False
         self._kept: list[tuple[int, int, int]] = []
         self._empty: set[int] = set()
@@ -267,18 +272,18 @@ class Scan:
             self._replay.record(record, Position(segment, position), payload_good=True)
         self._marker_last = bool(header.flags & FLAG_MARKER)
         if self._marker_last:
-            place = Position(segment, header.position)
-            self._replay.marker(group.entries, place, complete=bool(header.flags & FLAG_COMPLETE))
+            location = Position(segment, header.position)
+            self._replay.marker(group.entries, location, complete=bool(header.flags & FLAG_COMPLETE))
         self._kept = [kept for kept in self._kept if Position(*kept[:2]) >= self._synced]
         self._kept.append((segment, header.position, header.end))
 
     def _damaged(self, gap: Gap, following: FoundGroup | None) -> None:
         """Replay the records salvaged from a damaged gap, and report whether others may be lost."""
         whole = len(gap.regions) == 1 and following is not None and following.header.number == gap.number + 1
-        place, what = gap.start, f"nothing is left at position {gap.start.position}"
+        location, what = gap.start, f"nothing is left at position {gap.start.position}"
         for region in gap.regions:
-            if place is gap.start:
-                place = Position(region.segment, region.start)
+            if location is gap.start:
+                location = Position(region.segment, region.start)
             if region.missing:
                 what = f"the file is missing from position {region.start} on"
                 whole = False
@@ -292,11 +297,11 @@ class Scan:
             )
             for record, position, good in records:
                 self._replay.record(record, Position(region.segment, position), payload_good=good)
-        sentence = f"{segment_name(place.segment)}: {what}"
+        sentence = f"{segment_name(location.segment)}: {what}"
         if whole:
-            self._replay.finding(place, f"{sentence}, and all records there are accounted for")
+            self._replay.finding(location, f"{sentence}, and all records there are accounted for")
         else:
-            self._replay.gap(place, sentence)
+            self._replay.gap(location, sentence)
 
     def _finish(self) -> ScanEnd:
         gaps = [gap for gap, _ in self._held if gap is not None]

@@ -50,7 +50,9 @@ def open_wal(
 ) -> tuple[Wal, Recovery]:
     """Open or create the log in its own folder, and return it with the findings of its recovery.
 
-    `new_log_id` is 16 random bytes, used if the folder is empty. `start` comes from the newest checkpoint, if there is one. The caller must check `Recovery.is_damaged` before it uses a partition's replica. Raises DiskError if the disk fails, and LogVersionError if the log has another format version.
+    `new_log_id` is 16 random bytes, used if the folder is empty. `start` comes from the newest checkpoint, if
+    there is one. The caller must check `Recovery.is_damaged` before it uses a partition's replica. Raises
+    DiskError if the disk fails, and LogVersionError if the log has another format version.
     """
     assert len(new_log_id) == LOG_ID_BYTES, "a log id has 16 bytes"
     config = config or WalConfig()
@@ -140,7 +142,9 @@ class Wal(WalWriter):
     def remove_segments_before(self, segment: int) -> int:
         """Delete the segment files below `segment`, and return the freed bytes.
 
-        Call `trim(segment)` first. Then take a `snapshot` at or after `segment`, and make its checkpoint durable: without that checkpoint, the remaining log can't be opened. The deletion doesn't hold the log's lock, since nothing refers to these files any more.
+        Call `trim(segment)` first. Then take a `snapshot` at or after `segment`, and make its checkpoint
+        durable: without that checkpoint, the remaining log can't be opened. The deletion doesn't hold the
+        log's lock, since nothing refers to these files any more.
         """
         with self._lock:
             floor = min(segment, self.synced_end.segment)
@@ -170,7 +174,8 @@ class Wal(WalWriter):
     def read_record(self, partition: int, row: int) -> tuple[RecordMeta, ByteArray]:
         """Return the metadata and payload of the record in a row of the partition's index.
 
-        The payload is a read-only view that stays valid while the caller keeps it. Every read verifies the checksum.
+        The payload is a read-only view that stays valid while the caller keeps it. Every read verifies the
+        checksum.
 
         Raises:
             DamagedError: the record is damaged; call `mark_damaged`.
@@ -185,27 +190,30 @@ class Wal(WalWriter):
         """Like `read_record`, but return an unsynced record's payload as its appended parts, uncopied."""
         index = self.partitions[partition]
         with self._lock:
-            place = index.row(row)
-            waiting = self._unsynced.get((place.segment, place.position))
+            location = index.row(row)
+            waiting = self._unsynced.get((location.segment, location.position))
         if waiting is not None:
             return waiting
         try:
-            data = self.segments.map(place.segment)
+            data = self.segments.map(location.segment)
         except FileMissingError as error:
-            raise self._damaged(partition, place.segment, place.position, "its file is missing") from error
-        salt = salt_of(self.log_id, place.segment)
-        header = parse_record_header(salt, data, place.position, own=place.position)
-        # A valid header that disagrees with the index can only come from a programming error, but is treated as damage too.
+            raise self._damaged(
+                partition, location.segment, location.position, "its file is missing"
+            ) from error
+        salt = salt_of(self.log_id, location.segment)
+        header = parse_record_header(salt, data, location.position, own=location.position)
+        # A valid header that disagrees with the index can only come from a programming error, but is treated
+        # as damage too.
         if header is None or (header.meta.partition, header.meta.base_offset, header.payload_bytes) != (
             partition,
-            place.base_offset,
-            place.length,
+            location.base_offset,
+            location.length,
         ):
-            raise self._damaged(partition, place.segment, place.position, "its header is bad")
-        start = place.position + RECORD_HEADER_BYTES
-        payload = data[start : start + place.length]
-        if len(payload) != place.length or google_crc32c.extend(salt, payload) != header.payload_crc:
-            raise self._damaged(partition, place.segment, place.position, "its checksum is wrong")
+            raise self._damaged(partition, location.segment, location.position, "its header is bad")
+        start = location.position + RECORD_HEADER_BYTES
+        payload = data[start : start + location.length]
+        if len(payload) != location.length or google_crc32c.extend(salt, payload) != header.payload_crc:
+            raise self._damaged(partition, location.segment, location.position, "its checksum is wrong")
         return header.meta, (payload,)
 
     @staticmethod

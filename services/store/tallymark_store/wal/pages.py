@@ -22,7 +22,8 @@ from tallymark_store.wal.errors import WouldWaitError
 
 Ints = npt.NDArray[np.int64]
 
-# The event loop checks the residency of at most this many ranges. Larger sets go to a thread, because their page faults are slow even without disk reads.
+# The event loop checks the residency of at most this many ranges. Larger sets go to a thread, because their
+# page faults are slow even without disk reads.
 RANGES_MAX: Final = 16
 _PAGE_BYTES: Final = resource.getpagesize()
 

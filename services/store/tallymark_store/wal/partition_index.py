@@ -62,7 +62,9 @@ class PartitionIndex:
         self.start_append_ns = 0
         self.next_sequence = 0  # the sequence of the partition's next record of any kind
         self.damaged = False  # the replica's bytes can't be trusted; appends fail until a reset
-        # The number of the group in which this process last truncated or reset the partition's log. The sync of an earlier group says nothing about the partition, because that group's records may have been replaced.
+        # The number of the group in which this process last truncated or reset the partition's log. The sync
+        # of an earlier group says nothing about the partition, because that group's records may have been
+        # replaced.
         self.cut_group = 0
         self._first = 0  # rows [_first, _last) of the columns are in use
         self._last = 0
@@ -115,7 +117,8 @@ class PartitionIndex:
         """Return the row of the record that covers `offset`, or -1."""
         if not self.log_start <= offset < self.log_end:
             return -1
-        # Most calls ask for the last record. A recount thread calls this during appends, so `_last` is read before the columns: any later columns have at least that many rows.
+        # Most calls ask for the last record. A recount thread calls this during appends, so `_last` is read
+        # before the columns: any later columns have at least that many rows.
         last = self._last - 1
         bases = self._cells[0]
         if offset >= bases[last]:
@@ -143,7 +146,10 @@ class PartitionIndex:
         )
 
     def columns(self, start: int = 0, end: int | None = None) -> IntArray:
-        """Return a view of rows [start, end), with the columns of `Row`. It is valid until the next change."""
+        """Return a view of rows [start, end), with the columns of `Row`.
+
+        It is valid until the next change.
+        """
         last = self._last if end is None else self._first + end
         assert self._first <= self._first + start <= last <= self._last, "rows in order and in range"
         return self._columns[:, self._first + start : last]

@@ -145,7 +145,9 @@ class _Segment(msgspec.Struct):
 def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> Recovered:
     """Read the log in `disk`, and make it ready for new records.
 
-    `new_log_id` becomes the log's id if there is no log yet. With a `start` from a checkpoint, which this function modifies, the log is read from that position on, and must have every record that `start` lists. A `start` of another log is ignored. Raises DiskError if the disk fails, LogVersionError, and MixedLogError.
+    `new_log_id` becomes the log's id if there is no log yet. With a `start` from a checkpoint, which this
+    function modifies, the log is read from that position on, and must have every record that `start` lists. A
+    `start` of another log is ignored. Raises DiskError if the disk fails, LogVersionError, and MixedLogError.
     """
     segments = _list(disk)
     ids = _log_ids(segments)
@@ -163,14 +165,15 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
     limits = {number: segment.limit for number, segment in segments.items()}
     replay = Replay({} if start is None else start.partitions, unproven=start is not None and start.unproven)
     if start is None:
-        place, number = Position(min(segments, default=0), SEGMENT_HEADER_BYTES), 0
+        location, number = Position(min(segments, default=0), SEGMENT_HEADER_BYTES), 0
     else:
-        place, number = start.position, start.number
+        location, number = start.position, start.number
         _check_rows(replay, limits)
-    end = Scan(disk, log_id, limits, place, number, replay).run()
+    end = Scan(disk, log_id, limits, location, number, replay).run()
     if unnamed and not end.damaged and (end.dirty or start is not None):
-        # No header is readable, so these files may be an entire log. Keep them, and treat every partition as damaged.
-        replay.gap(place, "no segment's header is readable")
+        # No header is readable, so these files may be an entire log. Keep them, and treat every partition as
+        # damaged.
+        replay.gap(location, "no segment's header is readable")
         replay.finish()
         end = msgspec.structs.replace(end, damaged=True)
     if mixed and not end.damaged:
@@ -186,7 +189,7 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
             and end.end.position > SEGMENT_HEADER_BYTES
             and segment.front is None
         )
-        if broken and segment.number >= place.segment and not segment.good:
+        if broken and segment.number >= location.segment and not segment.good:
             replay.finding(Position(segment.number, 0), "the segment's header or length is bad")
     recovered = _settle(disk, log_id, segments, replay, end)
     recovered.recovery = msgspec.structs.replace(recovered.recovery, start_ignored=foreign)
@@ -259,8 +262,8 @@ def _check_rows(replay: Replay, limits: dict[int, int]) -> None:
         if gone.any():
             row = index.row(int(gone.argmax()))
             index.truncate(row.base_offset)
-            place = Position(row.segment, row.position)
-            replay.damage(index, place, "the file that holds its records is missing or truncated")
+            location = Position(row.segment, row.position)
+            replay.damage(index, location, "the file that holds its records is missing or truncated")
 
 
 def _settle(
@@ -286,10 +289,11 @@ def _settle(
     goes_on = (
         last_segment is not None and last_segment.good and last_segment.number in used and not end.damaged
     )
-    place, number = end.end, end.number
+    location, number = end.end, end.number
     if end.damaged:
-        # Continue in a new segment after the damage, and skip group numbers, so that every later recovery detects the damage too.
-        place = Position(max([place.segment, *used]) + 1, 0)
+        # Continue in a new segment after the damage, and skip group numbers, so that every later recovery
+        # detects the damage too.
+        location = Position(max([location.segment, *used]) + 1, 0)
         number += 2
     return Recovered(
         log_id=log_id,
@@ -299,13 +303,13 @@ def _settle(
             findings=list(replay.findings),
             unproven=replay.unproven,
             known=frozenset(replay.partitions),
-            end=place,
+            end=location,
             tail_bytes=tail_bytes,
         ),
         sizes={number: segment.size for number, segment in segments.items()},
         ready=ready,
         next_segment=max([end.end.segment if end.damaged else -1, *segments]) + 1,
-        end=place,
+        end=location,
         room=last_segment.size if last_segment is not None and goes_on else SEGMENT_HEADER_BYTES,
         number=number,
         marker_due=end.damaged or (end.number > 0 and (bool(replay.damages) or not end.marker_last)),

@@ -26,9 +26,7 @@ from tallymark_store.wal.partition_index import PartitionIndex
 class Damage(msgspec.Struct, frozen=True):
     """Bytes of the log that were synced and have changed since."""
 
-    partition: (
-        int | None
-    )  # the damaged partition; None if all records in the file could be verified
+    partition: int | None  # the damaged partition; None if all records in the file could be verified
     segment: int
     file: str
     position: int  # where the bad bytes begin in the file
@@ -39,7 +37,8 @@ class Damage(msgspec.Struct, frozen=True):
 class Replay:
     """The state of a log after the records and markers that were replayed so far.
 
-    `partitions` may come from a checkpoint, and is modified. `unproven` says that damage may have removed every trace of further partitions.
+    `partitions` may come from a checkpoint, and is modified. `unproven` says that damage may have removed
+    every trace of further partitions.
     """
 
     def __init__(self, partitions: dict[int, PartitionIndex], *, unproven: bool = False) -> None:
@@ -48,37 +47,39 @@ class Replay:
         self.damages: dict[int, Damage] = {}  # by partition
         self.findings: list[Damage] = []  # damage that cost no partition any record
         self._gaps: list[tuple[Position, str]] = []  # where records may be lost, with a description
-        self._proven: dict[int, int] = {}  # by partition, how many of the gaps are known to have cost it no record
+        self._proven: dict[
+            int, int
+        ] = {}  # by partition, how many of the gaps are known to have cost it no record
         for index in partitions.values():
             if index.damaged:
                 self.damage(index, Position(-1, 0), "was known to be damaged at the checkpoint")
 
-    def gap(self, place: Position, sentence: str) -> None:
-        """Record that records may be lost at `place`."""
-        self._gaps.append((place, sentence))
+    def gap(self, location: Position, sentence: str) -> None:
+        """Record that records may be lost at `location`."""
+        self._gaps.append((location, sentence))
         self.unproven = True
 
-    def finding(self, place: Position, sentence: str) -> None:
+    def finding(self, location: Position, sentence: str) -> None:
         """Note damage that has cost no record."""
         self.findings.append(
-            Damage(None, place.segment, segment_name(place.segment), place.position, 0, sentence)
+            Damage(None, location.segment, segment_name(location.segment), location.position, 0, sentence)
         )
 
-    def damage(self, index: PartitionIndex, place: Position, sentence: str) -> None:
+    def damage(self, index: PartitionIndex, location: Position, sentence: str) -> None:
         """Flag a partition's replica as damaged from its current end on. The first reason is kept."""
         index.damaged = True
         if index.partition not in self.damages:
-            name = segment_name(place.segment) if place.segment >= 0 else ""
+            name = segment_name(location.segment) if location.segment >= 0 else ""
             self.damages[index.partition] = Damage(
                 index.partition,
-                place.segment,
+                location.segment,
                 name,
-                place.position,
+                location.position,
                 index.log_end,
                 f"partition {index.partition}: {sentence}",
             )
 
-    def record(self, header: RecordHeader, place: Position, *, payload_good: bool) -> None:
+    def record(self, header: RecordHeader, location: Position, *, payload_good: bool) -> None:
         """Replay a record whose header is intact."""
         meta = header.meta
         index = self.partitions.get(meta.partition)
@@ -94,14 +95,16 @@ class Replay:
             return
         problem = self._problem(index, header, payload_good)
         if problem:
-            self._lost(index, place, problem)
+            self._lost(index, location, problem)
             return
         index.next_sequence += 1
         self._proven[meta.partition] = len(self._gaps)
         if meta.kind == RecordKind.TRUNCATION:
             index.truncate(meta.base_offset)
         else:
-            index.append(meta, segment=place.segment, position=place.position, length=header.payload_bytes)
+            index.append(
+                meta, segment=location.segment, position=location.position, length=header.payload_bytes
+            )
 
     @staticmethod
     def _problem(index: PartitionIndex, header: RecordHeader, payload_good: bool) -> str:
@@ -113,7 +116,8 @@ class Replay:
                 f"which ended at offset {index.log_end}: the records between them are missing"
             )
         if not payload_good:
-            return f"the record of offsets [{meta.base_offset}, {meta.base_offset + meta.count}) fails its checksum"
+            end = meta.base_offset + meta.count
+            return f"the record of offsets [{meta.base_offset}, {end}) fails its checksum"
         if meta.kind == RecordKind.TRUNCATION:
             inside = index.log_start <= meta.base_offset <= index.log_end and index.is_boundary(
                 meta.base_offset
@@ -125,7 +129,7 @@ class Replay:
             return f"a record at offset {meta.base_offset} follows the end at offset {index.log_end}"
         return ""
 
-    def marker(self, entries: list[MarkerEntry], place: Position, *, complete: bool) -> None:
+    def marker(self, entries: list[MarkerEntry], location: Position, *, complete: bool) -> None:
         """Check each partition's end against its entry in a marker."""
         for entry in entries:
             index = self.partitions.get(entry.partition)
@@ -134,11 +138,11 @@ class Replay:
             if index.damaged:
                 continue
             if entry.flags & ENTRY_DAMAGED:
-                self.damage(index, place, "was recorded as damaged before")
+                self.damage(index, location, "was recorded as damaged before")
             elif (entry.next_sequence, entry.log_end) != (index.next_sequence, index.log_end):
                 self._lost(
                     index,
-                    place,
+                    location,
                     f"the log was recorded to end at offset {entry.log_end} and record "
                     f"{entry.next_sequence}, and "
                     f"ends at offset {index.log_end} and record {index.next_sequence}",
@@ -157,11 +161,11 @@ class Replay:
                     f"nothing proves that no record after offset {index.log_end} was lost",
                 )
 
-    def _lost(self, index: PartitionIndex, place: Position, sentence: str) -> None:
-        """Flag a partition as damaged, at the first gap since it was proven intact, or else at `place`."""
+    def _lost(self, index: PartitionIndex, location: Position, sentence: str) -> None:
+        """Flag a partition as damaged, at the first gap since it was proven intact, or else at `location`."""
         proven = self._proven.get(index.partition, 0)
         if proven < len(self._gaps):
             gap, reason = self._gaps[proven]
             self.damage(index, gap, f"{sentence}; {reason}")
         else:
-            self.damage(index, place, sentence)
+            self.damage(index, location, sentence)

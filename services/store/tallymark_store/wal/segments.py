@@ -18,7 +18,7 @@ from collections import OrderedDict, deque
 from tallymark_runtime.disk import Disk, DiskFullError, File, FileMissingError
 from tallymark_runtime.disk.mappings import release_pages
 from tallymark_runtime.disk.paced import PacedFile
-from tallymark_store.wal import kept_room
+from tallymark_store.wal import reserved_space
 from tallymark_store.wal.errors import LogFullError
 from tallymark_store.wal.format import (
     ALIGN,
@@ -43,7 +43,8 @@ GROWTH = 4  # segments grow by this factor up to their full size, so a new log w
 class SegmentStore:
     """All segment files of one log.
 
-    `log_bytes_max` limits the sum of their sizes; with None only the disk does. Control records may exceed the limit a little (`kept_room.overdraft_bytes`).
+    `log_bytes_max` limits the sum of their sizes; with None only the disk does. Control records may exceed
+    the limit a little (`reserved_space.overdraft_bytes`).
 
     Attributes:
         ready: the numbers of the preallocated, unused segments, ascending. Read-only.
@@ -135,7 +136,9 @@ class SegmentStore:
         with self._preparing:
             if self.ready and self._sizes[self.ready[0]] >= bytes_min:
                 return self._pop()
-            size = max(self._segment_bytes, -(-bytes_min // kept_room.FILE_ALIGN) * kept_room.FILE_ALIGN)
+            size = max(
+                self._segment_bytes, -(-bytes_min // reserved_space.FILE_ALIGN) * reserved_space.FILE_ALIGN
+            )
             if self.ready:
                 # The ready segment is too small: replace it with a larger one of the same number.
                 if not self._prepare(self.ready[0], size):
@@ -161,8 +164,8 @@ class SegmentStore:
         The segment may exceed `log_bytes_max`. Returns False if there is no space even for it.
         """
         reason = self.full_reason
-        size = kept_room.overdraft_segment_bytes(bytes_min, self._segment_bytes)
-        is_made = self._prepare_next(size, overdraft=kept_room.overdraft_bytes(self._segment_bytes))
+        size = reserved_space.overdraft_segment_bytes(bytes_min, self._segment_bytes)
+        is_made = self._prepare_next(size, overdraft=reserved_space.overdraft_bytes(self._segment_bytes))
         self.full_reason = reason  # the log stays full for all other records
         return is_made
 
@@ -178,7 +181,8 @@ class SegmentStore:
             return False
         temporary = f"wal-{number:016d}.tmp"
         try:
-            # On a copy-on-write file system an overwrite allocates new blocks, so leave a segment's worth of space free for writing to this one.
+            # On a copy-on-write file system an overwrite allocates new blocks, so leave a segment's worth of
+            # space free for writing to this one.
             beside = 0 if overdraft or self._disk.overwrite_bytes() is None else self._segment_bytes
             if self._disk.free_bytes() < size + beside:
                 self.full_reason = "the log's disk is full"

@@ -48,11 +48,13 @@ class WalThreads:
         self._on_synced = on_synced
         self._syncs_small = syncs_small
         self._is_quick = True  # whether the last sync took at most QUICK_SYNC_NS
-        # Wakes the sync thread: True means that there may be work, and False means stop. At most one True is queued, so the queue is bounded.
+        # Wakes the sync thread: True means that there may be work, and False means stop. At most one True is
+        # queued, so the queue is bounded.
         self._sync_calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._closing = threading.Event()
         self._sync_called = False
-        # Held from `take_group` until `on_synced` returns, so that groups are reported in order whichever thread syncs them.
+        # Held from `take_group` until `on_synced` returns, so that groups are reported in order whichever
+        # thread syncs them.
         self._syncing = threading.Lock()
         self._segment = -1  # the segment of the last synced group
         self._segment_begun = threading.Event()
@@ -70,7 +72,8 @@ class WalThreads:
     def wake(self, *, is_alone: bool = False) -> None:
         """Sync new records, or a marker.
 
-        Call it once after a series of appends. With `is_alone`, the caller's thread has no other work, and may do a small sync itself.
+        Call it once after a series of appends. With `is_alone`, the caller's thread has no other work, and
+        may do a small sync itself.
         """
         if is_alone and self._syncs_small and self._is_quick and self._syncing.acquire(blocking=False):
             try:
@@ -119,7 +122,8 @@ class WalThreads:
                         return
                     self._sync_group(group)
             except DiskFullError:
-                # Retry until there is space. At shutdown these records are dropped: no client has a receipt for them.
+                # Retry until there is space. At shutdown these records are dropped: no client has a receipt
+                # for them.
                 if self._closing.wait(ROOM_RETRY_S):
                     return
 

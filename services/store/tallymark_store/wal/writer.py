@@ -9,7 +9,7 @@ The lifecycle of a group::
 On append, a record gets its position in a preallocated file, with space reserved for a marker after it, so an
 accepted record can't fail for lack of space. A record that isn't guaranteed to fit is refused before anything
 changes. Each group is one write and one sync, entirely within one segment. In the last segment, events leave
-some space for control records (`kept_room`).
+some space for control records (`reserved_space`).
 
 The event loop appends while a thread syncs: the lock is never held during a write or sync of records.
 """
@@ -57,13 +57,13 @@ from tallymark_store.wal.format import (
     record_bytes,
     salt_of,
 )
-from tallymark_store.wal.kept_room import OF_CALLERS, left_by, left_by_new_events, left_on_disk_by
 from tallymark_store.wal.partition_index import PartitionIndex
+from tallymark_store.wal.reserved_space import OF_CALLERS, left_by, left_by_new_events, left_on_disk_by
 from tallymark_store.wal.segments import SegmentStore
 
 BUFFER_BYTES_MAX = 256 * 1024 * 1024  # the limit for appended bytes that aren't synced yet
 MARKER_SLACK = 8  # a marker's reserved space allows for this many new partitions
-_NO_ROOM = "the log's disk is full"
+_DISK_FULL = "the log's disk is full"
 _PADS = tuple(bytes(count) for count in range(8))
 
 
@@ -130,11 +130,13 @@ class WalWriter:
         self.unproven = unproven
         self.failure: Future[BaseException] = Future()
         self._disk = disk
-        self._overwrites_take_room = disk.overwrite_bytes() is not None
+        self._is_copy_on_write = disk.overwrite_bytes() is not None
         self._lock = lock
         self._segment = end.segment
         self._position = end.position  # where the next byte goes
-        self._limit = segment_size - SEGMENT_HEADER_BYTES  # exclusive; the copy of the segment's header starts here
+        self._limit = (
+            segment_size - SEGMENT_HEADER_BYTES
+        )  # exclusive; the copy of the segment's header starts here
         self._salt = salt_of(log_id, end.segment)
         self._next_number = next_number
         self._marker_due = marker_due  # the last synced group holds records
@@ -152,15 +154,16 @@ class WalWriter:
         self._unsynced: dict[tuple[int, int], tuple[RecordMeta, Sequence[BytesLike]]] = {}
         # By kind of record, how many bytes of the last segment it must leave free.
         self._left_by = {int(kind): left_by(kind, segment_bytes) for kind in RecordKind}
-        self._marked = -1  # the number of partitions for which `_marker_room` was computed
-        self._marker_room = 0  # the space reserved for a marker after each record
+        self._marked = -1  # the number of partitions for which `_marker_bytes` was computed
+        self._marker_bytes = 0  # the space reserved for a marker after each record
 
     # ------------------------------------------------------------ records
 
     def append(self, meta: RecordMeta, parts: Sequence[BytesLike]) -> None:
         """Append a record. It is readable at once, and durable after the sync of its group.
 
-        `meta.base_offset` must be the partition's log end. `parts`, the payload, must not change until the sync.
+        `meta.base_offset` must be the partition's log end. `parts`, the payload, must not change until the
+        sync.
 
         Raises:
             LogFullError, LogBusyError: nothing was appended; back off.
@@ -173,7 +176,7 @@ class WalWriter:
         for part in parts:
             length += len(part)
         try:
-            if self._overwrites_take_room:
+            if self._is_copy_on_write:
                 self._check_disk(meta.kind, length)
             with self._lock:
                 index = self._writable(meta.partition)
@@ -191,10 +194,12 @@ class WalWriter:
     def truncate(self, partition: int, new_end: int, *, epoch: int, append_ns: int) -> None:
         """Truncate a partition's log at the record boundary `new_end`, by writing a TRUNCATION record.
 
-        Raises as `append` does. From then on, only the sync of this group or a later one advances the partition's durable end, because earlier groups may hold truncated records (`PartitionIndex.cut_group`).
+        Raises as `append` does. From then on, only the sync of this group or a later one advances the
+        partition's durable end, because earlier groups may hold truncated records
+        (`PartitionIndex.cut_group`).
         """
         try:
-            if self._overwrites_take_room:
+            if self._is_copy_on_write:
                 self._check_disk(RecordKind.TRUNCATION)
             with self._lock:
                 index = self._writable(partition)
@@ -213,10 +218,11 @@ class WalWriter:
     def reset(self, partition: int, log_start: int, *, epoch: int, append_ns: int) -> None:
         """Discard a partition's records, damaged or not. Its log restarts empty at `log_start`.
 
-        `epoch` and `append_ns` are those of the record that ended there; 0 at offset 0. Raises as `append` does, except for DamagedError. As with `truncate`, the syncs of earlier groups no longer count.
+        `epoch` and `append_ns` are those of the record that ended there; 0 at offset 0. Raises as `append`
+        does, except for DamagedError. As with `truncate`, the syncs of earlier groups no longer count.
         """
         try:
-            if self._overwrites_take_room:
+            if self._is_copy_on_write:
                 self._check_disk(RecordKind.RESET)
             with self._lock:
                 self._check_alive()
@@ -260,7 +266,7 @@ class WalWriter:
             raise self._busy()
         pad = -length % RECORD_ALIGN
         size = RECORD_HEADER_BYTES + length + pad
-        group = self._room(size, meta.kind)
+        group = self._group_with_space(size, meta.kind)
         position = self._position
         if index is None:
             index = self.partitions[meta.partition] = PartitionIndex(meta.partition)
@@ -286,18 +292,20 @@ class WalWriter:
         """
         if self.segments.full_reason or self._refused is not None:
             return True
-        return self._overwrites_take_room and not self._disk_has_room(RecordKind.EVENTS, self._wanted_bytes)
+        return self._is_copy_on_write and not self._disk_has_space(RecordKind.EVENTS, self._wanted_bytes)
 
     def check_room(self, payload_bytes: int, *, may_wait: bool = True) -> None:
         """Raise LogFullError or LogBusyError if the log has no space for new events of this size.
 
-        A leader calls this before it judges events. The check is stricter than that of `append`, so that followers have space for the events that a leader accepts. Without `may_wait`, this raises WouldWaitError shortly before `append` would block to preallocate the next segment.
+        A leader calls this before it judges events. The check is stricter than that of `append`, so that
+        followers have space for the events that a leader accepts. Without `may_wait`, this raises
+        WouldWaitError shortly before `append` would block to preallocate the next segment.
         """
         if self.buffer_bytes and self.buffer_bytes + payload_bytes > self._buffer_bytes_max:
             raise self._busy()
         if self._refused is not None:
-            raise LogFullError(_NO_ROOM)
-        if self._overwrites_take_room:
+            raise LogFullError(_DISK_FULL)
+        if self._is_copy_on_write:
             self._check_disk(RecordKind.EVENTS, payload_bytes)
         if self.segments.full_reason:
             with self._lock:
@@ -323,25 +331,26 @@ class WalWriter:
 
     def _check_disk(self, kind: int, payload_bytes: int = 0) -> None:
         """Raise LogFullError if a record wouldn't fit on the disk, or would use reserved space."""
-        if not self._disk_has_room(kind, payload_bytes):
+        if not self._disk_has_space(kind, payload_bytes):
             self._wanted_bytes = payload_bytes
-            raise LogFullError(_NO_ROOM)
+            raise LogFullError(_DISK_FULL)
 
-    def _disk_has_room(self, kind: int, payload_bytes: int) -> bool:
+    def _disk_has_space(self, kind: int, payload_bytes: int) -> bool:
         """Return whether a copy-on-write disk has space for a record, besides all unsynced records."""
         room = self._disk.overwrite_bytes()
         if room is None:
             return True
         return room >= self.buffer_bytes + payload_bytes + left_on_disk_by(kind, self.segment_bytes)
 
-    def _room(self, size: int, kind: int) -> Group:
+    def _group_with_space(self, size: int, kind: int) -> Group:
         """Return an open group with space for a record of `size` bytes, followed by a marker.
 
-        Raises LogFullError, with nothing changed, if there is no space, or if the remaining space is reserved for other kinds of record.
+        Raises LogFullError, with nothing changed, if there is no space, or if the remaining space is reserved
+        for other kinds of record.
         """
         if self._marked != len(self.partitions):
             self._marked = len(self.partitions)
-            self._marker_room = marker_bytes(self._marked + MARKER_SLACK)
+            self._marker_bytes = marker_bytes(self._marked + MARKER_SLACK)
         left = self._left_by.get(kind, 0)
         group = self._open
         if group is not None and (group.end - group.start + size <= GROUP_BYTES_MAX or group.count == 0):
@@ -349,12 +358,12 @@ class WalWriter:
         else:
             group = None
             start = align(self._position) + GROUP_HEADER_BYTES
-        end = start + size + self._marker_room
+        end = start + size + self._marker_bytes
         if end <= self._limit < end + left:
             self.segments.ensure_ready()  # the record may use the reserve only if another segment follows
         if group is not None and end <= self._limit:
             return group
-        room = GROUP_HEADER_BYTES + size + self._marker_room
+        room = GROUP_HEADER_BYTES + size + self._marker_bytes
         return self._open_group(room, left=left, is_control=kind not in OF_CALLERS)
 
     def _open_group(self, room: int, *, left: int = 0, is_control: bool = False) -> Group:
@@ -442,7 +451,8 @@ class WalWriter:
         """Write and sync a group from `take_group`.
 
         Raises:
-            DiskFullError: a copy-on-write disk had no space, and nothing was synced. The log keeps the group: call `take_group` again later.
+            DiskFullError: a copy-on-write disk had no space, and nothing was synced. The log keeps the group:
+                call `take_group` again later.
             DiskError: the disk's content is unknown. Call `fail`, as for any other exception.
         """
         if self._file is None or self._file[0] != group.segment:

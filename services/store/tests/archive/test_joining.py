@@ -184,13 +184,13 @@ async def test_a_damaged_own_file_becomes_a_gap(late: Cluster) -> None:
 
 def send_the_state_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send further snapshots without an archive."""
-    lend = Sending._lend
+    lend = Sending._pin_checkpoint
 
     def alone(self: Any, number: int, copy_id: str) -> Any:
         self._archiving = Archiving()
         return lend(self, number, copy_id)
 
-    monkeypatch.setattr(Sending, "_lend", alone)
+    monkeypatch.setattr(Sending, "_pin_checkpoint", alone)
 
 
 @pytest.mark.ci

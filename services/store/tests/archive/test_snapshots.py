@@ -197,8 +197,8 @@ async def test_only_missing_files_are_sent(cluster: Cluster) -> None:
     sending.on_ask = listen
     await cluster.start(name)
     await installed(cluster, name)
-    (loan,) = sending._loans._loans.values()
-    archived = {file.name: index for index, file in enumerate(loan.files) if file.archived is not None}
+    (pin_set,) = sending._pin_sets._pin_sets.values()
+    archived = {file.name: index for index, file in enumerate(pin_set.files) if file.archived is not None}
     fetched = {name for name, index in archived.items() if index in asked}
     assert fetched
     assert not fetched & set(before)
@@ -472,14 +472,14 @@ async def test_a_file_that_arrives_damaged_is_not_installed(
     flipped: list[str] = []
     real = Sending._send_piece
 
-    async def send_piece(self: Any, to: str, loan: Any, ask: Any, file: Any) -> None:
+    async def send_piece(self: Any, to: str, pin_set: Any, ask: Any, file: Any) -> None:
         if file.archived is not None and not flipped:
             flipped.append(file.name)
             archive_folder(cluster, leader).flip_bit(file.name, 100)
-            await real(self, to, loan, ask, file)
+            await real(self, to, pin_set, ask, file)
             archive_folder(cluster, leader).flip_bit(file.name, 100)
             return
-        await real(self, to, loan, ask, file)
+        await real(self, to, pin_set, ask, file)
 
     monkeypatch.setattr(Sending, "_send_piece", send_piece)
     await cluster.start(name)

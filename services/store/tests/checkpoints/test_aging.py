@@ -31,7 +31,7 @@ from tallymark_store.fold.reads.account_totals import day_rows, period_stats
 from tallymark_store.fold.reads.day_cells import memory_and_spilled
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition.folder import folder
-from tallymark_store.replicas import loans
+from tallymark_store.replicas import pin_sets
 from tallymark_store.wal import DamagedError
 
 from ..cluster_driver import Cluster
@@ -386,8 +386,8 @@ async def test_a_later_backup_reads_only_the_old_files_that_it_asks_for(
     node = cluster.nodes[await cluster.wait_leader()]
     name = node.manifests[0].cell_files[0]
     first = await node.backups.begin(StoreBackup(0))
-    measured, measure = [], loans.measure
-    monkeypatch.setattr(loans, "measure", lambda disk, name: measured.append(name) or measure(disk, name))
+    measured, measure = [], pin_sets.measure
+    monkeypatch.setattr(pin_sets, "measure", lambda disk, name: measured.append(name) or measure(disk, name))
     node.disk.at("checkpoints").at(folder(0)).flip_bit(name, 4_200)
     second = await node.backups.begin(StoreBackup(0))
     assert [file for file in second.files if file.name == name] == [

@@ -1,4 +1,4 @@
-"""What a store lends to a backup: everything that a receipt has named, unchanged until the loan ends."""
+"""What a store pins to a backup: everything that a receipt has named, unchanged until the pin set ends."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tallymark_protocol.messages import Appended, BackupPiece, BackupPlan, Store
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
-from tallymark_store.replicas.backups import TERMS
+from tallymark_store.replicas.backups import PIN_LIMITS
 from tallymark_store.wal import WalConfig
 
 from ..cluster_driver import Cluster
@@ -50,7 +50,7 @@ async def fill(cluster: Cluster, first: int, count: int) -> None:
     await node.checkpointer.take()
 
 
-async def lend(cluster: Cluster, token: str, name: str = "a", *, is_kept: bool = False) -> BackupPlan:
+async def pin(cluster: Cluster, token: str, name: str = "a", *, is_kept: bool = False) -> BackupPlan:
     answer = await cluster.nodes[name].call(StoreBackup(0, token=token, is_kept=is_kept))
     assert isinstance(answer, BackupPlan)
     return answer
@@ -63,7 +63,7 @@ async def read(cluster: Cluster, token: str, name: str, position: int, length: i
 
 
 async def test_a_loan_has_the_events_that_an_async_receipt_was_ahead_of() -> None:
-    """The leader confirms such events before a majority has them. The loan waits for that majority."""
+    """The leader confirms such events before a majority has them. The pin set waits for that majority."""
     cluster = Cluster()
     await cluster.create()
     await cluster.start()
@@ -78,11 +78,11 @@ async def test_a_loan_has_the_events_that_an_async_receipt_was_ahead_of() -> Non
         request = cluster.send_payload(leader, data, is_async=True)
         assert isinstance(cluster.answer(request), Appended)
         assert partition.high_watermark == committed
-        lending = asyncio.create_task(lend(cluster, "token", leader))
-        await cluster.until(lambda: cluster.nodes[leader].backups._loans.get("token"))
-        assert not lending.done()
+        pinning = asyncio.create_task(pin(cluster, "token", leader))
+        await cluster.until(lambda: cluster.nodes[leader].backups._pin_sets.get("token"))
+        assert not pinning.done()
         cluster.cut.clear()
-        assert (await lending).log_end >= committed + 5
+        assert (await pinning).log_end >= committed + 5
     finally:
         await cluster.close()
 
@@ -94,7 +94,7 @@ async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.Monke
     """
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     await fill(cluster, 0, 2)
-    plan = await lend(cluster, "token")
+    plan = await pin(cluster, "token")
     assert plan.token == "token"
     assert {file.kind for file in plan.files} == {"archive"}
     node = cluster.nodes["a"]
@@ -105,9 +105,9 @@ async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.Monke
     assert not {file.name for file in plan.files} & {file.name for file in archive.files}
     assert node.store.partitions[0].index.log_start == plan.log_start
 
-    checkpoint = await lend(cluster, "token", is_kept=True)
+    checkpoint = await pin(cluster, "token", is_kept=True)
     assert {file.kind for file in checkpoint.files} == {"checkpoint"}
-    again = await lend(cluster, "token", is_kept=True)  # the first answer was lost
+    again = await pin(cluster, "token", is_kept=True)  # the first answer was lost
     assert again.files == checkpoint.files
     assert await read(cluster, "token", "", plan.log_start, 10)
     assert await read(cluster, "token", "", plan.log_start, 10, has_log=True) == b""
@@ -124,8 +124,8 @@ async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.Monke
     await read(cluster, "token", "", 0, 0)
     await fill(cluster, 15, 3)
     left = {*node.archiver.archives.folder(0).list(), *node.manifests.folder(0).list()}
-    lent = {file.name for file in (*plan.files, *checkpoint.files)}
-    assert {name.split("-")[0] for name in left & lent} <= {"ids"}  # of which newer checkpoints have some
+    pinned = {file.name for file in (*plan.files, *checkpoint.files)}
+    assert {name.split("-")[0] for name in left & pinned} <= {"ids"}  # of which newer checkpoints have some
 
 
 async def test_a_loan_that_begins_while_files_are_merged(
@@ -133,26 +133,26 @@ async def test_a_loan_that_begins_while_files_are_merged(
 ) -> None:
     """The files that the archive's old manifest lists are about to be removed.
 
-    The loan gets those of the new manifest.
+    The pin set gets those of the new manifest.
     """
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
     publish = manifests.publish
     loop = asyncio.get_running_loop()
     node = cluster.nodes["a"]
-    lending: list[asyncio.Task[BackupPlan]] = []
+    pinning: list[asyncio.Task[BackupPlan]] = []
 
     async def begin() -> None:
-        lending.append(asyncio.create_task(lend(cluster, "token")))
-        await cluster.until(lambda: node.backups._loans.get("token"))
+        pinning.append(asyncio.create_task(pin(cluster, "token")))
+        await cluster.until(lambda: node.backups._pin_sets.get("token"))
 
     def switched(*args: Any) -> None:
-        if node.archiver.archives[0].manifest.files and not lending:
+        if node.archiver.archives[0].manifest.files and not pinning:
             asyncio.run_coroutine_threadsafe(begin(), loop).result(20)
         publish(*args)
 
     monkeypatch.setattr(manifests, "publish", switched)
     await fill(cluster, 0, 6)
-    (task,) = lending
+    (task,) = pinning
     plan = await task
     assert plan.files
     for file in plan.files:
@@ -160,17 +160,17 @@ async def test_a_loan_that_begins_while_files_are_merged(
 
 
 async def test_a_token_names_one_loan(cluster: Cluster) -> None:
-    """Nobody gets the loan of another reader, such as a snapshot's.
+    """Nobody gets the pin set of another reader, such as a snapshot's.
 
-    A loan that has ended isn't begun anew.
+    A pin set that has ended isn't begun anew.
     """
     await fill(cluster, 0, 1)
     node = cluster.nodes["a"]
-    loans = node.backups._loans
-    loan = loans.begin("snapshot", node.store.partitions[0], TERMS, log_start=0)
+    pin_sets = node.backups._pin_sets
+    pin_set = pin_sets.begin("snapshot", node.store.partitions[0], PIN_LIMITS, log_start=0)
     for token in ("snapshot", "x" * 65):
         with pytest.raises(InvalidRequestError, match="token"):
-            await lend(cluster, token)
-    assert loans.get("snapshot") is loan
+            await pin(cluster, token)
+    assert pin_sets.get("snapshot") is pin_set
     with pytest.raises(UnavailableError, match="not pinned any more"):
-        await lend(cluster, "token", is_kept=True)
+        await pin(cluster, "token", is_kept=True)

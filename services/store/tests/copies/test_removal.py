@@ -195,7 +195,7 @@ async def test_a_copy_sends_nothing_while_its_removal_is_confirmed(
 
     async def removal(partition: int) -> Any:
         found = await original(partition)
-        return found and found._replace(wish=found.item)
+        return found and found._replace(assignment=found.item)
 
     monkeypatch.setattr(cluster.nodes[name].coordination, "removal", removal)
     await mark(cluster, name, ReplicaRecord(replica.copy_id, True, replica.promised))
@@ -346,8 +346,8 @@ async def test_news_reach_a_copy_whose_log_cannot_be_emptied_yet(
     replica.creating_key = True
     replicating.call(0, replica.key_refused)
     assert not replica.creating_key
-    replicating.call(0, replica.set_wish, ("x", "y"))
-    assert replica.wish == ("x", "y")
+    replicating.call(0, replica.set_assignment, ("x", "y"))
+    assert replica.assignment == ("x", "y")
     log_end = replica.log.log_end
     replicating.call(0, replica.synced, 0)
     assert replica.durable_end == log_end  # what concerns the log waits

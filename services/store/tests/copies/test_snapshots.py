@@ -28,12 +28,12 @@ from tallymark_store.checkpoints import (
     wal_start,
     writer,
 )
-from tallymark_store.replicas import loans, snapshot_installer
+from tallymark_store.replicas import pin_sets, snapshot_installer
 from tallymark_store.replicas import snapshots as snapshots_module
 from tallymark_store.replicas.snapshot_fetcher import Fetcher
 from tallymark_store.replicas.snapshot_installer import Installer
-from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, TERMS
-from tallymark_store.replicas.transfers import WINDOW, GivenUpError, Place, Transfer
+from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, PIN_LIMITS
+from tallymark_store.replicas.transfers import WINDOW, GivenUpError, PieceId, Transfer
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.messages import Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig
@@ -126,11 +126,11 @@ async def test_a_snapshot_that_could_not_be_prepared_keeps_no_log(
     tried = []
 
     def fail_once(*args: Any) -> None:
-        monkeypatch.setattr(loans, "check_files", integrity.check_files)
+        monkeypatch.setattr(pin_sets, "check_files", integrity.check_files)
         tried.append(args)
         raise MemoryError
 
-    monkeypatch.setattr(loans, "check_files", fail_once)
+    monkeypatch.setattr(pin_sets, "check_files", fail_once)
     _, name, _ = await behind(cluster)
     await cluster.start(name)
     await cluster.until(lambda: cluster.nodes[name].snapshots.installed)  # type: ignore[union-attr]
@@ -686,31 +686,31 @@ async def test_a_crash_while_the_log_is_dropped(step: Any, monkeypatch: pytest.M
 
 
 async def test_a_lent_checkpoint_keeps_the_log(cluster: Cluster) -> None:
-    """The loan ends when the other store has asked for nothing in a while."""
+    """The pin set ends when the other store has asked for nothing in a while."""
     leader, name, sequence = await behind(cluster)
     snapshots: Any = cluster.nodes[leader].snapshots
-    lent = snapshots._loans._loans
+    pinned = snapshots._pin_sets._pin_sets
     replica = cluster.nodes[leader].store.replicas[0]
     snapshots.offer(0, name, replica.epoch)
-    (loan,) = lent.values()
-    await cluster.until(lambda: loan.is_ready)
+    (pin_set,) = pinned.values()
+    await cluster.until(lambda: pin_set.is_ready)
     await fill(cluster, sequence, batches=12)
     await settled(cluster)
     await recycle(cluster)
-    offset = loan.manifest.offset
+    offset = pin_set.manifest.offset
     assert log_start(cluster, leader) <= offset
     folder = cluster.disks[leader].at("checkpoints").at("p-0000")
-    assert {file.name for file in loan.files} <= set(folder.list())
-    loan.asked_ns -= TERMS.idle_ns + 1
+    assert {file.name for file in pin_set.files} <= set(folder.list())
+    pin_set.asked_ns -= PIN_LIMITS.idle_ns + 1
     await fill(cluster, sequence + 12, batches=2)
     await settled(cluster)  # folded: else there is nothing to take a checkpoint of
     await recycle(cluster, leader)
     await fill(cluster, sequence + 14, batches=1)
     await settled(cluster)
     await recycle(cluster, leader)
-    assert not lent
+    assert not pinned
     assert log_start(cluster, leader) > offset
-    assert loan.files[0].name not in folder.list()
+    assert pin_set.files[0].name not in folder.list()
     await cluster.start(name)
     await settled(cluster)
 
@@ -791,7 +791,7 @@ def transfer_of(offered: Offer, rate: int, now_ns: int = 0) -> Transfer:
     return Transfer("a", offered, manifest, ReplicaConfig(catch_up_bytes_per_s=rate), now_ns)
 
 
-def piece(place: Place, data: bytes, **changes: Any) -> Piece:
+def piece(place: PieceId, data: bytes, **changes: Any) -> Piece:
     fields = {"snapshot": "x", "file": place.file, "position": place.position, "data": data}
     return Piece(0, **{**fields, "checksum": google_crc32c.value(data), **changes})  # type: ignore[arg-type]
 

@@ -24,7 +24,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_protocol.wire.codec import encode
 from tallymark_protocol.wire.frames import Frame
-from tallymark_runtime.cluster.assignments import Life, copy_key, life_key
+from tallymark_runtime.cluster.assignments import DiskVersion, copy_key, disk_version_key
 from tallymark_runtime.cluster.epochs import raise_base
 from tallymark_runtime.cluster.records import decode_value, leader_key, metric_key
 from tallymark_store.checkpoints import partition_checkpoint
@@ -560,8 +560,8 @@ async def test_a_disk_from_a_backup_is_another_replica(
     await cluster.until(lambda: replica.durable_end >= end)
     noted = cluster.nodes[name].store.replicating.file
     await cluster.until(lambda: noted.states[0].high_watermark >= end)
-    key = life_key(name)
-    while decode_value(Life, await cluster.coordinator.get(key)).number < noted.life:  # noqa: ASYNC110
+    key = disk_version_key(name)
+    while decode_value(DiskVersion, await cluster.coordinator.get(key)).number < noted.disk_version:  # noqa: ASYNC110
         await asyncio.sleep(0.005)
     cluster.kill(name)
     cluster.kill(leader)
@@ -635,7 +635,7 @@ async def test_the_number_of_a_life_is_noted_once_the_coordinator_is_back(
     put, refused = cluster.coordinator.put, []
 
     async def refuse(key: bytes, value: bytes, *, lease: int = 0) -> int:
-        if key == life_key("a"):
+        if key == disk_version_key("a"):
             refused.append(value)
             raise UnavailableError("away")
         return await put(key, value, lease=lease)
@@ -648,11 +648,11 @@ async def test_the_number_of_a_life_is_noted_once_the_coordinator_is_back(
     monkeypatch.setattr(cluster.coordinator, "put", put)
 
     def noted() -> int:
-        item = cluster.coordinator._state.get(life_key("a"))
+        item = cluster.coordinator._state.get(disk_version_key("a"))
         assert item is not None
-        return decode_value(Life, item).number
+        return decode_value(DiskVersion, item).number
 
-    await cluster.until(lambda: noted() == file.life)
+    await cluster.until(lambda: noted() == file.disk_version)
 
 
 async def test_a_damaged_only_replica_reports_it_though_others_are_wanted() -> None:

@@ -15,7 +15,7 @@ from tallymark_store.fold import rules
 from tallymark_store.fold.rules import FIRST, NEVER, VERSION, LogRules, RaiseVersion
 from tallymark_store.replication.promises import NAME as REPLICAS
 from tallymark_store.replication.replica import Replica
-from tallymark_store.replication.wire import Standing, decode
+from tallymark_store.replication.wire import StoreStatus, decode
 from tallymark_store.wal import RecordKind
 
 from ..cluster_driver import Cluster
@@ -83,8 +83,8 @@ def test_uncommitted_rules_end_with_the_leadership() -> None:
 def tell_less(cluster: Cluster, name: str) -> None:
     """Have a store announce itself as an earlier release does. Call this right after its start."""
     fitness = cluster.nodes[name].store.replicating.fitness
-    told = fitness.standing
-    fitness.standing = lambda: Standing(*msgspec.structs.astuple(told())[:2])  # type: ignore[method-assign]
+    told = fitness.status
+    fitness.status = lambda: StoreStatus(*msgspec.structs.astuple(told())[:2])  # type: ignore[method-assign]
 
 
 async def test_newer_rules_wait_until_every_store_knows_them() -> None:

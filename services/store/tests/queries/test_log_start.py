@@ -14,7 +14,7 @@ from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.partition.dedup import STEPS, WindowTimes
 from tallymark_store.replication.memory_log import MemoryLog
 from tallymark_store.replication.messages import Record, Tail
-from tallymark_store.replication.replica_state import parting_point
+from tallymark_store.replication.replica_state import divergence_point
 from tallymark_store.replication.wal_log import WalLog
 from tallymark_store.wal import PartitionIndex, RecordKind, RecordMeta, WalConfig, WalStart, open_wal
 
@@ -125,10 +125,10 @@ def test_a_log_can_begin_with_a_snapshot(make: Callable[[], _Wal | _Memory]) -> 
 
 def test_logs_without_a_common_epoch_part_at_the_high_watermark() -> None:
     """The tails of logs that begin above offset 0 may have no epoch in common."""
-    assert parting_point([(4, 6), (7, 10)], 10, [(4, 6)], 6, 6) == 6
-    assert parting_point([(4, 6), (7, 10)], 10, [(2, 3)], 3, 2) == 2
-    assert parting_point([(4, 6), (7, 10)], 10, [], 0, 0) == 0
-    assert parting_point([(4, 60)], 60, [(4, 6)], 6, 6) == 6
+    assert divergence_point([(4, 6), (7, 10)], 10, [(4, 6)], 6, 6) == 6
+    assert divergence_point([(4, 6), (7, 10)], 10, [(2, 3)], 3, 2) == 2
+    assert divergence_point([(4, 6), (7, 10)], 10, [], 0, 0) == 0
+    assert divergence_point([(4, 60)], 60, [(4, 6)], 6, 6) == 6
 
 
 def test_the_start_of_a_log_survives_a_restart() -> None:

@@ -1,4 +1,6 @@
-"""Details of leading that no transcript shows: the rate of a learner's records, majorities, damaged copies."""
+"""Details of leading that no transcript shows: the rate of a learner's records, majorities, damaged
+copies.
+"""
 
 from tallymark_store.replication.effects import AppendMembership, Role, Send
 from tallymark_store.replication.memory_log import MemoryLog
@@ -44,10 +46,12 @@ def leader_with(log_bytes, rate):
 
 
 def test_a_learner_is_brought_up_at_a_bounded_rate():
-    """It acknowledges at once, and still gets no more than the rate and one burst of a quarter second allow."""
+    """It acknowledges at once, and still gets no more than the rate and one burst of a quarter second
+    allow.
+    """
     rate = 200_000
     replica = leader_with(2_000_000, rate)
-    effects = effects_of(replica.set_wish, ("a", "b"), START)
+    effects = effects_of(replica.set_assignment, ("a", "b"), START)
     sent = 0
     now = START
     while now < START + 4_000 * MS:
@@ -72,7 +76,7 @@ def test_a_member_is_not_slowed_down():
     """Records that the quorum needs are sent as fast as the window allows."""
     replica = leader_with(0, 1)
     replica.history.append(Membership((Member("a", "a1"), Member("b", "b1")), 0))
-    replica.set_wish(("a", "b"), START)
+    replica.set_assignment(("a", "b"), START)
     replica.step("b", Appended(0, 5, "b1", 1), [], START)
     for offset in range(1, 101):
         replica.log.append([Record(RecordMeta(0, RecordKind.EVENTS, 5, offset, 1, 0), (bytes(1_000),))])
@@ -155,14 +159,16 @@ def test_a_damaged_copy_is_kept_until_others_have_all_committed_records():
 
 
 def test_of_unwanted_members_an_absent_one_is_removed_first():
-    """The other members would be no majority beside it, so while it is a member none of them can be removed."""
+    """The other members would be no majority beside it, so while it is a member none of them can be
+    removed.
+    """
     replica = leader_of("b", "c")
     now = START
     while now < START + 3_000 * MS:
         now += 100 * MS
         replica.step("b", Appended(0, 5, "b1", 1), [], now)
         replica.tick(now)
-    replica.set_wish(("a",), now)
+    replica.set_assignment(("a",), now)
     effects = effects_of(replica.tick, now + 100 * MS)
     (change,) = [effect for effect in effects if isinstance(effect, AppendMembership)]
     assert [member.node_id for member in change.membership.members] == ["a", "b"]

@@ -1,4 +1,6 @@
-"""Links to other stores over real sockets: they are made, lost and made again, and their buffers are bounded."""
+"""Links to other stores over real sockets: they are made, lost and made again, and their buffers are
+bounded.
+"""
 
 from __future__ import annotations
 

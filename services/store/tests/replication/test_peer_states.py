@@ -61,22 +61,22 @@ def test_a_bundle_without_a_time_changes_no_clock() -> None:
     peers = PeerStates()
     peers.heard("b", wall_ns=0, is_full=False, now_ns=50 * S)
     assert peers.difference_ns("b", WALL, 50 * S) is None
-    assert peers.has_room("b", 50 * S)
+    assert peers.has_space("b", 50 * S)
 
 
 def test_room_is_known_for_a_while() -> None:
     """A peer that was not heard of lately counts neither as full nor as having room."""
     peers = PeerStates()
-    assert not peers.has_room("b", 0)
+    assert not peers.has_space("b", 0)
     assert not peers.is_full("b", 0)
     peers.heard("b", wall_ns=WALL, is_full=True, now_ns=50 * S)
     assert peers.is_full("b", 50 * S)
-    assert not peers.has_room("b", 50 * S)
+    assert not peers.has_space("b", 50 * S)
     assert not peers.all_are_alike(WALL, 50 * S)
     assert not peers.is_full("b", 51 * S + HEARD_NS)
     assert peers.all_are_alike(WALL, 51 * S + HEARD_NS)
     peers.heard("b", wall_ns=WALL, is_full=False, now_ns=60 * S)
-    assert peers.has_room("b", 60 * S)
+    assert peers.has_space("b", 60 * S)
 
 
 @pytest.mark.ci

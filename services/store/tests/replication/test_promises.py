@@ -47,12 +47,12 @@ def test_the_file_tells_earlier_releases_of_newer_rules() -> None:
         found = disk.open(NAME)
         return {found.read(at, 8).tobytes() for at in (0, SLOT_BYTES)}
 
-    file.begin_life(2, {3: OLD})
+    file.begin_disk_version(2, {3: OLD})
     assert (magics(), ReplicasFile(disk).has_newer_rules) == ({b"TMREPLC1"}, False)
     file.raise_watermarks({3: OLD}, has_newer_rules=True)()
     again = ReplicasFile(disk)
-    assert (again.has_newer_rules, again.life, again.states) == (True, 3, {3: OLD})
-    again.begin_life(4, {3: NEW})
+    assert (again.has_newer_rules, again.disk_version, again.states) == (True, 3, {3: OLD})
+    again.begin_disk_version(4, {3: NEW})
     assert magics() == {b"TMREPLC2"}
 
 
@@ -166,4 +166,4 @@ def test_watermarks_that_a_thread_writes_late_undo_no_promise():
     file.save(3, NEW)
     write()
     again = ReplicasFile(disk)
-    assert (again.states, again.life) == ({3: NEW}, 1)
+    assert (again.states, again.disk_version) == ({3: NEW}, 1)

@@ -98,22 +98,22 @@ def run(seed, *, does_recycle=False):
                     if node.alive() and node.paused_until <= world.now and world.rng.random() < 0.5:
                         node.recycle()
             if spare and world.rng.random() < 0.1:
-                world.wish = tuple(world.rng.sample(sorted(world.nodes), 3))
-                world.trace(f"wish {world.wish}")
+                world.assignment = tuple(world.rng.sample(sorted(world.nodes), 3))
+                world.trace(f"wish {world.assignment}")
                 for node in world.nodes.values():
                     if node.alive():
-                        node.do(effects_of(node.replica.set_wish, world.wish, world.now))
+                        node.do(effects_of(node.replica.set_assignment, world.assignment, world.now))
         world.trace("heals")
         world.heal()
         for node in world.nodes.values():
-            node.do(effects_of(node.replica.set_wish, world.wish, world.now))
+            node.do(effects_of(node.replica.set_assignment, world.assignment, world.now))
         world.run_for(20_000 * MS)
         before = len(world.acknowledged)
         world.write()
         world.run_for(2_000 * MS)
         assert len(world.acknowledged) > before, "LIVE-1: a write is acknowledged after healing"
         leader = world.leader()
-        assert {m.node_id for m in leader.replica.membership.members} == set(world.wish), (
+        assert {m.node_id for m in leader.replica.membership.members} == set(world.assignment), (
             "the fact becomes the wish"
         )
         for member in leader.replica.membership.members:

@@ -1,4 +1,6 @@
-"""Random histories with crashes, against a model: synced groups are all there, of unsynced groups a prefix."""
+"""Random histories with crashes, against a model: synced groups are all there, of unsynced groups a
+prefix.
+"""
 
 import contextlib
 import random

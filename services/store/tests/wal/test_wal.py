@@ -783,7 +783,9 @@ def test_groups_are_reported_in_order_whichever_thread_syncs_them():
 
 
 def test_a_lone_record_that_cannot_be_synced_ends_the_log():
-    """The disk fails within `wake`: it is reported as the thread's failures are, and nothing is acknowledged."""
+    """The disk fails within `wake`: it is reported as the thread's failures are, and nothing is
+    acknowledged.
+    """
     disk = MemoryDisk()
     wal, _ = reopen(disk)
     synced, failures = [], []

@@ -4,7 +4,7 @@ When no further segment can be created, only the rest of the current segment rem
 leader could begin an epoch; and without a leader nothing can be read, and little of the log can be dropped.
 Each kind of record therefore leaves part of that space to the kinds listed below it::
 
-    new events, which a leader judges      leave 2 parts    (so that followers have space for what a leader accepted)
+    new events, which a leader judges      leave 2 parts    (so that followers can store them)
     events that a follower replicates      leave 1 part     (also account names, because callers send them)
     metric schemas                         leave half a part
     epoch starts, memberships, and others  leave nothing

@@ -1,6 +1,11 @@
 """Pins a partition's files while another store or a backup reads them in pieces.
 
-One reader's pinned files are a `Loan`. Snapshots (`snapshot_sender`) and backups (`backups`) use separate messages, but both pin files here. A pin set covers the files of the newest checkpoint, the log from a given offset, and optionally archive files. The files are verified before they are read. A backup skips the files that its target already has, so an immutable file that this process has verified before is verified again only if the backup reads it. A pin set ends when its reader releases it, when the reader has been idle for too long, or when the replica is discarded.
+One reader's pinned files are a `PinSet`. Snapshots (`snapshot_sender`) and backups (`backups`) use separate
+messages, but both pin files here. A pin set covers the files of the newest checkpoint, the log from a given
+offset, and optionally archive files. The files are verified before they are read. A backup skips the files
+that its target already has, so an immutable file that this process has verified before is verified again only
+if the backup reads it. A pin set ends when its reader releases it, when the reader has been idle for too
+long, or when the replica is discarded.
 """
 
 from __future__ import annotations
@@ -31,14 +36,14 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.wal import DamagedError
 
 
-class Terms(msgspec.Struct, frozen=True):
+class PinLimits(msgspec.Struct, frozen=True):
     """The limits on the pin sets of one purpose: backups or snapshots."""
 
     count_max: int  # the most pin sets that may exist at once
     idle_ns: int  # a pin set expires this long after its reader's last request
 
 
-class LentFile(NamedTuple):
+class PinnedFile(NamedTuple):
     """One file of a pin set."""
 
     name: str
@@ -53,7 +58,7 @@ class LentFile(NamedTuple):
         return self.archived is None and self.content is None
 
 
-class Loan:
+class PinSet:
     """The files of one partition that are pinned for one reader.
 
     Attributes:
@@ -72,15 +77,15 @@ class Loan:
         name: str,
         partition: Partition,
         manifest: checkpoint.Manifest | None,
-        terms: Terms,
+        pin_limits: PinLimits,
         log_start: int,
     ) -> None:
         self.name = name
         self.partition = partition
         self.manifest = manifest
-        self.terms = terms
+        self.pin_limits = pin_limits
         self.log_start = self.log_end = log_start
-        self.files: list[LentFile] = []
+        self.files: list[PinnedFile] = []
         self.unchecked: set[str] = set()
         self.is_ready = False
         self.asked_ns = 0  # the time of the reader's last request, or of `open`
@@ -91,7 +96,7 @@ class Loan:
         return self.partition.partition
 
 
-class Loans:
+class PinSets:
     """All pin sets of a store.
 
     Args:
@@ -119,13 +124,16 @@ class Loans:
         self._clock = clock
         self._archiving = archiving
         self._offload = offload
-        self._loans: dict[str, Loan] = {}  # by name
-        # For each fold, by name, the immutable files (cells, alerts and month records) that passed the last verification.
-        self._sound: weakref.WeakKeyDictionary[Fold, dict[str, LentFile]] = weakref.WeakKeyDictionary()
+        self._pin_sets: dict[str, PinSet] = {}  # by name
+        # For each fold, by name, the immutable files (cells, alerts and month records) that passed the last
+        # verification.
+        self._sound: weakref.WeakKeyDictionary[Fold, dict[str, PinnedFile]] = weakref.WeakKeyDictionary()
 
     # ------------------------------------------------------------ pinning
 
-    def begin(self, name: str, partition: Partition, terms: Terms, *, log_start: int) -> Loan | None:
+    def begin(
+        self, name: str, partition: Partition, pin_limits: PinLimits, *, log_start: int
+    ) -> PinSet | None:
         """Pin a partition's newest checkpoint. Return None if the limit of pin sets is reached.
 
         Next, call `check`, add other files, and call `open`. Call `end` if any of that fails.
@@ -133,33 +141,38 @@ class Loans:
         Args:
             name: identifies the pin set in the reader's requests.
             partition: the replica that owns the files.
-            terms: the limits for this purpose.
+            pin_limits: the limits for this purpose.
             log_start: the log is pinned from this offset on.
         """
         self.expire()
-        if sum(loan.terms is terms for loan in self._loans.values()) >= terms.count_max:
+        if (
+            sum(pin_set.pin_limits is pin_limits for pin_set in self._pin_sets.values())
+            >= pin_limits.count_max
+        ):
             return None
         manifest = self._manifests.get(partition.partition)
-        loan = self._loans[name] = Loan(name, partition, manifest, terms, log_start)
+        pin_set = self._pin_sets[name] = PinSet(name, partition, manifest, pin_limits, log_start)
         files = [] if manifest is None else checkpoint.files_of(manifest)
-        self._pins.pin(loan, loan.number, files, log_start=log_start)
-        return loan
+        self._pins.pin(pin_set, pin_set.number, files, log_start=log_start)
+        return pin_set
 
-    async def check(self, loan: Loan, *, is_incremental: bool = False) -> None:
+    async def check(self, pin_set: PinSet, *, is_incremental: bool = False) -> None:
         """Verify and list the checkpoint's files, so that damage isn't copied.
 
-        With `is_incremental`, a file that was verified for an earlier pin set is verified only when it is read.
+        With `is_incremental`, a file that was verified for an earlier pin set is verified only when it is
+        read.
 
         Raises:
-            DamagedError: a file is damaged. If the replica itself reads that file, the replica is taken out of service. Otherwise the next checkpoint replaces the file.
+            DamagedError: a file is damaged. If the replica itself reads that file, the replica is taken out
+                of service. Otherwise the next checkpoint replaces the file.
             UnavailableError: a newer checkpoint has replaced this one, and the reader must begin again.
             DiskError: a file can't be read.
         """
-        manifest, number = loan.manifest, loan.number
+        manifest, number = pin_set.manifest, pin_set.number
         if manifest is None:
             return
         disk = self._manifests.folder(number)
-        fold = loan.partition.fold
+        fold = pin_set.partition.fold
         sound = self._sound.get(fold, {}) if is_incremental else {}
         others = msgspec.structs.replace(
             manifest,
@@ -168,68 +181,68 @@ class Loans:
             month_files=[name for name in manifest.month_files if name not in sound],
         )
         found = dict(sound)
-        with self._told_as_damage(loan):
+        with self._reporting_damage(pin_set):
             await self._offload(check_files, disk, others)
             for name in checkpoint.files_of(others):
-                found[name] = LentFile(name, *await self._offload(measure, disk, name))
+                found[name] = PinnedFile(name, *await self._offload(measure, disk, name))
         listed = [found[name] for name in checkpoint.files_of(manifest)]
-        loan.files = [*listed, *(file for file in loan.files if not file.is_of_checkpoint)]
-        loan.unchecked = set(sound)
+        pin_set.files = [*listed, *(file for file in pin_set.files if not file.is_of_checkpoint)]
+        pin_set.unchecked = set(sound)
         lasting = (*manifest.cell_files, *manifest.alert_files, *manifest.month_files)
         self._sound[fold] = {name: found[name] for name in lasting}
 
-    async def _check_again(self, loan: Loan, file: LentFile) -> None:
+    async def _check_again(self, pin_set: PinSet, file: PinnedFile) -> None:
         """Verify that a file still has the size and checksum found earlier. Raises as `check`."""
-        with self._told_as_damage(loan):
-            found = await self._offload(measure, self._manifests.folder(loan.number), file.name)
+        with self._reporting_damage(pin_set):
+            found = await self._offload(measure, self._manifests.folder(pin_set.number), file.name)
             if found != (file.size, file.crc32c):
                 raise DamagedFileError(file.name, f"checkpoint file {file.name} is damaged")
-        loan.unchecked.discard(file.name)
+        pin_set.unchecked.discard(file.name)
 
     @contextlib.contextmanager
-    def _told_as_damage(self, loan: Loan) -> Iterator[None]:
+    def _reporting_damage(self, pin_set: PinSet) -> Iterator[None]:
         """Turn a block's CheckpointError into the errors of `check`."""
-        number = loan.number
+        number = pin_set.number
         try:
             yield
         except checkpoint.CheckpointError as error:
-            self._sound.pop(loan.partition.fold, None)
-            if self._manifests.get(number) is not loan.manifest:
+            self._sound.pop(pin_set.partition.fold, None)
+            if self._manifests.get(number) is not pin_set.manifest:
                 raise UnavailableError(
                     f"partition {number}: its checkpoint was replaced: begin again", retriable=False
                 ) from None
-            damage = damage_in_use(loan.partition, error)
+            damage = damage_in_use(pin_set.partition, error)
             if damage is not None:
-                self._store.report_damage(loan.partition, damage)
+                self._store.report_damage(pin_set.partition, damage)
                 raise damage from None
             raise DamagedError(f"partition {number}: {error}", partition=number) from None
 
-    def open(self, loan: Loan) -> None:
+    def open(self, pin_set: PinSet) -> None:
         """Allow the reader to request files.
 
         Raises:
             UnavailableError: the pin set has ended, because the replica was discarded.
         """
-        if self._loans.get(loan.name) is not loan:
-            raise UnavailableError(f"this replica of partition {loan.number} was discarded")
-        loan.is_ready = True
-        loan.asked_ns = self._clock.monotonic_ns()
+        if self._pin_sets.get(pin_set.name) is not pin_set:
+            raise UnavailableError(f"this replica of partition {pin_set.number} was discarded")
+        pin_set.is_ready = True
+        pin_set.asked_ns = self._clock.monotonic_ns()
 
     # ------------------------------------------------------------ reading
 
-    def get(self, name: str) -> Loan | None:
+    def get(self, name: str) -> PinSet | None:
         """Return the pin set with this name, whether or not it is ready."""
-        return self._loans.get(name)
+        return self._pin_sets.get(name)
 
-    def asked(self, name: str, terms: Terms) -> Loan | None:
+    def asked(self, name: str, pin_limits: PinLimits) -> PinSet | None:
         """Return the ready pin set with this name and purpose, or None, and reset its idle time."""
-        loan = self._loans.get(name)
-        if loan is None or loan.terms is not terms or not loan.is_ready:
+        pin_set = self._pin_sets.get(name)
+        if pin_set is None or pin_set.pin_limits is not pin_limits or not pin_set.is_ready:
             return None
-        loan.asked_ns = self._clock.monotonic_ns()
-        return loan
+        pin_set.asked_ns = self._clock.monotonic_ns()
+        return pin_set
 
-    async def read(self, loan: Loan, file: LentFile, position: int, length: int) -> bytes:
+    async def read(self, pin_set: PinSet, file: PinnedFile, position: int, length: int) -> bytes:
         """Return a piece of a file from memory, disk or remote storage. The last piece may be short.
 
         Raises:
@@ -242,58 +255,58 @@ class Loans:
         if file.content is not None:
             return file.content[position : position + length]
         if file.archived is None:
-            if file.name in loan.unchecked:
-                await self._check_again(loan, file)
-            disk = self._manifests.folder(loan.number)
+            if file.name in pin_set.unchecked:
+                await self._check_again(pin_set, file)
+            disk = self._manifests.folder(pin_set.number)
             data = await self._offload(read_piece, disk, file.name, position, length)
             return data
         assert self._archiving.archiver is not None, "only an archive's files are listed as such"
-        disk = self._archiving.archiver.archives.folder(loan.number)
+        disk = self._archiving.archiver.archives.folder(pin_set.number)
         for _ in range(2):  # the file may be renamed between the look-up and the read
             with contextlib.suppress(FileMissingError):
-                async with self._archiving.archiver.files.local_copy(loan.number, file.archived) as name:
+                async with self._archiving.archiver.files.local_copy(pin_set.number, file.archived) as name:
                     data = await self._offload(read_piece, disk, name, position, length)
                     return data
         raise FileMissingError("open", file.name, errno.ENOENT)
 
     # ------------------------------------------------------------ unpinning
 
-    def release_log(self, loan: Loan) -> None:
+    def release_log(self, pin_set: PinSet) -> None:
         """Unpin the log once the reader has it: all partitions share the log, so pinning it costs most."""
-        loan.log_start = loan.log_end
-        if self._loans.get(loan.name) is loan:
-            files = [] if loan.manifest is None else checkpoint.files_of(loan.manifest)
-            self._pins.pin(loan, loan.number, files)
+        pin_set.log_start = pin_set.log_end
+        if self._pin_sets.get(pin_set.name) is pin_set:
+            files = [] if pin_set.manifest is None else checkpoint.files_of(pin_set.manifest)
+            self._pins.pin(pin_set, pin_set.number, files)
 
-    def end(self, loan: Loan) -> None:
+    def end(self, pin_set: PinSet) -> None:
         """Unpin all files of a pin set."""
-        if self._loans.get(loan.name) is loan:
-            del self._loans[loan.name]
-        self._pins.unpin(loan)
+        if self._pin_sets.get(pin_set.name) is pin_set:
+            del self._pin_sets[pin_set.name]
+        self._pins.unpin(pin_set)
         if self._archiving.archiver is not None:
-            self._archiving.archiver.snapshots.unpin(loan)
+            self._archiving.archiver.snapshots.unpin(pin_set)
 
     def expire(self) -> None:
         """End the pin sets whose readers have been idle for too long."""
         now_ns = self._clock.monotonic_ns()
-        for loan in list(self._loans.values()):
-            if loan.is_ready and now_ns - loan.asked_ns > loan.terms.idle_ns:
-                self.end(loan)
+        for pin_set in list(self._pin_sets.values()):
+            if pin_set.is_ready and now_ns - pin_set.asked_ns > pin_set.pin_limits.idle_ns:
+                self.end(pin_set)
 
     def forget(self, number: int) -> None:
         """End the pin sets of a partition whose replica was discarded."""
-        for loan in [loan for loan in self._loans.values() if loan.number == number]:
-            self.end(loan)
+        for pin_set in [pin_set for pin_set in self._pin_sets.values() if pin_set.number == number]:
+            self.end(pin_set)
 
 
-def archived(files: Iterable[ArchiveFile]) -> list[LentFile]:
+def archived(files: Iterable[ArchiveFile]) -> list[PinnedFile]:
     """Return the entries of an archive's manifest as files of a pin set."""
-    return [LentFile(file.name, file.bytes, file.crc32c, archived=file) for file in files]
+    return [PinnedFile(file.name, file.bytes, file.crc32c, archived=file) for file in files]
 
 
-def made(name: str, content: bytes) -> LentFile:
+def in_memory_file(name: str, content: bytes) -> PinnedFile:
     """Return a file that exists only in memory."""
-    return LentFile(name, len(content), int(google_crc32c.value(content)), content=content)
+    return PinnedFile(name, len(content), int(google_crc32c.value(content)), content=content)
 
 
 def read_piece(disk: Disk, name: str, position: int, length: int) -> bytes:

@@ -10,7 +10,7 @@ import pytest
 
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.wal import LogFullError, RecordKind, RecordMeta, Wal, WalConfig, open_wal
-from tallymark_store.wal.kept_room import left_by, left_by_new_events, overdraft_bytes
+from tallymark_store.wal.reserved_space import left_by, left_by_new_events, overdraft_bytes
 
 LOG_ID = bytes(range(16))
 SEGMENT = 512 * 1024
@@ -93,7 +93,8 @@ def test_a_log_that_was_full_before_room_was_kept_grows_a_little(monkeypatch: py
     wal, recovery = open_wal(disk, new_log_id=LOG_ID, config=CONFIG)
     assert recovery.damages == {}
     written = 0
-    with pytest.raises(LogFullError, match="larger than"):  # noqa: PT012 - how many there are is not the test's business
+    # How many there are is not the test's business.
+    with pytest.raises(LogFullError, match="larger than"):  # noqa: PT012
         while True:
             put(wal, RecordKind.EPOCH_START, EPOCH_START)
             wal.sync_all()
