@@ -1,4 +1,4 @@
-"""The calls of a load test: typical application calls, made through the SDK against the load test's own metrics.
+"""The calls of a load test: typical application calls through the SDK, on the load test's own metrics.
 
 A `Caller` makes calls and counts them. It chooses calls with its own seeded random generator, and gives event
 ids its own prefix, so that ids never collide between runs or processes. A call that stores fewer events than

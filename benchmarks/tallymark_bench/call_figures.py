@@ -35,9 +35,9 @@ class Kind(msgspec.Struct):
     buckets: dict[int, int] = {}  # answered calls, by `bucket_of` their latency
     errors: dict[str, int] = {}  # calls that failed, by kind of error
 
-    def percentile(self, share: float) -> float:
-        """The latency in seconds that this share of the answered calls stayed within; 0 without any."""
-        rank = math.ceil(share * self.calls)
+    def percentile(self, fraction: float) -> float:
+        """The latency in seconds that this fraction of the answered calls stayed within; 0 without any."""
+        rank = math.ceil(fraction * self.calls)
         for bucket in sorted(self.buckets):
             rank -= self.buckets[bucket]
             if rank <= 0:

@@ -232,7 +232,8 @@ def _soak(plan: soak.Plan, *, as_json: bool) -> None:
     type=click.IntRange(1, 1_000),
     is_flag=False,
     flag_value=20,
-    help="End a cluster's leaders so many times (default 20), and measure the time until writes succeed again.",
+    help="End a cluster's leaders so many times (default 20), and measure the time until writes succeed "
+    "again.",
 )
 @click.option(
     "--alerts",
@@ -251,7 +252,8 @@ def _soak(plan: soak.Plan, *, as_json: bool) -> None:
     "minutes",
     type=click.FloatRange(min=0.05),
     metavar="MINUTES",
-    help="Run for a long time with archive, recycling and a memory budget, and check that nothing grows or slows down.",
+    help="Run for a long time with archive, recycling and a memory budget, and check that nothing grows or "
+    "slows down.",
 )
 @click.option(
     "--archive",
@@ -350,7 +352,7 @@ def main(
             move_to=move_to,
             settings=_settings_of(settings),
         )
-        large_archive.check_room(filled, Path(tempfile.gettempdir()))
+        large_archive.check_space(filled, Path(tempfile.gettempdir()))
         _archive(filled, as_json=as_json)
         return
     if is_peers:
@@ -383,8 +385,7 @@ def main(
             rows = [pair.row() for pair in pairs]
             about = (
                 "cluster: etcd, three stores with three copies of everything, a gateway, a query node; a "
-                "majority "
-                "synced before every receipt"
+                "majority synced before every receipt"
             )
         else:
             figures = found = runner.run(_measure(only or [*SCENARIOS, "kernels"], options))

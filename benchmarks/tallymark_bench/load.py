@@ -1,4 +1,6 @@
-"""A load test against a running server or cluster: `make load HOST=…`, or `python -m tallymark_bench.load --host HOST:PORT`.
+"""A load test against a running server or cluster.
+
+Run it with `make load HOST=…`, or with `python -m tallymark_bench.load --host HOST:PORT`.
 
 Users and generators run concurrently in separate processes. Each user has its own client and makes typical
 application calls with short pauses. A generator calls without pausing, as fast as one CPU core allows.
@@ -54,7 +56,7 @@ _USERS_PAUSE_S: Final = 0.02  # at most, between two calls
 _FAILED_PAUSE_S: Final = 0.1  # a server that refuses at once isn't asked a thousand times a second
 
 
-class Share(msgspec.Struct, frozen=True):
+class Assignment(msgspec.Struct, frozen=True):
     """What one process of a load does."""
 
     addresses: list[str]
@@ -66,16 +68,16 @@ class Share(msgspec.Struct, frozen=True):
     seed: int
 
 
-def _run(share: Share) -> bytes:
+def _run(assignment: Assignment) -> bytes:
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return msgspec.json.encode(runner.run(_call(share)))
+        return msgspec.json.encode(runner.run(_call(assignment)))
 
 
-async def _call(share: Share) -> Figures:
+async def _call(assignment: Assignment) -> Figures:
     """Make calls until the time is over, or a signal comes. Return once all are answered."""
     figures, stopping, loop = Figures(), asyncio.Event(), asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGINT, stopping.set)
-    loop.call_later(share.seconds, stopping.set)
+    loop.call_later(assignment.seconds, stopping.set)
 
     async def repeat(caller: Caller, rng: random.Random, calls: Mapping[str, int], pause_s: float) -> None:
         kinds, weights = list(calls), list(calls.values())
@@ -89,16 +91,20 @@ async def _call(share: Share) -> Figures:
 
     async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         clients = (
-            [(USERS_CALLS, 1, _USERS_PAUSE_S)] * share.users
-            if share.users
+            [(USERS_CALLS, 1, _USERS_PAUSE_S)] * assignment.users
+            if assignment.users
             else [({kind: 1}, callers, 0.0) for kind, callers in GENERATORS_CALLS.items()]
         )
-        for place, (calls, callers, pause_s) in enumerate(clients):
-            client = await stack.enter_async_context(AsyncClient(share.addresses, timeout=share.timeout))
+        for index, (calls, callers, pause_s) in enumerate(clients):
+            client = await stack.enter_async_context(
+                AsyncClient(assignment.addresses, timeout=assignment.timeout)
+            )
             for number in range(callers):
-                name = f"{share.seed}-{place}-{number}"
+                name = f"{assignment.seed}-{index}-{number}"
                 rng = random.Random(name)  # noqa: S311 - it chooses calls
-                caller = Caller(client, figures, rng, name=name, accounts=share.accounts, batch=share.batch)
+                caller = Caller(
+                    client, figures, rng, name=name, accounts=assignment.accounts, batch=assignment.batch
+                )
                 group.create_task(repeat(caller, rng, calls, pause_s))
     return figures
 
@@ -134,16 +140,16 @@ def main(
     except (TallymarkError, ValueError) as error:
         raise click.ClickException(str(error)) from None
     seed = secrets.randbits(48)
-    shares = [
-        Share(addresses, callers, seconds, timeout, accounts, batch, seed + place)
-        for place, callers in enumerate([*([users] if users else []), *[0] * generators])
+    assignments = [
+        Assignment(addresses, callers, seconds, timeout, accounts, batch, seed + index)
+        for index, callers in enumerate([*([users] if users else []), *[0] * generators])
     ]
     signal.signal(
         signal.SIGINT, signal.SIG_IGN
     )  # it ends the processes, whose figures are shown all the same
     figures, begun = Figures(), time.perf_counter()
-    with ProcessPoolExecutor(len(shares), multiprocessing.get_context("spawn")) as pool:
-        for answer in pool.map(_run, shares):
+    with ProcessPoolExecutor(len(assignments), multiprocessing.get_context("spawn")) as pool:
+        for answer in pool.map(_run, assignments):
             figures.add(msgspec.json.decode(answer, type=Figures))
     took = time.perf_counter() - begun
     document = summary(figures, took)

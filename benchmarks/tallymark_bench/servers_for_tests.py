@@ -1,4 +1,4 @@
-"""Measures what `tallymark.testing` costs a test: a server's start and end, and fourteen months with closed bills."""
+"""Measures what `tallymark.testing` costs a test: starting and stopping, and 14 months of closed bills."""
 
 from __future__ import annotations
 

@@ -57,11 +57,11 @@ def test_the_soak_ledger_counts_stored_events() -> None:
     for number in range(40):
         batch = generator.batch(number, NOW)
         ledger.stored(batch)
-        places = batch.combinations if batch.combinations is not None else np.zeros(BATCH, np.int64)
-        for account, value, place in zip(
-            batch.accounts.tolist(), batch.values.tolist(), places.tolist(), strict=True
+        indexes = batch.combinations if batch.combinations is not None else np.zeros(BATCH, np.int64)
+        for account, value, index in zip(
+            batch.accounts.tolist(), batch.values.tolist(), indexes.tolist(), strict=True
         ):
-            found = counts.setdefault((batch.metric, account, place), [0, 0])
+            found = counts.setdefault((batch.metric, account, index), [0, 0])
             found[0] += 1
             found[1] += value
             if batch.metric == "seats":
@@ -72,7 +72,7 @@ def test_the_soak_ledger_counts_stored_events() -> None:
     assert ledger.sums == {"used": total}
     assert ledger.sampled[0] == 0
     for sample, account in enumerate(ledger.sampled):
-        wanted = [tuple(counts.get(("used", account, place), (0, 0))) for place in range(len(COMBINATIONS))]
+        wanted = [tuple(counts.get(("used", account, index), (0, 0))) for index in range(len(COMBINATIONS))]
         assert ledger.used(sample) == wanted
         assert ledger.jobs[sample] == counts.get(("jobs", account, 0), [0])[0]
         assert ledger.seats[sample] == counts.get(("seats", account, 0), [0])[0]

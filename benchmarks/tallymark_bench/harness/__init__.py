@@ -1,1 +1,1 @@
-"""The parts that all benchmarks use: the servers under test, callers in closed loops, and the table's rows."""
+"""What all benchmarks use: the servers under test, callers in closed loops, and the table's rows."""

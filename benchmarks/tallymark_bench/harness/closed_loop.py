@@ -32,11 +32,11 @@ class Load(msgspec.Struct):
         return self.calls / self.seconds
 
 
-def percentile(sorted_values: list[float], share: float) -> float:
-    """Return the value below which a share of the values lies; 0 if there are no values."""
+def percentile(sorted_values: list[float], fraction: float) -> float:
+    """Return the value below which a fraction of the values lies; 0 if there are no values."""
     if not sorted_values:
         return 0.0
-    return sorted_values[min(len(sorted_values) - 1, int(share * len(sorted_values)))]
+    return sorted_values[min(len(sorted_values) - 1, int(fraction * len(sorted_values)))]
 
 
 async def closed_loop(
@@ -71,7 +71,7 @@ async def alternating_loop(
 
     async def caller() -> None:
         nonlocal number, last
-        for place, call in itertools.cycle(enumerate(calls)):
+        for index, call in itertools.cycle(enumerate(calls)):
             begun = clock()
             if begun >= until:
                 return
@@ -79,8 +79,8 @@ async def alternating_loop(
             stored = await call(number)
             ended = clock()
             if begun >= counted_from:
-                times[place].append(ended - begun)
-                events[place] += stored
+                times[index].append(ended - begun)
+                events[index] += stored
                 last = max(last, ended)
 
     await asyncio.gather(*(caller() for _ in range(callers)))

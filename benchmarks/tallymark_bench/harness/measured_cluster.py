@@ -1,4 +1,4 @@
-"""Starts the cluster under test on this machine: etcd, three stores, a gateway, a query node and optionally alerts.
+"""Starts the cluster under test on this machine: etcd, three stores, a gateway, a query node, maybe alerts.
 
 Every role has its own process, started as a user would start it. All roles listen on one loopback address
 that no other program uses, so that a killed store finds its port free when it restarts.
@@ -116,8 +116,7 @@ class ClusterTarget:
         if shutil.which("etcd") is None:
             raise click.ClickException(
                 "a cluster needs etcd, and there is none on the PATH: `make etcd` installs it, as does the "
-                "package "
-                "etcd-server of Debian and Ubuntu"
+                "package etcd-server of Debian and Ubuntu"
             )
         host = f"127.{128 + (os.getpid() >> 14) % 64}.{(os.getpid() >> 6) % 256}.{1 + (os.getpid() & 63)}"
         self.coordinator = f"etcd://{host}:2379"

@@ -123,7 +123,7 @@ class Probe:
         return int(self._figures().get("tallymark_partition_remembered_ids_on_disk", 0))
 
     def stalls(self) -> dict[str, tuple[int, float]]:
-        """Return the number and the seconds of the event loop's stalls since the server's start, by cause and module."""
+        """Return the count and seconds of the event loop's stalls since the start, by cause and module."""
         found: dict[str, list[float]] = {}
         for cause, module, value in _STALL.findall(self._text()):  # the seconds come before the numbers
             found.setdefault(f"{cause} {module}".strip(), []).append(float(value))

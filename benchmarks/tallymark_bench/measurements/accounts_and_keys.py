@@ -21,7 +21,7 @@ _REGISTERING_S: Final = 600.0
 
 
 async def names(options: Options) -> AsyncIterator[Figure]:
-    """Measure the memory of a registered name, and how fast the SDK finds the numbers of names that it knows."""
+    """Measure the memory of a registered name, and how fast the SDK looks up the names that it knows."""
     with measured_server.fresh() as server:
         async with AsyncClient([server.address]) as client:
             await client.metrics.create(MetricSchema(code="api_calls"))
@@ -82,5 +82,6 @@ async def keys(options: Options) -> AsyncIterator[Figure]:
         wanted="<= 5 %",
         batch="1",
         in_flight="1",
-        note=f"median of {PAIRS} pairs, of {100 * (min(ratios) - 1):+.0f} to {100 * (max(ratios) - 1):+.0f} %",
+        note=f"median of {PAIRS} pairs, of {100 * (min(ratios) - 1):+.0f} to {100 * (max(ratios) - 1):+.0f} "
+        "%",
     )

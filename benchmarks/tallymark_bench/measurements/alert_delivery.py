@@ -112,7 +112,7 @@ async def _prompt(
         ("webhook", posted, "p99 <= 200 ms"),
     ):
         times = sorted(max(arrivals.at[place] - at, 0.0) for place, at in receipts)
-        p50, p99 = (f"{1e3 * percentile(times, share):.1f} ms" for share in (0.50, 0.99))
+        p50, p99 = (f"{1e3 * percentile(times, fraction):.1f} ms" for fraction in (0.50, 0.99))
         yield Figure(
             name=f"receipt to {name}",
             figure=p99,
@@ -247,13 +247,15 @@ async def _send_load(address: str, events_s: int, pipe: Connection) -> None:
 async def _many(target: measured_cluster.ClusterTarget, client: AsyncClient, options: Options) -> Figure:
     """Raise about ten alerts a second for each of a thousand subscribers of one instance."""
     context = multiprocessing.get_context("spawn")
-    share = _SUBSCRIBERS // _SUBSCRIBER_PROCESSES
+    per_process = _SUBSCRIBERS // _SUBSCRIBER_PROCESSES
     pipes: list[Any] = []
     processes = []
     for part in range(_SUBSCRIBER_PROCESSES):
         here, there = context.Pipe()
-        first = _ACCOUNT_BASE + part * share
-        process = context.Process(target=_follow, args=(target.address, first, share, there), daemon=True)
+        first = _ACCOUNT_BASE + part * per_process
+        process = context.Process(
+            target=_follow, args=(target.address, first, per_process, there), daemon=True
+        )
         process.start()
         pipes.append(here)
         processes.append(process)
@@ -294,8 +296,7 @@ async def _many(target: measured_cluster.ClusterTarget, client: AsyncClient, opt
         p99=f"{1e3 * percentile(delays, 0.99):.0f} ms",
         note=(
             f"raised at {count / (ended - begun) / 1e3:.1f} K/s; {1e6 * cpu / count:.0f} us of the "
-            "instance's CPU an "
-            f"alert, {cpu / took:.2f} cores"
+            f"instance's CPU an alert, {cpu / took:.2f} cores"
         ),
     )
 

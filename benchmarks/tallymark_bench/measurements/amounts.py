@@ -1,4 +1,4 @@
-"""Measures the cost of time-weighted metrics compared with sums, for very many accounts whose levels stay constant."""
+"""Compares the cost of time-weighted metrics with sums, for very many accounts with constant levels."""
 
 from __future__ import annotations
 

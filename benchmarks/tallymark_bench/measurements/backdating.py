@@ -32,7 +32,7 @@ _NOW_NS: Final = _MONTH_START_NS + (29 * 24 + 12) * 3_600 * SECOND_NS
 _RATES: Final = {"small": 1, "medium": 3, "large": 10}
 _CHUNK: Final = 50_000
 _GRANT: Final = 10**15
-_REFUND_SHARE: Final = 0.001  # of the events; no day is without one
+_REFUND_FRACTION: Final = 0.001  # of the events; no day is without one
 
 
 class _Case(NamedTuple):
@@ -104,7 +104,7 @@ async def _fill(client: AsyncClient, count: int, instants: list[int], case: _Cas
         times = _MONTH_START_NS + step_ns * random.permutation(np.arange(first, min(first + _CHUNK, count)))
         values, models = random.integers(1, 1_000, len(times)), random.integers(len(_RATES), size=len(times))
         if case.has_refunds:
-            values[random.random(len(values)) < _REFUND_SHARE] *= -1
+            values[random.random(len(values)) < _REFUND_FRACTION] *= -1
         properties = PropertySets(models + 1, [{"model": one} for one in _RATES])
         await client.ingest_columns(
             "tokens", account_ids=1, timestamps_ns=times, values=values, properties=properties

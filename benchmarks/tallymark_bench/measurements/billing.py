@@ -1,4 +1,4 @@
-"""Measures the cost of bills: reading one bill, exporting and closing all bills during other calls, and recounts."""
+"""Measures bills: reading one bill, exporting and closing all bills during other calls, and recounts."""
 
 from __future__ import annotations
 
@@ -79,11 +79,11 @@ async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
     for feature, code in _FEATURES.items():
         await client.features.create(Feature(feature, [Draw(code)]))
     accounts, since = range(1, count + 1), used - dt.timedelta(days=70)
-    for place in range(0, count, _AT_ONCE):
+    for index in range(0, count, _AT_ONCE):
         await asyncio.gather(
             *(
                 client.accounts.set_billing(one, day=1 + one % 28, time_zone="UTC", since=f"{since:%Y-%m-%d}")
-                for one in accounts[place : place + _AT_ONCE]
+                for one in accounts[index : index + _AT_ONCE]
             )
         )
     for feature in _FEATURES:

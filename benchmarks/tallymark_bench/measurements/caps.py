@@ -25,7 +25,7 @@ _STORED_AT_ONCE: Final = 10_000
 
 
 async def caps(options: Options) -> AsyncIterator[Figure]:
-    """Measure takes with three caps and without in turn on one server, and the memory of as many members as `options.accounts`."""
+    """Alternate takes with three caps and with none, and measure the memory of `options.accounts` members."""
     with measured_server.fresh() as server:
         async with AsyncClient([server.address]) as client:
             plain, capped = await _taker(client, "plain", []), await _taker(client, "capped", _CAPS)
@@ -56,7 +56,7 @@ async def _taker(client: AsyncClient, code: str, of_feature: list[Cap]) -> Call:
     async def take(number: int) -> int:
         properties = {"member": f"member {number // _ACCOUNTS % _MEMBERS}", "model": "large"}
         taken = await client.take(number % _ACCOUNTS, code, properties=properties)
-        assert taken, "there is room"
+        assert taken, "enough is left"
         return 1
 
     return take

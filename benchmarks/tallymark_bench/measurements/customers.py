@@ -1,4 +1,4 @@
-"""Measures the list of a feature's customers during takes, a pass for alerts on the pace, and an entitlement with its estimate."""
+"""Measures listing a feature's customers during takes, a pass for pace alerts, and reading an estimate."""
 
 from __future__ import annotations
 

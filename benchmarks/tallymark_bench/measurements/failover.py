@@ -94,7 +94,7 @@ class _Writers:
             calls.clear()
 
     def back_after(self, partition: int, moment: float) -> float | None:
-        """Return how long after `moment` the first call started since then succeeded; None if none has yet."""
+        """Return the time from `moment` until a call started since then succeeded; None if none has."""
         ends = [call.ended for call in self.calls[partition] if call.begun >= moment and call.ended]
         return min(ends) - moment if ends else None
 
@@ -219,7 +219,7 @@ async def _leaders(target: measured_cluster.ClusterTarget) -> dict[int, str]:
 
 
 async def _wait_equal(target: measured_cluster.ClusterTarget) -> None:
-    """Wait until every store has all records and leads its share. The caller stops writing before."""
+    """Wait until every store has all records and leads its partitions. The caller stops writing before."""
     begun = time.perf_counter()
     peers = [PeerClient(store.address, rng=new_random()) for store in target.stores]
     try:

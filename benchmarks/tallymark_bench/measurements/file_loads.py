@@ -37,7 +37,7 @@ async def files(options: Options) -> AsyncIterator[Figure]:
             values = rng.integers(1, 100, _CALL_EVENTS, dtype=np.int64)
 
             async def call(number: int) -> int:
-                ids = [f"{number}-{place}" for place in range(_CALL_EVENTS)]
+                ids = [f"{number}-{index}" for index in range(_CALL_EVENTS)]
                 receipt = await client.ingest_columns("columns", account_ids=accounts, values=values, ids=ids)
                 return receipt.n_stored
 

@@ -196,16 +196,15 @@ async def _asked(client: AsyncClient, plan: Plan, since_ns: int, until_ns: int) 
         )
 
 
-def check_room(plan: Plan, folder: Path) -> None:
-    """Raise `click.UsageError` if the disk has no room for the plan's events."""
+def check_space(plan: Plan, folder: Path) -> None:
+    """Raise `click.UsageError` if the disk has no space for the plan's events."""
     events, copies = plan.events, 1 if plan.move_to is None else 2
     free = shutil.disk_usage(folder).free
     wanted = copies * (events * _BYTES_MAX + min(events, _CELLS_MAX) * _CELL_BYTES) + _SPARE_BYTES
     if free < wanted:
         raise click.UsageError(
             f"{events:,} events need up to {wanted / 2**30:.0f} GiB below {folder}, where {free / 2**30:.0f} "
-            "GiB are "
-            f"free; TMPDIR names another folder"
+            "GiB are free; TMPDIR names another folder"
         )
 
 
@@ -250,7 +249,8 @@ async def measure(plan: Plan) -> AsyncIterator[Figure]:
                     name="an event on disk",
                     figure=f"{reading.archive_bytes / fill.events:.2f} bytes",
                     wanted="<= 16 bytes",
-                    note=f"{reading.archive_files} files; with log and checkpoints {tree_bytes(data_dir) / fill.events:.2f}",
+                    note=f"{reading.archive_files} files; with log and checkpoints "
+                    f"{tree_bytes(data_dir) / fill.events:.2f}",
                 )
                 async for figure in _asked(client, plan, since_ns, until_ns):
                     yield figure

@@ -73,7 +73,7 @@ async def _fill(client: AsyncClient, subscribers: range, granted: range) -> None
 def _taker(client: AsyncClient, accounts: range) -> Call:
     async def take(number: int) -> int:
         taken = await client.take(accounts[number % len(accounts)], "tokens")
-        assert taken, "there is room"
+        assert taken, "enough is left"
         return 1
 
     return take

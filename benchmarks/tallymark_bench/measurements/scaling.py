@@ -20,7 +20,7 @@ _CLIENTS: Final = 8  # each has a connection, which any process may accept
 _POOL: Final = 64
 _SETTLE_S: Final = 3.0  # after a start, in which partitions move to their processes
 _REST_S: Final = 12.0  # after a start, in which a store opens the archives of all partitions
-# Processes, partitions, calls in flight, and the share of the largest account.
+# Processes, partitions, calls in flight, and the fraction of the largest account.
 _LOADS: Final = (
     *((processes, 4, callers, 0.0) for callers in (16, 64, 256) for processes in (1, 2)),
     *((processes, 4, 64, 0.5) for processes in (1, 2)),
@@ -35,10 +35,10 @@ async def scaling(options: Options) -> AsyncIterator[Figure]:
             await asyncio.sleep(min(2 * options.seconds, _REST_S))
             before = sum(processor_seconds(server.process.pid))
             await asyncio.sleep(options.seconds)
-            share = (sum(processor_seconds(server.process.pid)) - before) / options.seconds
+            fraction = (sum(processor_seconds(server.process.pid)) - before) / options.seconds
             yield Figure(
                 name=f"at rest, {partitions} partitions",
-                figure=f"{100 * share:.1f} % of a core",
+                figure=f"{100 * fraction:.1f} % of a core",
                 wanted="< 1 %",
                 memory=f"{server.peak_memory_bytes() / 2**20:.0f} MiB",
                 note=f"ready after {server.start_s:.2f} s",
@@ -75,5 +75,6 @@ async def _loaded(options: Options, processes: int, partitions: int, callers: in
         in_flight=str(callers),
         p50=f"{load.p50_ms:.2f} ms",
         p99=f"{load.p99_ms:.2f} ms",
-        note=f"{rate(load.events_per_second, 'events')}; the busiest process has {spent.max() / spent.sum():.0%}",
+        note=f"{rate(load.events_per_second, 'events')}; the busiest process has "
+        f"{spent.max() / spent.sum():.0%}",
     )

@@ -1,4 +1,4 @@
-"""Measures the cost of voiding: one event in a small and in a large account, and a day's duplicates through the command."""
+"""Measures voiding one event in a small and in a large account, and a day's duplicates with the command."""
 
 from __future__ import annotations
 
@@ -87,7 +87,8 @@ async def corrections(options: Options) -> AsyncIterator[Figure]:
                     reverts.append(await command_s(server.address, "corrections", "revert", "calls", name))
         for what, times in (("void", voids), ("revert", reverts)):
             yield Figure(
-                name=f"{what} {repeats:,} repeats of a day, {options.accounts:,} events a month in the {where}",
+                name=f"{what} {repeats:,} repeats of a day, {options.accounts:,} events a month in the "
+                f"{where}",
                 figure=f"{statistics.median(times):.2f} s",
                 wanted="< 2 s",
                 note=f"the whole command, median of {len(times)}; the longest {max(times):.2f} s",

@@ -51,7 +51,7 @@ async def _replay(client: AsyncClient, count: int, which: str) -> Figure:
 
 
 async def fill(client: AsyncClient, count: int) -> None:
-    """Subscribe some accounts on different days, and have each of them send an event a day, while the test clock moves."""
+    """Subscribe accounts on different days, and send an event a day for each while the test clock moves."""
     for code in ("tokens", "bytes"):
         await client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM))
     await client.features.create(Feature("tokens", [Draw("tokens")]))

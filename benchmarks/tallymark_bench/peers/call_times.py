@@ -1,4 +1,4 @@
-"""Times what metering adds to an application's request: `track` and a local `take`, beside one `INCR` of redis-py.
+"""Times what metering adds to a request: `track` and a local `take`, beside one `INCR` of redis-py.
 
 Each call is timed by itself, on the blocking clients, while the background thread stores the events in a real
 server. Redis has no persistence. The calls come back to back, and with the pauses of an application that

@@ -1,4 +1,4 @@
-"""Compares Tallymark with its peers: runs the systems in turn, several times, and prints a table of medians."""
+"""Compares Tallymark with its peers: runs the systems in turn, several times, and prints the medians."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class Compared(msgspec.Struct, frozen=True):
 def compare(rounds: Sequence[Mapping[str, Sequence[float]]]) -> list[Compared]:
     """Compute the table from what each round measured: by system a figure for each row."""
     compared = []
-    for place, row in enumerate(ROWS):
-        figures = {name: statistics.median(one[name][place] for one in rounds) for name in rounds[0]}
+    for index, row in enumerate(ROWS):
+        figures = {name: statistics.median(one[name][index] for one in rounds) for name in rounds[0]}
         ratios = {}
         for peer in [name for name in figures if name != OURS]:
-            quotients = [one[OURS][place] / one[peer][place] for one in rounds]
+            quotients = [one[OURS][index] / one[peer][index] for one in rounds]
             ratio = statistics.median(quotients if row.is_rate else [1 / quotient for quotient in quotients])
             ratios[peer] = ratio
         compared.append(Compared(row, figures, ratios, min(ratios.values())))

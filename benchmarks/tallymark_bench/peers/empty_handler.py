@@ -1,4 +1,4 @@
-"""An aiohttp server whose handler only decodes a request's JSON: what a Python framework achieves on this machine.
+"""An aiohttp server that only decodes each request's JSON: the baseline of a Python framework.
 
 Run it with a port as its argument.
 """

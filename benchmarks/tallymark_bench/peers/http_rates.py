@@ -32,7 +32,8 @@ function init()
   for account = 1, {accounts} do
     local body = {body}
     wrk.headers["Tallymark-Account"] = {account}
-    requests[account] = wrk.format("{method}", string.format("{path}", account), nil, body and string.format(body, account))
+    local path = string.format("{path}", account)
+    requests[account] = wrk.format("{method}", path, nil, body and string.format(body, account))
   end
 end
 function request()
@@ -66,7 +67,7 @@ LOADS: Final = (
 
 
 class HttpRate(msgspec.Struct, frozen=True):
-    """The requests a second of one load and of the empty handler, and their ratio: each the median of the rounds."""
+    """Requests a second under one load and with the empty handler, and their ratio: medians of all rounds."""
 
     name: str
     per_second: float

@@ -1,4 +1,4 @@
-"""Runs a peer's server as a private process, with its own folder and a free loopback port, until the benchmark ends."""
+"""Runs a peer's server for the length of the benchmark, with its own folder and a free loopback port."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class PrivateServer:
 
 @contextlib.contextmanager
 def private_folder(owner: str | None = None) -> Iterator[Path]:
-    """Make an empty folder for a server's data, beside the data of the other systems, and remove it afterwards.
+    """Make an empty folder for a server's data, beside the other systems' data, and remove it afterwards.
 
     Args:
         owner: the user to whom the folder belongs; None: the user of this process.

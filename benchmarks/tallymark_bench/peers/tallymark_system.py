@@ -1,4 +1,4 @@
-"""Tallymark in the comparison: `tallymark dev`, with either one shared SDK client or one client per caller."""
+"""Tallymark in the comparison: `tallymark dev`, with one shared SDK client or one client per caller."""
 
 from __future__ import annotations
 

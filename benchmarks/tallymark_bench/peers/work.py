@@ -1,4 +1,4 @@
-"""The workload of every compared system: durably count events with ids into a running total for each account."""
+"""The workload of every compared system: durably count events with ids into a running total per account."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ class Workload:
 
     def batch(self) -> Batch:
         """Return the next `BATCH` events, with ids that no earlier event has."""
-        place = next(self._numbers) % _POOL
+        index = next(self._numbers) % _POOL
         first = self._next_id
         self._next_id += BATCH
-        return Batch(list(range(first, first + BATCH)), self._accounts[place], self._values[place])
+        return Batch(list(range(first, first + BATCH)), self._accounts[index], self._values[index])
 
     def event(self) -> tuple[int, int, int]:
         """Return the next single event: its id, account and value."""
         event_id = self._next_id
         self._next_id += 1
-        place, position = event_id // BATCH % _POOL, event_id % BATCH
-        return event_id, self._accounts[place][position], self._values[place][position]
+        index, position = event_id // BATCH % _POOL, event_id % BATCH
+        return event_id, self._accounts[index][position], self._values[index][position]

@@ -60,7 +60,7 @@ _FIRST: Final = 3  # how many of the first lines later lines are compared with
 _TIMES_WORSE: Final = 3.0
 _GROWTH: Final = 1.10  # of the last third over the middle one; up to this a figure counts as flat
 _HANDLES: Final = 8  # so many more handles or files still count as flat
-_RATE_SHARE: Final = 0.98
+_RATE_FRACTION: Final = 0.98
 _PROBE_MS_MAX: Final = {0.99: 10.0, 0.999: 50.0}  # by quantile
 _CHECKED: Final = 200  # accounts in the sample
 
@@ -106,11 +106,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 _HEAD = (
     f"{'min':>5} {'events/s':>9} {'memory MiB':>10} {'mapped':>7} {'of budget':>9} {'totals':>7} "
-    f"{'ids M':>6} "
-    f"{'on disk':>7} {'log MiB':>8} {'archive':>8} {'B/event':>7} {'files':>5} {'lag K':>6} {'handles':>7} "
-    f"{'ckpt MiB':>8} {'files':>5} {'receipt p50':>11} {'p99 ms':>7} {'query p50':>9} {'p99 ms':>7} "
-    f"{'top ms':>7} "
-    f"{'cores':>5} {'probe: take p99':>15} {'total p99':>9} {'echo p99':>8}"
+    f"{'ids M':>6} {'on disk':>7} {'log MiB':>8} {'archive':>8} {'B/event':>7} {'files':>5} {'lag K':>6} "
+    f"{'handles':>7} {'ckpt MiB':>8} {'files':>5} {'receipt p50':>11} {'p99 ms':>7} {'query p50':>9} "
+    f"{'p99 ms':>7} {'top ms':>7} {'cores':>5} {'probe: take p99':>15} {'total p99':>9} {'echo p99':>8}"
 )
 
 
@@ -119,13 +117,13 @@ def _show(line: Line, budget: int) -> None:
     mib = 2**20
     click.echo(
         f"{line.minute:5.1f} {line.events_s:9,.0f} {r.anonymous_bytes / mib:10,.0f} "
-        f"{r.mapped_bytes / mib:7,.0f} "
-        f"{r.anonymous_bytes / budget:9.0%} {r.totals_bytes / mib:7,.0f} {r.remembered_ids / 1e6:6.2f} "
-        f"{r.ids_on_disk / 1e6:7.2f} {r.log_bytes / mib:8,.0f} {r.archive_bytes / mib:8,.0f} "
-        f"{r.archive_bytes / max(r.archived, 1):7.2f} {r.archive_files:5} {r.archive_lag / 1e3:6,.0f} "
-        f"{r.handles:7} {r.checkpoint_bytes / mib:8,.0f} {r.checkpoint_files:5} {line.receipt_p50_ms:11.1f} "
-        f"{line.receipt_p99_ms:7.1f} {line.query_p50_ms:9.2f} {line.query_p99_ms:7.1f} {line.top_ms:7.0f} "
-        f"{line.cores:5.2f} {line.take_p99_ms:15.1f} {line.total_p99_ms:9.1f} {line.echo_p99_ms:8.1f}"
+        f"{r.mapped_bytes / mib:7,.0f} {r.anonymous_bytes / budget:9.0%} {r.totals_bytes / mib:7,.0f} "
+        f"{r.remembered_ids / 1e6:6.2f} {r.ids_on_disk / 1e6:7.2f} {r.log_bytes / mib:8,.0f} "
+        f"{r.archive_bytes / mib:8,.0f} {r.archive_bytes / max(r.archived, 1):7.2f} {r.archive_files:5} "
+        f"{r.archive_lag / 1e3:6,.0f} {r.handles:7} {r.checkpoint_bytes / mib:8,.0f} {r.checkpoint_files:5} "
+        f"{line.receipt_p50_ms:11.1f} {line.receipt_p99_ms:7.1f} {line.query_p50_ms:9.2f} "
+        f"{line.query_p99_ms:7.1f} {line.top_ms:7.0f} {line.cores:5.2f} {line.take_p99_ms:15.1f} "
+        f"{line.total_p99_ms:9.1f} {line.echo_p99_ms:8.1f}"
     )
 
 
@@ -183,7 +181,7 @@ class _Soak:
         click.echo(f"{self.ledger.events:,} events with ids, {took:.0f} s: from here on ids go to files")
 
     async def settle(self) -> None:
-        """Wait until the server has finished the background work that `fill` has caused: the soak is about a steady load."""
+        """Wait until the server has finished the background work of `fill`, so that the load is steady."""
         until = time.perf_counter() + _SETTLE_S_MAX
         before = await asyncio.to_thread(self._probe.read, time.perf_counter())
         while before.at_s < until:
@@ -366,7 +364,7 @@ def _verdicts(plan: Plan, lines: Sequence[Line]) -> Iterator[Verdict]:
         what="events a second, sustained",
         wanted=f">= {wanted:,.0f} for {seconds / 60:g} min",
         found=f"{mean:,.0f} (least in a minute: {min(line.events_s for line in lines):,.0f})",
-        is_met=mean >= wanted * (1 if plan.rate is None else _RATE_SHARE),
+        is_met=mean >= wanted * (1 if plan.rate is None else _RATE_FRACTION),
     )
 
 

@@ -101,10 +101,10 @@ class Generator:
         self._combinations = [rng.integers(0, len(COMBINATIONS), BATCH) for _ in range(_POOL)]
         self._properties = [
             {
-                "provider": [COMBINATIONS[place][0] for place in places.tolist()],
-                "region": [COMBINATIONS[place][1] for place in places.tolist()],
+                "provider": [COMBINATIONS[index][0] for index in indexes.tolist()],
+                "region": [COMBINATIONS[index][1] for index in indexes.tolist()],
             }
-            for places in self._combinations
+            for indexes in self._combinations
         ]
 
     def batch(self, number: int, now_ns: int) -> Batch:
@@ -121,12 +121,12 @@ class Generator:
             values = rng.integers(0, _MEMBERS, BATCH, dtype=np.int64)
             return Batch(kind, "seats", accounts, values, None, None, None, None)
         values = rng.integers(1, 100, BATCH, dtype=np.int64)
-        place = number % _POOL
+        index = number % _POOL
         times = None
         if kind == "late":
             times = now_ns - rng.integers(3_600 * 10**9, LATE_DAYS * DAY_NS, BATCH, dtype=np.int64)
         return Batch(
-            kind, "used", accounts, values, self._combinations[place], self._properties[place], times, None
+            kind, "used", accounts, values, self._combinations[index], self._properties[index], times, None
         )
 
 
@@ -167,8 +167,8 @@ class Ledger:
         )
         samples = accounts[chosen] // self._stride
         if batch.combinations is not None:
-            places = batch.combinations[chosen]
-            rows = samples * len(COMBINATIONS) + places
+            indexes = batch.combinations[chosen]
+            rows = samples * len(COMBINATIONS) + indexes
             np.add.at(self.used_counts, rows, 1)
             np.add.at(self.used_sums, rows, batch.values[chosen])
         elif batch.metric == "jobs":
@@ -374,8 +374,8 @@ async def check(client: AsyncClient, ledger: Ledger, since_ns: int, samples: int
         found = {
             (row.group["provider"], row.group["region"]): (row.value.count, row.value.sum) for row in rows
         }
-        for place, combination in enumerate(COMBINATIONS):
-            same(f"account {account}, {combination}", found.pop(combination, (0, 0)), wanted[place])
+        for index, combination in enumerate(COMBINATIONS):
+            same(f"account {account}, {combination}", found.pop(combination, (0, 0)), wanted[index])
         same(f"account {account}, other combinations", {key: v for key, v in found.items() if v[0]}, {})
         count, total = sum(pair[0] for pair in wanted), sum(pair[1] for pair in wanted)
         parts = [

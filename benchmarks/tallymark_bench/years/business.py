@@ -46,7 +46,7 @@ _MEMBERS: Final = 5  # of a customer
 _INCLUDED: Final = 32_000  # tokens a month
 _CARRIED_MAX: Final = 20_000
 _CARRIED_MONTHS: Final = 3
-_ACTIVE_SHARE: Final = 0.7  # of a customer's days
+_ACTIVE_FRACTION: Final = 0.7  # of a customer's days
 _BATCH: Final = 20_000
 _CALLS_AT_ONCE: Final = 256
 _CHECKED_MAX: Final = 500  # customers whose totals are read
@@ -148,7 +148,9 @@ class Business:
     async def use(self, client: AsyncClient, month: int) -> None:
         """Send a month's usage, in its last hour. Some customers delete their storage, and cancel."""
         rng, start_ns, end_ns = self._rng, month_start_ns(month), month_start_ns(month + 1)
-        rows, days = np.nonzero(rng.random((len(self.active), (end_ns - start_ns) // DAY_NS)) < _ACTIVE_SHARE)
+        rows, days = np.nonzero(
+            rng.random((len(self.active), (end_ns - start_ns) // DAY_NS)) < _ACTIVE_FRACTION
+        )
 
         def events(daily: int) -> _Events:
             times_ns = rng.integers(2 * 3_600, 22 * 3_600, daily * len(rows)) * SECOND_NS
@@ -250,7 +252,7 @@ class Business:
         return customers[np.argsort(~np.isin(customers, self.active), kind="stable")]
 
     def overages(self, customer: int, last_month: int) -> dict[int, int]:
-        """Return a customer's tokens beyond the allowance by month, worked out from the manual's rules of rollover."""
+        """Return a customer's tokens beyond the allowance by month, by the manual's rules of rollover."""
         found, left = {}, dict[int, int]()  # what is left of each month's allowance, the oldest first
         for month in range(self._first_month.item(customer), last_month + 1):
             left[month] = _INCLUDED

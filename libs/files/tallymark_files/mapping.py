@@ -108,5 +108,5 @@ def find_column(names: list[str], wanted: str, option: str) -> str:
 
 
 def plain(name: str) -> str:
-    """Return a column's name without case, spaces and signs: `lineItem/UsageAmount` is `line_item_usage_amount`."""
+    """Return a name's letters and digits in lower case: `lineItem/UsageAmount` is `lineitemusageamount`."""
     return "".join(filter(str.isalnum, name.lower()))

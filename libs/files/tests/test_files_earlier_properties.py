@@ -39,7 +39,7 @@ async def load(client, rows, *, has_region=True, size=7, can_search=True):
         reader.has_other_ids = True
         for part in table.rows(plan.mapping.columns()):
             for events in reader.read(part).events:
-                for start in range(0, len(events.places), size):
+                for start in range(0, len(events.indexes), size):
                     yield events.chosen(slice(start, start + size))
         reader.close()
 
@@ -52,9 +52,9 @@ async def load(client, rows, *, has_region=True, size=7, can_search=True):
     )
     for events in parts():
         found = await earlier.find(events)
-        for place, event_id in enumerate(events.ids):
-            if not found[place]:
-                entry = 0 if events.properties is None else events.properties.numbers[place]
+        for index, event_id in enumerate(events.ids):
+            if not found[index]:
+                entry = 0 if events.properties is None else events.properties.numbers[index]
                 region = dict(events.properties.sets[entry - 1])["region"] if entry else None
                 client.stored.setdefault(bytes(event_id), region)
     earlier.close()

@@ -39,9 +39,9 @@ def plan_of(data, existing=(), *, name="usage.csv", manner=None, creates=True, a
     return table, found, EventReader(table, found.mapping, manner, found.schemas, forms)
 
 
-def units(value, places):
+def units(value, decimals):
     """Return a stored value in units; a distinct one as it is."""
-    return in_units(int(value), places) if places else value
+    return in_units(int(value), decimals) if decimals else value
 
 
 def events_of(data, existing=(), **options):
@@ -55,8 +55,8 @@ def events_of(data, existing=(), **options):
         refused |= {row.line: row.reason for row in batch.rejected}
         left_out += batch.left_out
         for part in batch.events:
-            places = plan.schemas[part.metric].places or 0
-            for number in range(len(part.places)):
+            decimals = plan.schemas[part.metric].places or 0
+            for number in range(len(part.indexes)):
                 times = part.times
                 time = times[number] if isinstance(times, np.ndarray) else times
                 entry = 0 if part.properties is None else part.properties.numbers[number]
@@ -64,7 +64,7 @@ def events_of(data, existing=(), **options):
                     (
                         part.metric,
                         part.accounts[number],
-                        units(part.values if isinstance(part.values, int) else part.values[number], places),
+                        units(part.values if isinstance(part.values, int) else part.values[number], decimals),
                         None if time is None else str(np.datetime64(int(time), "ns").astype("M8[D]")),
                         dict(part.properties.sets[entry - 1]) if entry else {},
                     )
@@ -122,7 +122,10 @@ def test_a_row_may_count_for_several_metrics():
 
 def test_a_column_may_name_the_metrics():
     """Each gets the aggregation and the decimals that its values need."""
-    text = "tenant_id,event_name,quantity,created_at\n7,call,,2026-01-01\n7,gb,1.5,2026-01-01\n8,gb,2,2026-01-02\n8,call,,2026-01-02\n"
+    text = (
+        "tenant_id,event_name,quantity,created_at\n7,call,,2026-01-01\n"
+        "7,gb,1.5,2026-01-01\n8,gb,2,2026-01-02\n8,call,,2026-01-02\n"
+    )
     _, plan, _ = plan_of(text)
     assert {schema.code: (schema.agg_type, schema.decimals) for schema in plan.new} == {
         "call": (AggType.COUNT, None),
@@ -138,12 +141,15 @@ def test_a_column_may_name_the_metrics():
 @pytest.mark.parametrize(
     ("text", "events"),
     [
-        ("customer,date,calls\n7,12/13/2026,1\n7,12/01/2026,2\n", [("7", 1, "2026-12-13"), ("7", 2, "2026-12-01")]),
+        (
+            "customer,date,calls\n7,12/13/2026,1\n7,12/01/2026,2\n",
+            [("7", 1, "2026-12-13"), ("7", 2, "2026-12-01")],
+        ),
         ("customer,date,time,calls\n7,2026-12-13,23:30,1\n", [("7", 1, "2026-12-13")]),
         ("customer,month,calls\nacme,2026-12,5\n", [("acme", 5, "2026-12-01")]),
         ("customer,at,duration\n7,2026-12-13,00:03:25\n", [("7", 205, "2026-12-13")]),
     ],
-)  # fmt: skip
+)
 def test_usual_columns_need_no_option(text, events):
     """Dates of any order, months, clocks beside dates, durations."""
     found, refused, _ = events_of(text)
@@ -183,7 +189,8 @@ def test_a_file_never_counts_for_a_metric_of_another_kind():
 def test_an_invoice_counts_what_was_used():
     """Tax, refunds and fees have amounts, too, but count only as cost."""
     text = (
-        "lineItem/UsageAccountId,lineItem/LineItemType,lineItem/UsageStartDate,lineItem/UsageAmount,lineItem/UnblendedCost\n"
+        "lineItem/UsageAccountId,lineItem/LineItemType,"
+        "lineItem/UsageStartDate,lineItem/UsageAmount,lineItem/UnblendedCost\n"
         "111122223333,Usage,2026-12-01T00:00:00Z,2,0.5\n"
         "111122223333,Tax,2026-12-01T00:00:00Z,1,0.1\n"
     )
@@ -226,8 +233,10 @@ def test_an_answer_of_an_api_is_a_file():
     """Its days have usage by model."""
     text = """{"object": "page", "data": [
         {"object": "bucket", "start_time": 1796083200, "end_time": 1796169600, "results": [
-            {"input_tokens": 1000, "output_tokens": 50, "num_model_requests": 5, "project_id": null, "api_key_id": "k1", "model": "m"},
-            {"input_tokens": 10, "output_tokens": 0, "num_model_requests": 1, "project_id": null, "api_key_id": "k2", "model": "n"}]},
+            {"input_tokens": 1000, "output_tokens": 50, "num_model_requests": 5,
+             "project_id": null, "api_key_id": "k1", "model": "m"},
+            {"input_tokens": 10, "output_tokens": 0, "num_model_requests": 1,
+             "project_id": null, "api_key_id": "k2", "model": "n"}]},
         {"object": "bucket", "start_time": 1796169600, "end_time": 1796256000, "results": []}],
         "has_more": false, "next_page": null}"""
     for data in (text, text.replace("\n", " ")):
@@ -320,8 +329,13 @@ def test_values_may_come_late(text):
 
 
 def test_an_export_with_properties_counts_their_only_number():
-    """An object with several numbers, or with a text instead, is refused; without any property it counts 1."""
-    begin = '{"transaction_id": "%s", "external_subscription_id": "s", "code": "%s", "timestamp": 1796083200, "properties": %s}\n'
+    """An object with several numbers, or with a text instead, is refused; without any property it counts
+    1.
+    """
+    begin = (
+        '{"transaction_id": "%s", "external_subscription_id": "s", '
+        '"code": "%s", "timestamp": 1796083200, "properties": %s}\n'
+    )
     text = "".join(
         begin % entry
         for entry in [
@@ -349,12 +363,24 @@ def test_an_event_without_its_id_is_refused():
     [
         ("customer,day,bytes\nacme,2026-11-01,1234567890\n", [("acme", 1234567890, "2026-11-01")]),
         ("customer,day,bytes\nacme,2026-11-01,20261213\n", [("acme", 20261213, "2026-11-01")]),
-        ("customer,billing_period,exported_at,minutes\nacme,2026-10,2026-11-02,5\n", [("acme", 5, "2026-10-01")]),
-        ("customer,usage month,invoice date,minutes\nacme,2026-10,2026-11-02,5\n", [("acme", 5, "2026-10-01")]),
-        ('{"data": [{"customer": "acme", "day": "2026-11-01", "minutes": 5}]}\n', [("acme", 5, "2026-11-01")]),
-        ('{"data": [{"customer": "acme", "day": "2026-11-01", "minutes": 5}]}\n' * 2, [("acme", 5, "2026-11-01")] * 2),
+        (
+            "customer,billing_period,exported_at,minutes\nacme,2026-10,2026-11-02,5\n",
+            [("acme", 5, "2026-10-01")],
+        ),
+        (
+            "customer,usage month,invoice date,minutes\nacme,2026-10,2026-11-02,5\n",
+            [("acme", 5, "2026-10-01")],
+        ),
+        (
+            '{"data": [{"customer": "acme", "day": "2026-11-01", "minutes": 5}]}\n',
+            [("acme", 5, "2026-11-01")],
+        ),
+        (
+            '{"data": [{"customer": "acme", "day": "2026-11-01", "minutes": 5}]}\n' * 2,
+            [("acme", 5, "2026-11-01")] * 2,
+        ),
     ],
-)  # fmt: skip
+)
 def test_columns_are_known_by_name_and_cells(text, events):
     """A large number is no time, and the time of an export is none of usage."""
     found, refused, _ = events_of(text)
@@ -445,7 +471,12 @@ def test_an_option_that_cant_apply_is_refused():
     with pytest.raises(InvalidRequestError, match="did you mean 'calls'"):
         events_of(text, [MINUTES], metric="minutes", value="cals")
     with pytest.raises(InvalidRequestError, match="no column 'regoin'"):
-        events_of('{"customer": 1, "at": "2026-01-01", "region": "eu"}\n', [MetricSchema(code="m")], metric="m", properties=(("region", "regoin"),))  # fmt: skip
+        events_of(
+            '{"customer": 1, "at": "2026-01-01", "region": "eu"}\n',
+            [MetricSchema(code="m")],
+            metric="m",
+            properties=(("region", "regoin"),),
+        )
 
 
 def test_missing_texts_are_missing_properties():
@@ -461,7 +492,10 @@ def test_accounts_are_names_or_numbers():
     assert [event[1] for event in events_of(text, [MetricSchema(code="m")], metric="m")[0]] == [7, 8]
     text = "customer,at\n0x10,2026-01-01\n12,2026-01-01\n"
     assert [event[1] for event in events_of(text, [MetricSchema(code="m")], metric="m")[0]] == ["0x10", 12]
-    text = "customer,at\n007,2026-01-01\n acme ,2026-01-01\n-5,2026-01-01\n,2026-01-01\n18446744073709551615,2026-01-01\n"
+    text = (
+        "customer,at\n007,2026-01-01\n acme ,2026-01-01\n"
+        "-5,2026-01-01\n,2026-01-01\n18446744073709551615,2026-01-01\n"
+    )
     events, refused, _ = events_of(text, [MetricSchema(code="m")], metric="m")
     assert [event[1] for event in events] == [7, "acme", 2**64 - 1]
     assert "2^64-1" in refused[4]
@@ -580,7 +614,10 @@ def test_a_row_that_comes_again_whole_is_asked_about(said, times):
 
 def test_a_look_counts_an_event_once_that_comes_again_under_its_id():
     """Its totals are those that the load will have. An id belongs to its account."""
-    text = "id,customer,at,minutes\nx1,7,2026-11-02,100\nx1,7,2026-11-02,100\nx1,8,2026-11-02,20\nx2,7,2026-11-02,7\n"
+    text = (
+        "id,customer,at,minutes\nx1,7,2026-11-02,100\n"
+        "x1,7,2026-11-02,100\nx1,8,2026-11-02,20\nx2,7,2026-11-02,7\n"
+    )
     table, plan, _ = plan_of(text, [MINUTES], id="id")
     reader = EventReader(table, plan.mapping, Manner(), plan.schemas, Forms(table, Manner()), has_ids=False)
     look = look_at(table, plan, reader)
@@ -601,7 +638,10 @@ def test_a_look_refuses_what_the_load_will_refuse():
 @pytest.mark.parametrize("last", ["c7,acme,2026-11-04,6", "c7,acme,2026-11-02,5\nc7,acme,2026-11-02,5"])
 def test_numbers_of_customers_are_no_ids_of_events(last):
     """A row that comes again is further usage then."""
-    text = f"id,customer,date,minutes\nc7,acme,2026-11-02,5\nc8,globex,2026-11-02,6\nc7,acme,2026-11-03,5\n{last}\n"
+    text = (
+        "id,customer,date,minutes\nc7,acme,2026-11-02,5\n"
+        f"c8,globex,2026-11-02,6\nc7,acme,2026-11-03,5\n{last}\n"
+    )
     assert len({*ids_of(text)}) == text.count("\n") - 1
 
 

@@ -37,8 +37,8 @@ def totals_of(text, existing=(), *, manner=None, delimiter=None, rows=None, **sa
         batch = reader.read(some)
         refused |= {row.line: row.reason for row in batch.rejected}
         for part in batch.events:
-            for place, account in enumerate(part.accounts):
-                value = part.values if isinstance(part.values, int) else int(part.values[place])
+            for index, account in enumerate(part.accounts):
+                value = part.values if isinstance(part.values, int) else int(part.values[index])
                 totals[str(account)] += Decimal(value).scaleb(-(plan.schemas[part.metric].places or 0))
     reader.close()
     return {account: float(total) for account, total in totals.items()}, refused
@@ -62,11 +62,13 @@ def lines_of(*objects):
     "text",
     [
         (
-            "customer  calls  at\n--------  -----  ----------------\nBig Co    1200   2026-11-24 20:00\nkiwi     "
+            "customer  calls  at\n--------  -----  ----------------\nBig Co    1200   2026-11-24 20:00\nkiwi "
+            "    "
             " 7      2026-11-24 21:00\n"
         ),
         (
-            "CUSTOMER   NOTE     CALLS   DAY\nBig Co     a, b   1,200.0   2026-11-24\nkiwi                    7  "
+            "CUSTOMER   NOTE     CALLS   DAY\nBig Co     a, b   1,200.0   2026-11-24\nkiwi                   "
+            " 7  "
             " 2026-11-24\n"
         ),
         (
@@ -163,13 +165,19 @@ def test_a_metric_that_a_load_of_one_object_has_created_is_refused():
     ("document", "said"),
     [
         ({"day": DAY, "org": "us", "customers": {"kiwi": {"calls": 5}, "lime": {"calls": 6}}}, {}),
-        ({"e1": {"customer": "kiwi", "day": DAY, "calls": 5}, "e2": {"customer": "lime", "day": DAY, "calls": 6}}, {}),
+        (
+            {
+                "e1": {"customer": "kiwi", "day": DAY, "calls": 5},
+                "e2": {"customer": "lime", "day": DAY, "calls": 6},
+            },
+            {},
+        ),
         ({DAY: {"customer": "kiwi", "calls": 5}, "2026-11-25": {"customer": "lime", "calls": 6}}, {}),
         ({"kiwi": {"day": DAY, "calls": 5}, "lime": {"day": DAY, "calls": 6}}, {"account": "*"}),
         ({"day": DAY, "calls": {"kiwi": 5, "lime": 6}}, {"account": "calls.*"}),
         ({"timestamp": 1_795_500_000, "kiwi": 5, "lime": 6}, {"account": "*"}),
     ],
-)  # fmt: skip
+)
 def test_other_keyed_documents_lose_no_account(document, said):
     """Where nothing shows that the keys are accounts, the question offers them first."""
     text = json.dumps(document)
@@ -213,10 +221,16 @@ def test_a_value_beside_the_keys_is_not_counted_for_each():
         ({"customer": "kiwi", "input": {"tokens": 5}, "output": {"tokens": 9}}, {"value": "input.tokens"}),
         ({"customer": {"id": "kiwi", "name": "K"}, "plan": {"id": "p", "name": "P"}, "calls": 5}, {}),
         ({"payer": {"id": "kiwi"}, "plan": {"id": "p"}, "calls": 5}, {"account": "payer.id"}),
-        ({"request": {"customer": "kiwi", "bytes": 1}, "response": {"bytes": 5}}, {"value": "response.bytes"}),
-        ({"request": {"who": "kiwi", "bytes": 5}, "response": {"bytes": 1}}, {"account": "request.who", "value": "request.bytes"}),
+        (
+            {"request": {"customer": "kiwi", "bytes": 1}, "response": {"bytes": 5}},
+            {"value": "response.bytes"},
+        ),
+        (
+            {"request": {"who": "kiwi", "bytes": 5}, "response": {"bytes": 1}},
+            {"account": "request.who", "value": "request.bytes"},
+        ),
     ],
-)  # fmt: skip
+)
 def test_similar_members_of_one_event_stay_one_row(event, said):
     """Such files give the events that they have always given."""
     assert totals_of(lines_of({"day": DAY, **event}), **said) == ({"kiwi": 5}, {})
@@ -239,7 +253,10 @@ def test_cost_explorer_loads_all_accounts_without_its_sums(more, shop):
 
 def test_a_table_with_a_column_for_each_account_is_offered_as_such():
     """Columns of sums are left out, and a wrong cell costs only itself."""
-    text = f"day,year,team-a,team-b,lime,Total\n{DAY},2026,1,2,4,7\n2026-11-25,2026,10,20,,30\n2026-11-26,2026,lots,5,,\n"
+    text = (
+        f"day,year,team-a,team-b,lime,Total\n{DAY},2026,1,2,4,7\n"
+        "2026-11-25,2026,10,20,,30\n2026-11-26,2026,lots,5,,\n"
+    )
     assert question_of(text)[1][0] == "*"
     totals, refused = totals_of(text, account="*")
     assert (totals, [*refused]) == ({"team-a": 11, "team-b": 27, "lime": 4}, [4])
@@ -256,11 +273,15 @@ def test_a_column_that_may_be_an_account_or_not_is_not_dropped_unseen():
 @pytest.mark.parametrize(
     ("header", "rows", "choices"),
     [
-        ("workspaceId,ownerUserId", ["1700000000000001,", "1700000000000001,77"], ["workspaceId", "ownerUserId"]),
+        (
+            "workspaceId,ownerUserId",
+            ["1700000000000001,", "1700000000000001,77"],
+            ["workspaceId", "ownerUserId"],
+        ),
         ("customer_id,user", ["1700000001,ann", "1700000001,bob"], ["customer_id", "user"]),
         ("customer,project", [",p1", "kiwi,p1"], ["customer", "project"]),
     ],
-)  # fmt: skip
+)
 def test_a_doubtful_column_of_accounts_is_a_question(header, rows, choices):
     """The best column is partly empty, or has numbers that may be times."""
     text = f"{header},day,calls\n" + "".join(f"{row},{DAY},5\n" for row in rows)
@@ -290,7 +311,10 @@ def test_decimals_that_no_metric_can_keep_are_rounded():
 
 def test_a_floats_noise_is_dropped_and_real_decimals_need_the_option():
     """The reason names it."""
-    text = f"customer,day,cost\nkiwi,{DAY},0.30000000000000004\nkiwi,{DAY},123456.70000000001\nlime,{DAY},0.12645678901278912\n"
+    text = (
+        f"customer,day,cost\nkiwi,{DAY},0.30000000000000004\n"
+        f"kiwi,{DAY},123456.70000000001\nlime,{DAY},0.12645678901278912\n"
+    )
     totals, refused = totals_of(text, [cents(2)])
     assert (totals, [*refused]) == ({"kiwi": 123457}, [4])
     assert "(--round)" in refused[4]

@@ -201,7 +201,7 @@ async def test_a_load_can_be_cancelled(tmp_path):
     assert 0 < tally.settled < 900_000
 
 
-def test_a_rejection_omits_the_events_place_in_the_request():
+def test_a_rejection_omits_the_events_index_in_the_request():
     """The file of rejected rows names the row's line."""
     assert (
         reason_text(sentence(Reason.UNKNOWN_METRIC, index=3, detail="cpu")) == "no metric has this code (cpu)"

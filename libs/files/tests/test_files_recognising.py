@@ -23,10 +23,18 @@ def lines_of(*objects, is_turned=False):
 
 
 EVENTS = [
-    {"request_id": f"r-{n}", "id": f"e-{n}", "customer": "acme", "event_type": "usage", "event_name": "calls", "quantity": n,
-     "time": f"2026-11-30T1{n}:00:00Z", "at": f"2026-11-30T1{n}:00:00.5Z"}
+    {
+        "request_id": f"r-{n}",
+        "id": f"e-{n}",
+        "customer": "acme",
+        "event_type": "usage",
+        "event_name": "calls",
+        "quantity": n,
+        "time": f"2026-11-30T1{n}:00:00Z",
+        "at": f"2026-11-30T1{n}:00:00.5Z",
+    }
     for n in range(3)
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("is_turned", [False, True])
@@ -130,10 +138,15 @@ def test_what_counts_is_asked_where_two_things_may(text, choices):
 
 
 REQUESTS = [
-    {"started_at": 1796040000000 + n, "client_ip": "203.0.113.9", "consumer": {"username": name}, "request": {"size": 75},
-     "tries": [{"balancer_start": 1796040000000 + n, "balancer_latency": 0}] * (n + 1)}
+    {
+        "started_at": 1796040000000 + n,
+        "client_ip": "203.0.113.9",
+        "consumer": {"username": name},
+        "request": {"size": 75},
+        "tries": [{"balancer_start": 1796040000000 + n, "balancer_latency": 0}] * (n + 1),
+    }
     for n, name in enumerate(["acme", "globex"])
-]  # fmt: skip
+]
 
 
 def test_attempts_are_no_requests():
@@ -231,9 +244,12 @@ def test_logs_of_nginx_and_apache_have_requests():
     [
         ("customer,at,calls\nacme,2026-12-01,5,\nglobex,2026-12-01,7,\n", {}),
         ("customer,at,calls,\nacme,2026-12-01,5\nglobex,2026-12-01,7,,\n", {}),
-        ("customer,at,calls\nacme,2026-12-01,5,\nglobex,2026-12-01,7\nx,2026-12-01,7,y\n", {4: "the row has 4 fields, the header has 3"}),
+        (
+            "customer,at,calls\nacme,2026-12-01,5,\nglobex,2026-12-01,7\nx,2026-12-01,7,y\n",
+            {4: "the row has 4 fields, the header has 3"},
+        ),
     ],
-)  # fmt: skip
+)
 def test_delimiters_at_the_end_of_rows_mean_nothing(text, refused):
     """Some programs end each row with one."""
     events, found, _ = events_of(text)
@@ -306,7 +322,10 @@ def test_the_file_of_another_month_counts_for_the_same_metric():
 def test_an_option_changes_one_column_of_a_known_export():
     """Its metrics stay."""
     row = "r1,acme GmbH,7,2026-11-01T00:00:00Z,Usage,2.5,4,Hours,Compute"
-    names = "BillingAccountId,SubAccountName,SubAccountId,ChargePeriodStart,ChargeCategory,BilledCost,ConsumedQuantity,ConsumedUnit,ServiceName"
+    names = (
+        "BillingAccountId,SubAccountName,SubAccountId,ChargePeriodStart,"
+        "ChargeCategory,BilledCost,ConsumedQuantity,ConsumedUnit,ServiceName"
+    )
     text = f"{names}\n{row}\n"
 
     def accounts(**said):
@@ -324,7 +343,10 @@ def test_an_option_changes_one_column_of_a_known_export():
     ("text", "sums"),
     [
         (
-            "region,customer,date,minutes\neu,a,2026-11-02,5\nus,a,2026-11-02,6\nTotal,a,2026-11-02,11\neu,b,2026-11-02,9\n",
+            (
+                "region,customer,date,minutes\neu,a,2026-11-02,5\n"
+                "us,a,2026-11-02,6\nTotal,a,2026-11-02,11\neu,b,2026-11-02,9\n"
+            ),
             [4],
         ),
         (

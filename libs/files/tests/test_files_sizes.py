@@ -23,13 +23,13 @@ def opened(data, **limits):
 
 
 def excel(*far):
-    """Return a workbook with a small table, and a cell at each of some places."""
+    """Return a workbook with a small table, and a cell at each of some references."""
     workbook = openpyxl.Workbook()
     sheet = workbook.active
     sheet.append(["customer", "at", "gb"])
     sheet.append(["acme", "2026-11-01", 5])
-    for place in far:
-        sheet[place] = 1
+    for reference in far:
+        sheet[reference] = 1
     data = io.BytesIO()
     workbook.save(data)
     return data.getvalue()

@@ -81,8 +81,8 @@ DRAWN = [["acme", "2026-12-01", "5"], ["globex", "2026-12-02", None]]
 @pytest.mark.parametrize(
     "text",
     [
-        (" customer |     at     | calls \n----------+------------+-------\n acme     | 2026-12-01 |     5 \n "
-        "globex   | 2026-12-02 |       \n(2 rows)\n\n"),
+        (" customer |     at     | calls \n----------+------------+-------\n acme     | 2026-12-01 |     5 "
+        "\n globex   | 2026-12-02 |       \n(2 rows)\n\n"),
         ("+----------+------------+-------+\n| customer | at         | calls "
         "|\n+----------+------------+-------+\n| acme     | 2026-12-01 |     5 |\n| globex   | 2026-12-02 |  "
         "NULL |\n+----------+------------+-------+\n2 rows in set (0.00 sec)\n"),
@@ -97,8 +97,8 @@ def test_a_table_that_a_program_has_drawn(text):
     """Its lines are no rows."""
     table = table_of(text)
     names, rows, bad = cells_of(table)
-    places = [names.index(name) for name in ("customer", "at", "calls")]
-    found = [[row[place] and row[place].strip() for place in places] for row in rows]
+    indexes = [names.index(name) for name in ("customer", "at", "calls")]
+    found = [[row[index] and row[index].strip() for index in indexes] for row in rows]
     assert [[None if cell in {"", "-", "NULL"} else cell for cell in row] for row in found] == DRAWN
     assert bad == []
 
@@ -123,7 +123,14 @@ def workbook(rows, **others):
     return file.getvalue()
 
 
-CELLS = [["Usage of November"], [], NAMES, ["Müller", dt.datetime(2026, 11, 30), 12.5, "two\nlines"], ["Öz", dt.date(2026, 12, 1), 7, 'a "b", c'], ["Zoë", "2026-12-02", 0.0, None]]  # fmt: skip  # noqa: DTZ001
+CELLS = [
+    ["Usage of November"],
+    [],
+    NAMES,
+    ["Müller", dt.datetime(2026, 11, 30), 12.5, "two\nlines"],  # noqa: DTZ001
+    ["Öz", dt.date(2026, 12, 1), 7, 'a "b", c'],
+    ["Zoë", "2026-12-02", 0.0, None],
+]
 
 
 def test_an_archive_with_one_file_is_that_file():

@@ -143,7 +143,7 @@ def table(
     target.width = width
 
 
-def _widths(lines: Sequence[Sequence[str]], numbers: Collection[int], room: int) -> list[int]:
+def _widths(lines: Sequence[Sequence[str]], numbers: Collection[int], available: int) -> list[int]:
     """Return the widths of a table's columns, whose first line has the headings.
 
     Cells are folded at spaces. If that isn't enough, lines become too long, which is better than half a word,
@@ -156,7 +156,7 @@ def _widths(lines: Sequence[Sequence[str]], numbers: Collection[int], room: int)
         words = cells if position in numbers else [word for cell in cells for word in cell.split()]
         widths.append(max(1, *map(cell_len, (heading, *cells))))
         least.append(max(map(cell_len, (" ", *heading.split(), *words))))
-    for _ in range(sum(widths) - room):
+    for _ in range(sum(widths) - available):
         spare, position = max(
             (width - low, position) for position, (width, low) in enumerate(zip(widths, least, strict=True))
         )

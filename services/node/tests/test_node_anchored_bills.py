@@ -290,9 +290,9 @@ async def test_the_bills_of_many_anchors_share_their_scans(tmp_path, monkeypatch
         monkeypatch.setattr(AccountTotals, "_scan", lambda *given: scans.append(scan(*given)) or scans[-1])
         for _ in ("open", "closed"):
             assert expected == {
-                (bill.account_id, place, model): total
+                (bill.account_id, index, model): total
                 async for bill in client.bills("2027-04", group_by="model")
-                for place, line in enumerate(bill.usage)
+                for index, line in enumerate(bill.usage)
                 for model, total in groups(line).items()
             }
             await client.close_bills("2027-04")

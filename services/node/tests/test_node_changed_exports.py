@@ -125,7 +125,8 @@ def test_a_corrected_row_that_a_program_sent_as_well_counts_once(tally, server, 
     tally("metrics", "create", "both", "--agg", "sum", "--period", "calendar")
     path = tmp_path / "both.csv"
     path.write_text(
-        "id,customer,at,calls\nr1,acme,2026-12-01T10:00Z,5\nr2,acme,2026-12-01T11:00Z,x\nr3,acme,2026-12-01T12:00Z,x\n"
+        "id,customer,at,calls\nr1,acme,2026-12-01T10:00Z,5\n"
+        "r2,acme,2026-12-01T11:00Z,x\nr3,acme,2026-12-01T12:00Z,x\n"
     )
     load = ("ingest", path, "--metric", "both", "--value", "calls", "--id", "id", "--load", "december")
     tally(*load, status=1)

@@ -49,7 +49,8 @@ async def following(server, *arguments, file):
     )
     try:
         async with asyncio.timeout(30):
-            while not file.exists() and process.returncode is None:  # noqa: ASYNC110  # another process writes it
+            # Another process writes it.
+            while not file.exists() and process.returncode is None:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         yield Following(process)
     finally:

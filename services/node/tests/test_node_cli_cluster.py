@@ -36,7 +36,7 @@ def store(name, **more):
 
 
 def partition(number, wished="a b", members="a b", leader="a", **more):
-    """Return a partition, by default with all replicas and the leader in their places."""
+    """Return a partition, by default with all replicas and the leader in place."""
     return PartitionInfo(number, wished.split(), members.split(), leader, **more)
 
 
@@ -149,7 +149,7 @@ def test_status_shows_stores_and_partitions(tally, gateway):
     assert lines["3"].endswith("leader moves to a")
 
 
-def test_status_check_exits_with_1_until_all_copies_are_in_place(tally, gateway):
+def test_status_check_exits_with_1_until_all_replicas_are_in_place(tally, gateway):
     """The JSON output counts the replicas and leaderships that are still to move."""
     tally("cluster", "status", "--check")
     gateway.statuses = [info(partition(0, wished="c b"), partition(1, leader=""))]

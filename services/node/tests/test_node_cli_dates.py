@@ -1,4 +1,6 @@
-"""Dates on the command line are in the metric's zone, by the server's time zone data and not this machine's."""
+"""Dates on the command line are in the metric's zone, by the server's time zone data and not this
+machine's.
+"""
 
 import datetime as dt
 import json

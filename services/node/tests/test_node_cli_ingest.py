@@ -21,7 +21,10 @@ def total(tally, account, metric):
     return json.loads(tally("usage", account, metric, "--period", "all", "--json").stdout)["total"]
 
 
-SHEET = "Nutzung November;;\n;;\nKunde;Datum;Menge\nMüller;30.11.2026;1.234,5\nÖz;01.12.2026;12,25\nSumme;;1.246,75\n"
+SHEET = (
+    "Nutzung November;;\n;;\nKunde;Datum;Menge\n"
+    "Müller;30.11.2026;1.234,5\nÖz;01.12.2026;12,25\nSumme;;1.246,75\n"
+)
 
 
 def test_a_file_is_shown_before_it_counts(tally, tmp_path):
@@ -114,7 +117,8 @@ def test_ids_that_are_numbers_match_those_of_programs(tally, server, tmp_path, s
         )
     path = tmp_path / "usage.csv"
     path.write_text(
-        "id,customer,at,minutes\n90001,42,2026-11-30T12:00Z,30\n2,42,2026-11-30T12:00Z,7\n3,42,2026-11-30T12:00Z,8\n"
+        "id,customer,at,minutes\n90001,42,2026-11-30T12:00Z,30\n"
+        "2,42,2026-11-30T12:00Z,7\n3,42,2026-11-30T12:00Z,8\n"
     )
     found = loaded(tally, path, "--metric", metric, "--id", "id", status=1)
     assert (found["stored"], found["duplicates"], found["rejected"]) == (1, 1, 1)
@@ -158,7 +162,8 @@ def test_corrected_rows_are_loaded_by_themselves(tally, tmp_path):
     tally("metrics", "create", "corrected", "--agg", "sum", "--decimals", "2", "-d", "region")
     path = tmp_path / "usage.csv"
     path.write_text(
-        "kunde;wann;menge;region\n7;31/01/2026;1,5;eu\n7;01/02/2026;1.000;eu\n7;02/02/2026;viel;us\n7;03/02/2026;1,5\n"
+        "kunde;wann;menge;region\n7;31/01/2026;1,5;eu\n"
+        "7;01/02/2026;1.000;eu\n7;02/02/2026;viel;us\n7;03/02/2026;1,5\n"
     )
     found = loaded(tally, path, "--metric", "corrected", "--zone", "Europe/Berlin", status=1)
     assert (found["stored"], found["rejected"]) == (2, 2)
@@ -228,7 +233,10 @@ def test_corrected_rows_of_several_metrics_count_once(tally, tmp_path):
     tally("metrics", "create", "ma", "--agg", "sum", "-d", "region")
     tally("metrics", "create", "mb", "--agg", "sum", "-d", "plan")
     path = tmp_path / "both.csv"
-    text = "customer,day,metric,amount,region,plan\n1,2026-11-01,ma,5,eu,pro\n1,2026-11-02,ma,x,eu,pro\n1,2026-11-02,mb,y,us,pro\n"
+    text = (
+        "customer,day,metric,amount,region,plan\n1,2026-11-01,ma,5,eu,pro\n"
+        "1,2026-11-02,ma,x,eu,pro\n1,2026-11-02,mb,y,us,pro\n"
+    )
     path.write_text(text)
     tally("ingest", path, "--metric-column", "metric", "--value", "amount", status=1)
     rejects = tmp_path / "both.rejects.csv"

@@ -1,4 +1,6 @@
-"""`--json` output is complete or says that there is more, and has text beside numbers that readers may round."""
+"""`--json` output is complete or says that there is more, and has text beside numbers that readers may
+round.
+"""
 
 import datetime as dt
 import json

@@ -16,7 +16,9 @@ COMMAND = "import os; os.open(os.ttyname(0), os.O_RDWR); from tallymark_node.mai
 
 
 def is_waiting(number):
-    """Return whether a process waits for an answer: a signal before that is noticed with the next key only."""
+    """Return whether a process waits for an answer: a signal before that is noticed with the next key
+    only.
+    """
     return psutil.Process(number).status() == psutil.STATUS_SLEEPING
 
 

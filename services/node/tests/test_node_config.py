@@ -303,8 +303,9 @@ async def test_a_wait_for_the_coordinator_ends(monkeypatch: pytest.MonkeyPatch) 
         async def get(self, key: bytes) -> Any:
             return None
 
+    settings = Settings(coordinator="etcd://a:1")
     with pytest.raises(UnavailableError, match=r"no cluster at etcd://a:1 yet: .*; gave up after -1 s"):
-        await run._wait_coordinator(Coordinator(), Settings(coordinator="etcd://a:1"), print)  # type: ignore[arg-type]
+        await run._wait_coordinator(Coordinator(), settings, print)  # type: ignore[arg-type]
 
 
 def test_a_data_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:

@@ -546,7 +546,7 @@ def test_equal_events_of_two_metrics_stay_two_events(client):
     assert totals() == [5, 15]
 
 
-def test_lists_mark_the_copies_of_a_second_metric(client, metric, tally, api):
+def test_lists_flag_the_copies_of_a_derived_metric(client, metric, tally, api):
     """The second metric's own event, which has no id either, is no copy."""
     second = f"{metric}.count"
     client.metrics.create(MetricSchema(code=second, source=EventSource(metric=metric)))

@@ -42,7 +42,7 @@ def colliding(site, other, **fields):
     uid = partition_of(site).judged.ledger.features[0].uid
 
     def cap_of(bits):
-        value = "".join("ac"[bits >> place & 1] for place in range(48))
+        value = "".join("ac"[bits >> index & 1] for index in range(48))
         return Cap("mine", None, "minute", where={"k": value}, if_missing="share", **fields)
 
     def reduced(change, bits):
@@ -52,9 +52,9 @@ def colliding(site, other, **fields):
         return change, bits
 
     basis, origin = [], digest_shape(cap_of(0), uid).checksum
-    for place in range(48):
-        change = digest_shape(cap_of(1 << place), uid).checksum ^ origin
-        basis.append(reduced(change, 1 << place))
+    for index in range(48):
+        change = digest_shape(cap_of(1 << index), uid).checksum ^ origin
+        basis.append(reduced(change, 1 << index))
     found = cap_of(reduced(digest_shape(other, uid).checksum ^ origin, 0)[1])
     assert digest_shape(found, uid).checksum == digest_shape(other, uid).checksum
     return found

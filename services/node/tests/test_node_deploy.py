@@ -149,7 +149,7 @@ def test_systemd_lets_a_store_write_to_the_documented_folders() -> None:
     ]
     assert len(folders) >= 3
     for folder in folders:
-        assert any(PurePosixPath(folder).is_relative_to(place) for place in writable(unit, "store")), folder
+        assert any(PurePosixPath(folder).is_relative_to(parent) for parent in writable(unit, "store")), folder
 
 
 def test_the_documented_drop_in_gives_a_store_another_folder() -> None:

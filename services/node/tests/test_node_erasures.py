@@ -118,17 +118,17 @@ def events_of(account: int | str, first: int, count: int) -> list[Event]:
     """Return events whose ids, properties and values are personal; every fourth user is one that all accounts
     have.
     """
-    mark = "private" if account == NAME else "public"
+    prefix = "private" if account == NAME else "public"
     events = []
     for n in range(first, first + count):
-        user = f"{mark}-user-{n % 4}" if n % 4 else "shared"
+        user = f"{prefix}-user-{n % 4}" if n % 4 else "shared"
         properties = {
-            "plan": ("free", "paid", f"{mark}-plan")[n % 3],
+            "plan": ("free", "paid", f"{prefix}-plan")[n % 3],
             "user": user,
-            f"{mark}-key": f"{mark}-{n}",
+            f"{prefix}-key": f"{prefix}-{n}",
         }
         at = BEGIN + n % 12 * HOUR + n
-        events.append(Event(account, "calls", n % 5 + 1, at, properties, id=f"{mark}-id-{n}"))
+        events.append(Event(account, "calls", n % 5 + 1, at, properties, id=f"{prefix}-id-{n}"))
         events.append(Event(account, "users", user, at))
     return events
 
@@ -197,19 +197,19 @@ async def until(condition) -> None:
             await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("kind", ["archive", "off", "home", "spilled"])
+@pytest.mark.parametrize("kind", ["archive", "off", "remote", "spilled"])
 async def test_nothing_is_left_and_totals_stay(tmp_path: Path, kind: str) -> None:
     """A search finds the customer in every kind of file before, and in none afterwards, also after a
     restart.
     """
     others = {
         "off": {"archive": "off"},
-        "home": {"archive_url": str(tmp_path / "bucket"), "archive_cache_bytes": 0},
+        "remote": {"archive_url": str(tmp_path / "bucket"), "archive_cache_bytes": 0},
         "spilled": {"memory_bytes": 1},
     }.get(kind, {})
     settings = settings_of(tmp_path / "data", **others)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
-        number = await fill(node, client, 16 if kind == "home" else 8)
+        number = await fill(node, client, 16 if kind == "remote" else 8)
         await correct(client)
         await client.keys.create("private-key", "read", accounts=[NAME])
         await client.keys.create("both", "read", accounts=[NAME, "ann"])
@@ -217,7 +217,7 @@ async def test_nothing_is_left_and_totals_stay(tmp_path: Path, kind: str) -> Non
         await client.senders.set_customers({NAME: "cus_private", "ann": "cus_ann"})
         if kind == "spilled":
             await wait_spilled(node)
-        if kind == "home":
+        if kind == "remote":
 
             async def is_uploaded() -> bool:
                 return any(name.startswith("bucket") for name in found_in(tmp_path))
@@ -226,8 +226,8 @@ async def test_nothing_is_left_and_totals_stay(tmp_path: Path, kind: str) -> Non
         before = await answers(client, number)
         for word in (NAME.encode(), b"private-id-", b"private-user-", b"private-key", b"private reason"):
             assert found_in(tmp_path, word)
-        places = {name.split("/")[2] for name in found_in(tmp_path) if name.startswith("data/store")}
-        assert places == {"wal", "checkpoints"} | (set() if kind == "off" else {"archive"})
+        folders = {name.split("/")[2] for name in found_in(tmp_path) if name.startswith("data/store")}
+        assert folders == {"wal", "checkpoints"} | (set() if kind == "off" else {"archive"})
         assert "data/coordinator/coordinator.state" in found_in(tmp_path)
 
         erasure = await client.accounts.erase(NAME, wait=60)
@@ -535,7 +535,7 @@ async def test_an_erasure_waits_for_the_remote_storage(tmp_path: Path) -> None:
         async def says_why() -> bool:
             found = await client.accounts.erasure(NAME)
             assert not found.is_finished
-            return all("archive" in place for place in found.left) and bool(
+            return all("archive" in remnant for remnant in found.left) and bool(
                 node._store.archiver.uploader.problem
             )
 
@@ -550,7 +550,7 @@ async def test_an_erasure_waits_for_the_remote_storage(tmp_path: Path) -> None:
 async def test_a_restore_repeats_the_erasures_of_the_list(tmp_path: Path) -> None:
     """The backup is from before the erasure.
 
-    The list has a number only, and a wrong place for it is refused.
+    The list has a number only, and a wrong location for it is refused.
     """
     listed, target, restored = tmp_path / "list", tmp_path / "target", tmp_path / "restored"
     settings = settings_of(tmp_path / "data", erasure_list=str(listed))
@@ -666,9 +666,7 @@ async def test_an_erasure_waits_for_a_reader_of_the_old_files(tmp_path: Path) ->
         await fill(node, client, 2)
         await node._store.backups.begin(StoreBackup(0))
         found = await client.accounts.erase(NAME, wait=1.0)
-        assert found.left == tuple(
-            f"store node-1: its {place}" for place in ("log", "checkpoints", "archive")
-        )
+        assert found.left == tuple(f"store node-1: its {part}" for part in ("log", "checkpoints", "archive"))
         node._store.backups._pin_sets.forget(0)
         assert (await client.accounts.erasure(NAME, wait=60)).is_finished
         assert found_in(tmp_path) == set()

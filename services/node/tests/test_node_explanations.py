@@ -23,7 +23,9 @@ ALL_TIME = Period(0, 2**63 - 1)
 
 
 class BusyClient(AsyncClient):
-    """A client that stores what `sends` returns after each answer to a question, as if others were sending."""
+    """A client that stores what `sends` returns after each answer to a question, as if others were
+    sending.
+    """
 
     sends = None
 

@@ -1,4 +1,6 @@
-"""`tallymark export` and `tallymark compare`: totals that leave for an invoice, and totals of another system."""
+"""`tallymark export` and `tallymark compare`: totals that leave for an invoice, and totals of another
+system.
+"""
 
 import csv
 import io

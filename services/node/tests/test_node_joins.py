@@ -316,8 +316,8 @@ async def test_a_separation_leaves_a_sealed_period_joined(tmp_path, agg):
         )
         at = (await client.query(1, "m", last_month())).period.start_ns
         events = [
-            Event(name, "m", value, at + place, id=str(place))
-            for place, (name, value) in enumerate([("old", 9), ("new", 5), ("old", 5), ("old", 2)])
+            Event(name, "m", value, at + index, id=str(index))
+            for index, (name, value) in enumerate([("old", 9), ("new", 5), ("old", 5), ("old", 2)])
         ]
         await client.ingest([*events, Event("old", "m", 100)])
         if agg in {AggType.SUM, AggType.TIME_SUM}:

@@ -407,7 +407,10 @@ async def test_a_key_that_is_revoked_during_a_request_stores_nothing(node):
     secret = await made(node, "ingest")
     body = json.dumps({"account": "acme", "metric": "calls"}).encode()
     reader, writer = await asyncio.open_connection(*node.api_address.rsplit(":", 1))
-    head = f"POST /v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {secret}\r\nContent-Length: {len(body)}\r\n\r\n"
+    head = (
+        "POST /v1/events HTTP/1.1\r\nHost: localhost\r\n"
+        f"Authorization: Bearer {secret}\r\nContent-Length: {len(body)}\r\n\r\n"
+    )
     try:
         writer.write(head.encode() + body[:9])
         await revoked(node, secret)

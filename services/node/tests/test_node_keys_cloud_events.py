@@ -1,4 +1,6 @@
-"""A file of CloudEvents, loaded by command with a key: it counts for every metric of its types, or for none."""
+"""A file of CloudEvents, loaded by command with a key: it counts for every metric of its types, or for
+none.
+"""
 
 import asyncio
 import json

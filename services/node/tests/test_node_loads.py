@@ -381,7 +381,7 @@ def test_two_programs_replace_a_load_at_the_same_time(client, server):
 def test_a_version_is_applied_once_it_is_complete(client, server):
     """Until then, whoever names no version has the newest complete one.
 
-    Its maker can name it by a mark, and begin it again.
+    Its maker can name it by a marker, and begin it again.
     """
     _metric(client, "whole")
     _load(client, "whole", "aws", {"a": 1})

@@ -301,18 +301,18 @@ def test_allowances_follow_and_no_alert_is_repeated(client, make):
     )
     client.ingest([Event("acme", code, 1, id=f"{'ab'[n % 2]}{n}") for n in range(30)])
 
-    def standing():
+    def balance():
         found = client.entitlement("acme", "monthly")
         return found.left, total(client, "tallymark.overage.monthly")
 
-    assert standing() == (0, 10)
+    assert balance() == (0, 10)
     correct(client, code, "half", id_prefix="a")
-    assert standing() == (5, 0)
+    assert balance() == (5, 0)
     client.corrections.revert(code, "half")
-    assert standing() == (0, 10)
+    assert balance() == (0, 10)
     correct(client, code, "all")
     client.ingest([Event("acme", code, 12)])
-    assert standing() == (8, 0)
+    assert balance() == (8, 0)
     assert len(client.list_alerts("acme", metric_code=code)) == 1
 
 

@@ -59,8 +59,8 @@ def code(client, request):
     return code
 
 
-def sell(client, code, default=None, **marks):
-    return client.features.create(Feature(code, [Draw(code)], default, **marks))
+def sell(client, code, default=None, **alerts):
+    return client.features.create(Feature(code, [Draw(code)], default, **alerts))
 
 
 def rows_of(result):
@@ -155,7 +155,7 @@ def test_a_void_takes_back_overage_that_came_between_two_terms_of_a_plan(client,
     assert (month.included, month.over, client.entitlement(code, code).left) == (500, 0, 500)
 
 
-def test_the_metrics_of_books_are_the_services_own(client, code):
+def test_the_metrics_of_usage_tracking_are_the_services_own(client, code):
     """They go with their feature, and a new feature with the same code begins with nothing."""
     sell(client, code)
     overage = f"tallymark.overage.{code}"

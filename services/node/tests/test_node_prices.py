@@ -1,4 +1,6 @@
-"""Rates that depend on a dimension: through the SDK, over HTTP, with the command, and beside older clients."""
+"""Rates that depend on a dimension: through the SDK, over HTTP, with the command, and beside older
+clients.
+"""
 
 import msgspec
 import pytest

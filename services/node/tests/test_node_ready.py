@@ -112,7 +112,7 @@ async def test_all_leases_outlast_a_stall_of_a_busy_machine(tmp_path):
             return await super().lease_grant(ttl_s)
 
     coordinator = Recording(tmp_path / "coordinator", RealClock())
-    place = dev.ProcessSlot(1, "s" * 24, "127.0.0.1:0", "127.0.0.1:0")
-    async with dev.roles_running(settings_of(tmp_path), place, coordinator, lambda _: None):
+    slot = dev.ProcessSlot(1, "s" * 24, "127.0.0.1:0", "127.0.0.1:0")
+    async with dev.roles_running(settings_of(tmp_path), slot, coordinator, lambda _: None):
         pass
     assert set(ttls) == {roles.LEASE_TTL_S}

@@ -121,7 +121,7 @@ async def test_events_are_counted_while_the_remote_storage_is_away(
 
     Raw events in remote storage can't be read.
     """
-    remote, away = tmp_path / "home", tmp_path / "unmounted"
+    remote, away = tmp_path / "remote", tmp_path / "unmounted"
     settings = settings_of(tmp_path, archive_url=f"file://{remote}", archive_cache_bytes=0)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         sent = await filled(node, client)

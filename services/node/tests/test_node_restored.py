@@ -1,4 +1,6 @@
-"""Restored servers: their alerts have new ids, their subscriptions skip no alert, and their totals are right."""
+"""Restored servers: their alerts have new ids, their subscriptions skip no alert, and their totals are
+right.
+"""
 
 from __future__ import annotations
 
@@ -45,10 +47,10 @@ async def take(node: dev.Node, target: Path) -> None:
 
 
 def restore(target: Path, folder: Path, seed: int, number: int = 1) -> Path:
-    place = FolderTarget(target)
-    backup = layout.load_manifest(place, number)
+    storage = FolderTarget(target)
+    backup = layout.load_manifest(storage, number)
     rng = random.Random(seed)
-    Restorer(place, backup, folder, node_id="node-1", rng=rng, segment_bytes=1024 * 1024).restore()
+    Restorer(storage, backup, folder, node_id="node-1", rng=rng, segment_bytes=1024 * 1024).restore()
     return folder
 
 

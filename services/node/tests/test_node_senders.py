@@ -413,7 +413,9 @@ def test_senders_over_http(api, client, stripe):
 
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_a_join_moves_nothing_that_was_reported(client, stripe, is_stored):
-    """Later reports name the customer of the account that stays: its name, or the one that is stored for it."""
+    """Later reports name the customer of the account that stays: its name, or the one that is stored for
+    it.
+    """
     account, url = stripe
     code, old, customer = f"joined{is_stored}", f"cus_old{is_stored}", f"cus_new{is_stored}"
     new, at = "stays" if is_stored else customer, NOW_NS - 2 * HOUR

@@ -93,7 +93,9 @@ async def test_another_protocol_is_encrypted_as_well(files, tmp_path):
 
 @pytest.mark.long
 async def test_roles_know_each_other_by_certificates(files, tmp_path):
-    """A store that hosts the coordinator, and a gateway beside it, each with a certificate of one authority."""
+    """A store that hosts the coordinator, and a gateway beside it, each with a certificate of one
+    authority.
+    """
     store_settings = settings_of(files, tmp_path / "store", "a")
     async with run.running("store", store_settings) as store:
         host, port = store.address.rsplit(":", 1)

@@ -89,7 +89,7 @@ def test_metrics_are_listed_and_deleted(client):
     client.ask(PUT, metric("listed", LATEST))
     status, answer = client.ask(LIST)
     assert (status, len(answer) % 132) == (OK, 0)
-    records = [answer[place : place + 132] for place in range(0, len(answer), 132)]
+    records = [answer[offset : offset + 132] for offset in range(0, len(answer), 132)]
     found = {record[:64].rstrip(b"\0"): record[64] for record in records}
     assert found[b"listed"] == LATEST
     for _ in range(2):
@@ -115,7 +115,9 @@ def test_events_are_counted(client, kind):
 
 
 def test_a_repeated_request_counts_once(client):
-    """Equal events of one request count each, if they are timed or not; untimed ones count at every request."""
+    """Equal events of one request count each, if they are timed or not; untimed ones count at every
+    request.
+    """
     client.ask(PUT, metric("repeated", SUM))
     now = time.time_ns()
     timed = [event("repeated", 1, 5, time=now)] * 2 + [event("repeated", 1, 5, time=now, properties=1)]
@@ -185,8 +187,8 @@ def test_dimensions_filter_and_break_down(client):
     )
     assert (status, len(answer)) == (OK, 3 * 320)
     found = {}
-    for place in range(0, len(answer), 320):
-        row = answer[place : place + 320]
+    for offset in range(0, len(answer), 320):
+        row = answer[offset : offset + 320]
         assert row[:8] == b"\x02" + bytes(7)
         names = [row[start : start + 32].rstrip(b"\0").decode() for start in range(8, 264, 32)]
         assert names[:4] == ["plan", "city", "", ""]
@@ -221,8 +223,8 @@ def test_events_are_listed(client):
         status, answer = client.ask(EVENTS, struct.pack("<Qqq", 77, start + 2, start + 3) + tail)
         assert (status, struct.unpack_from("<II", answer)) == (OK, (2, 0))
         assert len(answer) == 8 + 2 * 104
-        for place, value in ((8, 2), (112, 3)):
-            _, at, account, code, found, operation = struct.unpack_from("<QqQ64sQB7x", answer, place)
+        for offset, value in ((8, 2), (112, 3)):
+            _, at, account, code, found, operation = struct.unpack_from("<QqQ64sQB7x", answer, offset)
             assert (at, account, code.rstrip(b"\0")) == (start + value, 77, b"seen")
             assert (found, operation) == (value, 0)
     assert client.ask(EVENTS, struct.pack("<Qqq", 77, 0, EVER))[1][:4] == b"\x04\0\0\0"

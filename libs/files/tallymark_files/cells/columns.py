@@ -101,5 +101,5 @@ def by_distinct(cells: pa.Array, read: Callable[[str], int]) -> Read:
     if reasons:
         bad = np.zeros(len(texts) + 1, np.bool_)
         bad[list(reasons)] = True
-        problems = {place: reasons[int(codes[place])] for place in np.flatnonzero(bad[codes]).tolist()}
+        problems = {index: reasons[int(codes[index])] for index in np.flatnonzero(bad[codes]).tolist()}
     return Read(found[codes], is_missing[codes], problems)

@@ -41,7 +41,7 @@ _GROUPED = {
     sign: re.compile(rf"[1-9][0-9]{{0,2}}(?:{re.escape(sign)}[0-9]{{2,3}})*{re.escape(sign)}[0-9]{{3}}")
     for sign in ".,"
 }
-_GROUP_MARKS = re.compile(
+_GROUP_SEPARATORS = re.compile(
     r"(?<=[0-9])[ '\u2019_](?=[0-9]{3})"
 )  # between thousands, besides points and commas
 # The only durations that make a column one of numbers unasked. Others, such as `PT1H` or `10:30`, are often
@@ -51,26 +51,29 @@ _PLAIN_CELL: Final = r"^\s*[-+]?[0-9.,]*[1-9][0-9.,]*\s*$"  # a number other tha
 # Money as people and their spreadsheets write it. The signs of dollars stand for the currency that they mean
 # alone.
 _CURRENCIES: Final = {
-    "$": "USD", "US$": "USD", "CA$": "CAD", "C$": "CAD", "A$": "AUD", "NZ$": "NZD", "HK$": "HKD", "S$": "SGD", "R$": "BRL",
-    "€": "EUR", "£": "GBP", "¥": "JPY", "₹": "INR", "₩": "KRW", "₽": "RUB", "₺": "TRY", "₪": "ILS", "₴": "UAH", "₫": "VND",
+    "$": "USD", "US$": "USD", "CA$": "CAD", "C$": "CAD", "A$": "AUD", "NZ$": "NZD", "HK$": "HKD", "S$": "SGD",
+    "R$": "BRL", "€": "EUR", "£": "GBP", "¥": "JPY", "₹": "INR", "₩": "KRW", "₽": "RUB", "₺": "TRY",
+    "₪": "ILS", "₴": "UAH", "₫": "VND",
     "zł": "PLN", "Kč": "CZK", "Ft": "HUF", "Fr.": "CHF", "kr": "kr", "kr.": "kr",
 }  # fmt: skip
 _CODES: Final = (
-    "USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|NZD|SGD|HKD|KRW|SEK|NOK|DKK|PLN|CZK|HUF|RON|BGN|TRY|ILS|ZAR|BRL|MXN|AED|SAR|THB|IDR|MYR"
+    "USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|NZD|SGD|HKD|KRW|SEK|NOK|DKK|PLN|CZK|HUF|RON|BGN|TRY|ILS|ZAR"
+    "|BRL|MXN|AED|SAR|THB|IDR|MYR"
     "|PHP|VND|TWD|UAH|RUB"
 )
 _CURRENCY: Final = f"{'|'.join(sorted(map(re.escape, _CURRENCIES), key=len, reverse=True))}|{_CODES}"
 _MONEY = re.compile(rf"([+-]?)\s*(?:({_CURRENCY})\s*([+-]?[0-9.,].*)|([0-9.,].*?)\s*({_CURRENCY}))")
 # Texts such as `10 GB`, `3 min` and `12%`, whose numbers count something, though nobody says in which unit.
 _MEASURED = re.compile(
-    r"[0-9][0-9.,]*\s*(?:%|[kmgtp]?i?b(?:ytes?)?|bytes?|ms|s|secs?|seconds?|min(?:ute)?s?|h|hrs?|hours?|[kmgt]?wh|k|m)",
+    r"[0-9][0-9.,]*\s*"
+    r"(?:%|[kmgtp]?i?b(?:ytes?)?|bytes?|ms|s|secs?|seconds?|min(?:ute)?s?|h|hrs?|hours?|[kmgt]?wh|k|m)",
     re.IGNORECASE,
 )
 _MINUS = str.maketrans({"\u2212": "-", "\u2013": "-"})
 
 
 def tidy(text: str) -> str:
-    """Return a number's text with plain digits and signs, without spaces between its thousands, and without its currency."""
+    """Return a number's text with plain digits and signs, without its currency and spaces between digits."""
     return _parted(text)[0]
 
 
@@ -83,7 +86,7 @@ def _parted(text: str) -> tuple[str, str]:
     """Return a number's plain text, and its currency."""
     if not text.isascii():
         text = unicodedata.normalize("NFKC", text).translate(_MINUS)
-    text = _GROUP_MARKS.sub("", text.strip())
+    text = _GROUP_SEPARATORS.sub("", text.strip())
     is_negative = text.startswith("(") and text.endswith(")")  # accountants write negative numbers so
     if is_negative:
         text = text[1:-1].strip()
@@ -103,7 +106,7 @@ def is_measured(text: str) -> bool:
 
 
 def sign_shown(text: str) -> str | None:
-    """Return the decimal sign that a number's text shows: `.`, `,`, "" if it shows none, `?` if it may be either.
+    """Return the decimal sign of a number's text: `.`, `,`, "" if it has none, `?` if it may be either.
 
     None: the text isn't a number.
     """
@@ -189,13 +192,13 @@ class SignSearch:
             return self.sign or "."
         text = tidy(self.unclear)
         small, large = re.sub("[.,]", ".", text), re.sub("[.,]", "", text)
-        mark = "." if "." in text else ","
-        other = "," if mark == "." else "."
+        separator = "." if "." in text else ","
+        other = "," if separator == "." else "."
         raise UnclearError(
             f"{column}: {self.unclear!r:.40} may be {small} or {large}, and the column's other numbers don't "
             "tell which",
             "decimal_sign",
-            [(mark, f"{self.unclear:.40} is {small}"), (other, f"{self.unclear:.40} is {large}")],
+            [(separator, f"{self.unclear:.40} is {small}"), (other, f"{self.unclear:.40} is {large}")],
         )
 
 
@@ -249,10 +252,10 @@ def unclear_durations(cells: pa.Array, conflict: str) -> dict[int, str]:
         return {}
     conflict = conflict or "the plain numbers in its column may have another unit"
     texts = {
-        place: cells[place].as_py()
-        for place in np.flatnonzero(may_be.to_numpy(zero_copy_only=False)).tolist()
+        index: cells[index].as_py()
+        for index in np.flatnonzero(may_be.to_numpy(zero_copy_only=False)).tolist()
     }
-    return {place: needs_unit(text, conflict) for place, text in texts.items() if is_duration(text)}
+    return {index: needs_unit(text, conflict) for index, text in texts.items() if is_duration(text)}
 
 
 def _read_decimals(cells: pa.Array, decimals: int) -> Read:
@@ -278,16 +281,15 @@ def _scaled(text: str, sign: str, decimals: int, rounds: bool, durations: Durati
             if not rounds:
                 raise CellError(
                     f"{text.strip():.60} has more than {decimals} decimals, the most that the metric keeps: "
-                    "round the values "
-                    f"(--round), or load them into a metric with more decimals, up to {limits.DECIMALS_MAX}"
+                    "round the values (--round), or load them into a metric with more decimals, up to "
+                    f"{limits.DECIMALS_MAX}"
                     if decimals
                     else f"{text.strip():.60} is not a whole number, and the metric has no decimals"
                 )
             if not rounded:
                 raise CellError(
                     f"{text.strip():.60} would be rounded to 0, as it has more than {decimals} decimals: "
-                    "write 0, or load the values "
-                    f"into a metric with more, up to {limits.DECIMALS_MAX}"
+                    f"write 0, or load the values into a metric with more, up to {limits.DECIMALS_MAX}"
                 )
         number = rounded
     try:
@@ -297,7 +299,7 @@ def _scaled(text: str, sign: str, decimals: int, rounds: bool, durations: Durati
 
 
 def _is_noise(number: Decimal, rounded: Decimal) -> bool:
-    """Return whether rounding drops only decimals that no metric can keep, or the last digits of a printed double."""
+    """Return whether rounding drops only decimals that no metric can keep, or a double's last digits."""
     if abs(number - rounded) * 2 <= Decimal(1).scaleb(-limits.DECIMALS_MAX):
         return True
     with localcontext(prec=_FLOAT_DIGITS):

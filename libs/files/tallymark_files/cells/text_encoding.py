@@ -14,7 +14,7 @@ from tallymark_files.cells.columns import UnclearError
 from tallymark_protocol.errors import InvalidRequestError
 
 UTF8: Final = "utf-8"
-_MARKS: Final = {
+_BOMS: Final = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",  # before that of UTF-16, with which it begins
     codecs.BOM_UTF32_BE: "utf-32",
@@ -49,8 +49,8 @@ def encoding_of(head: bytes) -> str:
         UnclearError: the bytes are no UTF-8, and give readable text in several encodings.
         InvalidRequestError: the bytes are no text.
     """
-    for mark, name in _MARKS.items():
-        if head.startswith(mark):
+    for bom, name in _BOMS.items():
+        if head.startswith(bom):
             return name
     if head[1:2] == b"\0" and head[3:4] == b"\0":
         return "utf-16-le"

@@ -42,7 +42,8 @@ _NO_OFFSET: Final = 2**40  # stands for a clock without a zone
 _MONTHS: Final = {
     name: number
     for number, names in enumerate(
-        ("jan ene", "feb fév fev", "mar mär mrz", "apr avr abr", "may mai", "jun", "jul", "aug aoû ago", "sep", "oct okt",
+        ("jan ene", "feb fév fev", "mar mär mrz", "apr avr abr", "may mai", "jun", "jul", "aug aoû ago",
+         "sep", "oct okt",
          "nov", "dec dez déc dic"), 1,
     )
     for name in names.split()
@@ -61,7 +62,8 @@ _MONTH = re.compile(
 _NAMED_MONTH = re.compile(r"(?P<month>[^\W\d_]{3,})\.?[ /-]?(?P<year>20[0-9]{2}|'[0-9]{2})")
 _WEEKDAY = re.compile(r"\A[^\W\d_]{2,}\.?, ")
 _CLOCK = re.compile(
-    r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2})(?:[.,]([0-9]{1,9}))?)?\s*([AaPp]\.?\s?[Mm]\.?)?\s*(Z|z|UTC|GMT|[+-][0-9]{2}(?::?[0-9]{2})?)?"
+    r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2})(?:[.,]([0-9]{1,9}))?)?"
+    r"\s*([AaPp]\.?\s?[Mm]\.?)?\s*(Z|z|UTC|GMT|[+-][0-9]{2}(?::?[0-9]{2})?)?"
 )
 _INTEGER = re.compile(r"[0-9]{5,19}")
 
@@ -170,9 +172,9 @@ def read_times(
 def _bounded(found: Read, cells: pa.Array) -> Read:
     outside = found.values < 0
     if outside.any():
-        for place in np.flatnonzero(outside).tolist():
+        for index in np.flatnonzero(outside).tolist():
             found.problems.setdefault(
-                place, f"{cells[place].as_py()!r:.60} lies outside 1970-01-01 to 2262-04-11"
+                index, f"{cells[index].as_py()!r:.60} lies outside 1970-01-01 to 2262-04-11"
             )
         return found._replace(values=np.where(outside, 0, found.values))
     return found
@@ -238,8 +240,8 @@ def _read_any(cells: pa.Array, order: str, unit: str, zone: ZoneTable) -> Read:
     clock = by_distinct(clocks, _clock)
     offset = by_distinct(clocks, _offset)
     problems = day.problems | clock.problems
-    for place in np.flatnonzero(day.missing & ~clock.missing).tolist():
-        problems[place] = f"{cells[place].as_py()!r:.60} has no date"
+    for index in np.flatnonzero(day.missing & ~clock.missing).tolist():
+        problems[index] = f"{cells[index].as_py()!r:.60} has no date"
     # Numbers of seconds come from `_day` as nanoseconds below all days, so that no clock is added to them.
     is_instant = day.values < _FIRST_DAY
     local: Ints = np.where(

@@ -1,4 +1,4 @@
-"""Reads tables whose columns are aligned with spaces, as printed by `sqlite3 -column`, `kubectl` and `column -t`.
+"""Reads tables with columns aligned by spaces, as printed by `sqlite3 -column`, `kubectl` and `column -t`.
 
 A line can be split in two ways: at the gaps between its cells, or at the column positions. Only positions
 reveal an empty cell, and only gaps handle a cell that is wider than its column. A line is refused if the two
@@ -72,7 +72,7 @@ class AlignedReader:
 
 
 def find_layout(lines: Sequence[str], columns_max: int) -> tuple[int, Layout] | None:
-    """Return the index of the header among a file's first lines, and the layout; None if the columns aren't aligned by spaces."""
+    """Return the header's index among a file's first lines, and the layout; None if it has no such table."""
     lines = [line.rstrip("\r\n") for line in lines[:_SAMPLE_LINES]]
     rows = [[] if _RULER.fullmatch(line) else _CELL.findall(line) for line in lines]
     header = header_row(rows)
@@ -80,8 +80,8 @@ def find_layout(lines: Sequence[str], columns_max: int) -> tuple[int, Layout] | 
         return None
     below = lines[header + 1 :]
     has_ruler = bool(below) and _RULER.fullmatch(below[0]) is not None
-    marks = _WORD.finditer(below[0]) if has_ruler else _CELL.finditer(lines[header])
-    layout = Layout([mark.span() for mark in marks], has_ruler)
+    matches = _WORD.finditer(below[0]) if has_ruler else _CELL.finditer(lines[header])
+    layout = Layout([match.span() for match in matches], has_ruler)
     if not 1 < len(layout.spans) <= columns_max or len(layout.fields(lines[header])) != len(layout.spans):
         return None
     if has_ruler:

@@ -39,8 +39,7 @@ _FIELDS: Final = "#Fields:"  # names the columns of a web server's log (W3C); ot
 NOT_UTF8: Final = "the row isn't UTF-8 text: say which encoding the file has (--encoding)"
 CUT: Final = (
     "the last line has no line end, so it may be cut off, and is left out; run again when the line is "
-    "complete: stored rows "
-    "aren't counted twice"
+    "complete: stored rows aren't counted twice"
 )
 
 Opener = Callable[[], AbstractContextManager[io.BufferedReader]]
@@ -127,7 +126,7 @@ def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
 
 
 def _with_ends(names: list[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return the names of a table's columns, with an empty one for each delimiter that most rows end with beside the header."""
+    """Return the header's names, plus an empty name for each extra delimiter at the end of most rows."""
     widths = Counter(len(row) for row in rows if any(row))
     width = max(widths, key=lambda width: widths[width], default=0)
     is_empty = not any("".join(row[len(names) :]).strip() for row in rows if len(row) == width)
@@ -290,14 +289,14 @@ class CsvTable:
         columns = {name: table.column(name).combine_chunks() for name in names}
         parsed: list[list[list[str]]] = []
 
-        def fields_of(places: Collection[int]) -> dict[int, Sequence[str]]:
+        def fields_of(indexes: Collection[int]) -> dict[int, Sequence[str]]:
             if b'"' not in data:  # each line is a row
                 texts = data.split(b"\n" if b"\n" in data else b"\r")
-                chosen = self._rows_of(b"\n".join(texts[place].rstrip(b"\r") for place in places))
-                return {place: self._own_fields(row) for place, row in zip(places, chosen, strict=True)}
+                chosen = self._rows_of(b"\n".join(texts[index].rstrip(b"\r") for index in indexes))
+                return {index: self._own_fields(row) for index, row in zip(indexes, chosen, strict=True)}
             if not parsed:
                 parsed.append(list(self._rows_of(data)))
-            return {place: self._own_fields(parsed[0][place]) for place in places}
+            return {index: self._own_fields(parsed[0][index]) for index in indexes}
 
         return Rows(columns, range(line, line + count), [], fields_of)
 
@@ -346,7 +345,10 @@ class CsvTable:
             except csv.Error as error:
                 # After a stray quote, all lines up to the next quote belong to this row.
                 last = first_line + reader.line_num - 1
-                until = f"; correct lines {line} to {last} in the loaded file, because the file of rejected rows lacks them"
+                until = (
+                    f"; correct lines {line} to {last} in the loaded file, because the file of rejected rows "
+                    "lacks them"
+                )
                 bad.append(BadRow(line, f"not a row of CSV: {error}{until * (last > line)}", ()))
                 continue
             if fields is None:
@@ -365,15 +367,15 @@ class CsvTable:
             else:
                 good.append(fields)
                 lines.append(line)
-        places = [self._columns.index(name) for name in names]
+        indexes = [self._columns.index(name) for name in names]
         columns = {
-            name: column_of([None if row[place].strip() in MISSING_TEXTS else row[place] for row in good])
-            for name, place in zip(names, places, strict=True)
+            name: column_of([None if row[index].strip() in MISSING_TEXTS else row[index] for row in good])
+            for name, index in zip(names, indexes, strict=True)
         }
         return Rows(columns, lines, bad, lambda wanted: {n: self._own_fields(good[n]) for n in wanted})
 
     def _with_its_ends(self, fields: list[str]) -> list[str]:
-        """Return a row with as many delimiters at its end as the others have, if it only lacks or adds empty fields there."""
+        """Pad or trim a row to the table's width, if it only lacks or adds empty fields at its end."""
         width = len(self._columns)
         if not "".join(fields[width:]).strip():
             fields = fields[:width]
@@ -383,14 +385,14 @@ class CsvTable:
 
 def _end_of_rows(data: bytes) -> int:
     """Return where the last whole row ends: at a line end that no quoted cell holds. 0: there is none yet."""
-    mark = b"\n" if b"\n" in data else b"\r"
-    end = data.rfind(mark) + 1
-    if data.endswith(b"\r") and mark == b"\r":
-        end = data.rfind(mark, 0, len(data) - 1) + 1  # perhaps the first half of a line end
+    line_end = b"\n" if b"\n" in data else b"\r"
+    end = data.rfind(line_end) + 1
+    if data.endswith(b"\r") and line_end == b"\r":
+        end = data.rfind(line_end, 0, len(data) - 1) + 1  # perhaps the first half of a line end
     last = end
     quotes = data.count(b'"', 0, end)
     while end and quotes % 2:
-        before = data.rfind(mark, 0, end - 1) + 1
+        before = data.rfind(line_end, 0, end - 1) + 1
         quotes -= data.count(b'"', before, end)
         end = before
     # A quote within a cell without quotes would hold up all rows behind it.

@@ -71,7 +71,7 @@ def open_table(source: SourceFile, form: Form, *, unpacked_max: int | None = Non
 
 
 def can_stream(source: SourceFile, form: Form) -> bool:
-    """Return whether a file's rows can be read as they come: CSV or an object a line, whose encoding is no question."""
+    """Return whether a file can be streamed: CSV or JSON lines, in an encoding that is known."""
     head = source.head()
     if kind_of(head) == "packed":
         head = unpacked_head(head)

@@ -1,4 +1,4 @@
-"""Refuses JSON that is unsafe to parse: numbers with thousands of digits, or deeper nesting than usage data has.
+"""Refuses JSON that is unsafe to parse: numbers with thousands of digits, or very deep nesting.
 
 A very long number crashes the process that parses it. In deeply nested objects each member is named by its
 full path, so 200 KB of input take gigabytes of memory.
@@ -18,7 +18,7 @@ DEPTH_MAX: Final = 10_000
 
 
 def with_limits(stream: io.BufferedReader) -> io.BufferedReader:
-    """Return a stream of JSON that ends with an InvalidRequestError at a number that is too long, or an object that lies too deep."""
+    """Return a JSON stream that raises InvalidRequestError at too long a number or too deep nesting."""
     depth = 0
 
     def check(data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Flattens a list of objects inside a JSON object: each entry becomes a row that also has the outer object's members.
+"""Flattens a list of objects inside a JSON object into rows, which also get the outer object's members.
 
 Typical examples are a measurement of several kinds, or a day's usage by model. A list may lie in the entries
 of another list, and its entries may be arrays, as the pairs of time and value in a time series are.
@@ -57,10 +57,10 @@ def is_point(value: Any) -> bool:
 
 
 def list_among(found: set[tuple[str, str]], wanted: str | None) -> tuple[str, str | None]:
-    """Return the place of a document's objects, "" for the document, and the rest of `wanted` in them.
+    """Return the prefix of a document's objects, "" for the document, and the rest of `wanted` in them.
 
     Args:
-        found: places in the document, as ijson names them, each with an event of its parser.
+        found: prefixes in the document, as ijson names them, each with an event of its parser.
         wanted: the list that the caller names, such as `days.groups`.
 
     Raises:
@@ -68,25 +68,27 @@ def list_among(found: set[tuple[str, str]], wanted: str | None) -> tuple[str, st
     """
     members: dict[str, set[str]] = {}
     with_numbers: set[str] = set()
-    for place, event in found:
-        name, inner, member = place.partition(f".{_ENTRY}.")
+    for prefix, event in found:
+        name, inner, member = prefix.partition(f".{_ENTRY}.")
         if not inner:
             continue
         members.setdefault(f"{name}.{_ENTRY}", set()).add(member.partition(".")[0])
         if event == "number":
             with_numbers.add(f"{name}.{_ENTRY}")
-    with_objects = [place for place in members if (place, "start_map") in found]
+    with_objects = [prefix for prefix in members if (prefix, "start_map") in found]
     if wanted is not None:
-        for place in with_objects:
-            name = place.removesuffix(f".{_ENTRY}")
+        for prefix in with_objects:
+            name = prefix.removesuffix(f".{_ENTRY}")
             if f"{wanted}.".startswith(f"{name}."):
-                return place, wanted[len(name) + 1 :] or None
+                return prefix, wanted[len(name) + 1 :] or None
         return "", wanted
-    members = {place: names for place, names in members.items() if not names <= _LABEL_KEYS}
-    chosen = {place: names for place, names in members.items() if place in with_numbers} or members
+    members = {prefix: names for prefix, names in members.items() if not names <= _LABEL_KEYS}
+    chosen = {prefix: names for prefix, names in members.items() if prefix in with_numbers} or members
     if len(chosen) > 1:
-        raise several_lists("the document has", sorted(place.removesuffix(f".{_ENTRY}") for place in chosen))
-    return next((place for place in chosen if place in with_objects), ""), None
+        raise several_lists(
+            "the document has", sorted(prefix.removesuffix(f".{_ENTRY}") for prefix in chosen)
+        )
+    return next((prefix for prefix in chosen if prefix in with_objects), ""), None
 
 
 def several_lists(subject: str, names: Sequence[str]) -> UnclearError:
@@ -127,7 +129,7 @@ def no_such_list(wanted: str, names: Sequence[str]) -> InvalidRequestError:
 
 
 def find_lists(documents: Iterable[dict[str, Any]]) -> tuple[str, str]:
-    """Return the names of two lists of objects that have numbers, such as `usage.measurements`; "" where there is none."""
+    """Return the first two lists of objects with numbers, such as `usage.measurements`; "" if absent."""
     found = [*dict.fromkeys(name for document in documents for name in _lists_of(document)), "", ""]
     return found[0], found[1]
 

@@ -44,8 +44,8 @@ _FOUND_MAX: Final = 500  # columns
 _UNFOLDED_ROWS: Final = 5 * SAMPLE_ROWS  # that show the columns of an unfolded list
 _ARRAYS: Final = "values"  # the name of the entries of a document that is a list of arrays
 _PARTS: Final = 2_000  # of a document, looked at together
-_PLACE_CHARACTERS_MAX: Final = 10_000
-_PLACES_MAX: Final = 100_000  # in a document, where values are
+_PREFIX_CHARACTERS_MAX: Final = 10_000
+_PREFIXES_MAX: Final = 100_000  # in a document, where values are
 _FIRST_LINES: Final = 20  # that show whether a file has one object a line
 _COMMENT = re.compile(rb"\s*(#|//|--|/\*.*\*/\s*$)")
 _DOCUMENT = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")  # the first line of a document
@@ -190,12 +190,12 @@ class JsonTable:
 def _rows_of(objects: _Objects, getters: Mapping[str, Callable[[dict[str, Any]], Any]]) -> Rows:
     documents = objects.documents
 
-    def fields_of(places: Collection[int]) -> dict[int, Sequence[str]]:
+    def fields_of(indexes: Collection[int]) -> dict[int, Sequence[str]]:
         if objects.data:
             texts = objects.data.split(b"\n")
-            return {place: (texts[place].strip().decode("utf-8", "surrogateescape"),) for place in places}
-        written = {place: encoded(documents[place]) for place in places}
-        return {place: () if text is None else (text,) for place, text in written.items()}
+            return {index: (texts[index].strip().decode("utf-8", "surrogateescape"),) for index in indexes}
+        written = {index: encoded(documents[index]) for index in indexes}
+        return {index: () if text is None else (text,) for index, text in written.items()}
 
     columns = {name: texts_of([get(document) for document in documents]) for name, get in getters.items()}
     return Rows(columns, objects.lines, objects.bad, fields_of, kind="json")
@@ -242,10 +242,10 @@ def json_table(
             raise InvalidRequestError(
                 f"line {line} is a comment, which a JSON document can't have: remove it"
             )
-        place, inner = _place_of_objects(head, opener, rows, can_search=can_search)
+        prefix, inner = _prefix_of_objects(head, opener, rows, can_search=can_search)
 
         def objects() -> Iterator[_Objects]:
-            return _of_document(opener, place)
+            return _of_document(opener, prefix)
 
         try:
             first = next(objects())
@@ -357,10 +357,10 @@ def _decoded(data: bytes, line: int) -> _Objects:
     return _Objects(documents, lines, bad)
 
 
-def _place_of_objects(
+def _prefix_of_objects(
     head: bytes, opener: Opener, rows: str | None, *, can_search: bool
 ) -> tuple[str, str | None]:
-    """Return where a document's objects are, as ijson names places, and the list `rows` within them."""
+    """Return where a document's objects are, as a prefix of ijson, and the list `rows` within them."""
     if head.lstrip().startswith(b"["):
         return "item", rows
     found: set[tuple[str, str]] = set()
@@ -369,9 +369,9 @@ def _place_of_objects(
         try:
             while part := set(islice(parts, _PARTS)):
                 found |= part
-                if any(len(place) > _PLACE_CHARACTERS_MAX for place, _ in part):
+                if any(len(prefix) > _PREFIX_CHARACTERS_MAX for prefix, _ in part):
                     raise InvalidRequestError("the file's objects are nested deeper than usage data can be")
-                if len(found) > _PLACES_MAX:
+                if len(found) > _PREFIXES_MAX:
                     break
         except (
             ijson.JSONError,
@@ -383,16 +383,16 @@ def _place_of_objects(
 
 
 def _first_line(error: Exception) -> str:
-    """Return what a parser says is wrong, without its drawing of the place. Parsers give text or bytes."""
+    """Return what a parser says is wrong, without its drawing of the position. Parsers give text or bytes."""
     text = error.args[0] if error.args else ""
     shown = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
     return next(iter(shown.splitlines()), "")[:200]
 
 
-def _of_document(opener: Opener, place: str) -> Iterator[_Objects]:
+def _of_document(opener: Opener, prefix: str) -> Iterator[_Objects]:
     with opener() as stream:
         count, has_arrays = 0, False
-        items = ijson.items(stream, place, multiple_values=True, buf_size=BLOCK_BYTES)
+        items = ijson.items(stream, prefix, multiple_values=True, buf_size=BLOCK_BYTES)
         while True:
             documents: list[dict[str, Any]] = []
             bad: list[BadRow] = []

@@ -90,20 +90,20 @@ def _rows_of(data: bytes, first: int, names: Sequence[str]) -> Rows:
     lines = column_of(data.decode("utf-8", "replace").split("\n"))
     found = pc.extract_regex(lines, _LINE)
     is_request = found.is_valid().to_numpy(zero_copy_only=False)
-    places = np.flatnonzero(is_request)
-    requests = found.take(pa.array(places))
+    indexes = np.flatnonzero(is_request)
+    requests = found.take(pa.array(indexes))
     missing = pa.array([*MISSING_TEXTS, "-"])
     columns = {}
     for name in names:
         cells = requests.field(name)
         columns[name] = pc.if_else(pc.is_in(cells, missing), pa.scalar(None, pa.string()), cells)
     bad = [
-        BadRow(first + place, f"no request in the log's format: {text.strip()!r:.100}", ())
-        for place, text in ((place, lines[place].as_py()) for place in np.flatnonzero(~is_request).tolist())
+        BadRow(first + index, f"no request in the log's format: {text.strip()!r:.100}", ())
+        for index, text in ((index, lines[index].as_py()) for index in np.flatnonzero(~is_request).tolist())
         if text.strip()
     ]
 
     def fields_of(wanted: Collection[int]) -> dict[int, Sequence[str]]:
-        return {place: [requests.field(name)[place].as_py() or "" for name in _NAMES] for place in wanted}
+        return {index: [requests.field(name)[index].as_py() or "" for name in _NAMES] for index in wanted}
 
-    return Rows(columns, (places + first).tolist(), bad, fields_of, kind="log")
+    return Rows(columns, (indexes + first).tolist(), bad, fields_of, kind="log")

@@ -1,4 +1,4 @@
-"""Unpivots tables that have a column of values for each day or month, as is common in reports and spreadsheets."""
+"""Unpivots tables that have a column of values for each day or month, as many reports do."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ from tallymark_protocol.errors import InvalidRequestError
 TIME: Final = "usage time"
 VALUE: Final = "usage value"
 _SHORT_YEAR = re.compile(r"([^\W\d_]{3,})\.?[ -]'?([2-9][0-9])")  # Jan-26
-_SUM: Final = r"(?i)\s*((grand|sub)[ -]?)?totals?:?\s*|\s*(sums?|(zwischen|gesamt)?summe|gesamt|somme|suma|totale|totaal|合计|总计):?\s*"
+_SUM: Final = (
+    r"(?i)\s*((grand|sub)[ -]?)?totals?:?\s*"
+    r"|\s*(sums?|(zwischen|gesamt)?summe|gesamt|somme|suma|totale|totaal|合计|总计):?\s*"
+)
 
 
 def periods_of(names: Sequence[str]) -> dict[str, str]:
-    """Return the names of columns that are days or months, each with a date to read; empty if fewer than two are.
+    """Return the columns that are days or months, each with its date as text; none if there is only one.
 
     Raises:
         InvalidRequestError: some are days, and some are months.
@@ -57,7 +60,7 @@ class PivotTable:
         self.header = table.header
         self._table = table
         self._periods = periods
-        self._places = [table.names.index(name) for name in periods]
+        self._indexes = [table.names.index(name) for name in periods]
         others = [name for name in table.names if name not in periods and not re.fullmatch(_SUM, name)]
         self.names = [*others, TIME, VALUE]
         self._texts = others or [table.names[0]]
@@ -91,29 +94,29 @@ class PivotTable:
         order = np.arange(len(cells)).reshape(count, -1).T.ravel()  # row by row
         values = cells.take(pa.array(order))
         kept = np.flatnonzero(~missing_in(values))
-        places, periods = np.divmod(kept, count)
-        columns = {name: rows.columns[name].take(pa.array(places)) for name in others}
+        indexes, periods = np.divmod(kept, count)
+        columns = {name: rows.columns[name].take(pa.array(indexes)) for name in others}
         # A row of sums says so in its first cell. It gets no time, by which it is known later.
         first = pc.coalesce(*(rows.columns[name] for name in self._texts))
         are_sums = (
             pc.match_substring_regex(first, f"^({_SUM})$").fill_null(False).to_numpy(zero_copy_only=False)
         )
         times = pa.array(list(self._periods.values()), pa.string()).take(pa.array(periods))
-        columns[TIME] = pc.if_else(pa.array(are_sums[places]), pa.scalar(None, pa.string()), times)
+        columns[TIME] = pc.if_else(pa.array(are_sums[indexes]), pa.scalar(None, pa.string()), times)
         columns[VALUE] = values.take(pa.array(kept))
 
         def fields_of(wanted: Collection[int]) -> dict[int, Sequence[str]]:
-            """Return rows with one cell each: the others are events, and would be counted again with the corrected row."""
-            whole = rows.fields_of({int(places[number]) for number in wanted})
+            """Return rows with one value each, so that a corrected row doesn't count the others again."""
+            whole = rows.fields_of({int(indexes[number]) for number in wanted})
             return {
-                number: self._with_one(whole[int(places[number])], int(periods[number]))
+                number: self._with_one(whole[int(indexes[number])], int(periods[number]))
                 for number in wanted
-                if int(places[number]) in whole
+                if int(indexes[number]) in whole
             }
 
-        lines = [rows.lines[place] for place in places.tolist()]
+        lines = [rows.lines[index] for index in indexes.tolist()]
         return Rows(columns, lines, rows.bad, fields_of, rows.kind)
 
     def _with_one(self, fields: Sequence[str], period: int) -> Sequence[str]:
-        emptied = {place for number, place in enumerate(self._places) if number != period}
-        return ["" if place in emptied else field for place, field in enumerate(fields)]
+        emptied = {index for number, index in enumerate(self._indexes) if number != period}
+        return ["" if index in emptied else field for index, field in enumerate(fields)]

@@ -21,9 +21,9 @@ _PART_BYTES: Final = 4 * 1024 * 1024
 _SHEET: Final = re.compile(rb"<(?:\w+:)?sheet\s([^>]*)>")
 _RELATION: Final = re.compile(rb"<(?:\w+:)?Relationship\s([^>]*)>")
 _ATTRIBUTE: Final = re.compile(rb'([\w:]+)="([^"]*)"')
-_LETTERS: Final = re.compile(rb' r="([A-Z]{1,3})[0-9]')  # of a cell's place, such as XFD5000
+_LETTERS: Final = re.compile(rb' r="([A-Z]{1,3})[0-9]')  # of a cell's reference, such as XFD5000
 _ROW: Final = re.compile(rb' r="[A-Z]{0,3}([0-9]{1,7})"')
-_PLACE_BYTES: Final = 16  # of ` r="XFD1048576"`
+_REFERENCE_BYTES: Final = 16  # of ` r="XFD1048576"`
 
 _TABLE: Final = re.compile(rb'<table:table\s[^>]*?table:name="([^"]*)"')
 _TABLE_END: Final = b"</table:table>"
@@ -60,8 +60,7 @@ def check_sheets(workbook: BinaryIO, wanted: str | None) -> None:
                 if cells > max(AREA_MAX, _EMPTY_MAX * area.filled):
                     raise InvalidRequestError(
                         f"the sheet {name!r:.60} reaches to column {area.columns:,} of row {area.rows:,}, "
-                        "but is almost empty: delete the "
-                        "rows and columns between its table and the last cell"
+                        "but is almost empty: delete the rows and columns between its table and the last cell"
                     )
     except (zipfile.BadZipFile, KeyError, OSError, EOFError, NotImplementedError, RuntimeError):
         return  # whoever reads the sheets says what is wrong
@@ -101,7 +100,7 @@ def _xlsx_area(archive: zipfile.ZipFile, path: str) -> _Area:
             filled += part.count(b"</c>")
             last = _ROW.match(text, text.rfind(b' r="'))  # rows are in their order
             rows = rows if last is None else max(rows, int(last[1]))
-            rest = text[-_PLACE_BYTES:]
+            rest = text[-_REFERENCE_BYTES:]
     return _Area(rows, max(map(_column, letters), default=1), filled)
 
 
@@ -130,9 +129,9 @@ def _ods_areas(text: bytes, wanted: str | None) -> Iterator[tuple[str, _Area]]:
         yield name, _Area(rows, columns, len(_CONTENT.findall(sheet)))
 
 
-def _width(sheet: bytes, place: int) -> int:
-    """Return how many cells a row has up to its last content, given a place in the row."""
-    start, end = sheet.rfind(_ODS_ROW, 0, place), sheet.find(_ODS_ROW_END, place)
+def _width(sheet: bytes, position: int) -> int:
+    """Return how many cells a row has up to its last content, given a position in the row."""
+    start, end = sheet.rfind(_ODS_ROW, 0, position), sheet.find(_ODS_ROW_END, position)
     row = sheet[start : end if end >= 0 else len(sheet)]
     last = max((found.start() for found in _CONTENT.finditer(row)), default=0)
     return sum(int(count or 1) for count in _CELL.findall(row, 0, last))

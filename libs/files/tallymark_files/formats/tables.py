@@ -1,4 +1,4 @@
-"""The `Table` interface through which every format yields rows of text, and header detection in the first rows."""
+"""The `Table` interface, through which every format yields rows of text, and the detection of headers."""
 
 from __future__ import annotations
 
@@ -139,11 +139,11 @@ def _has_periods(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     """Return whether a row names days or months, each above a column of values."""
     if is_data(row[0] if row else ""):
         return False
-    places = [place for place, cell in enumerate(row) if is_data(cell)]
-    if len(places) < 2 or not all(is_date(row[place]) for place in places):
+    indexes = [index for index, cell in enumerate(row) if is_data(cell)]
+    if len(indexes) < 2 or not all(is_date(row[index]) for index in indexes):
         return False
-    values = [line[place] for line in below[:1] for place in places if place < len(line)]
-    return len({row[place] for place in places}) == len(places) and not any(map(is_date, values))
+    values = [line[index] for line in below[:1] for index in indexes if index < len(line)]
+    return len({row[index] for index in indexes}) == len(indexes) and not any(map(is_date, values))
 
 
 def unique_names(names: Sequence[str]) -> list[str]:

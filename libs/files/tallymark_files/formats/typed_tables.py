@@ -78,8 +78,8 @@ class ParquetTable:
             for batch in file.iter_batches(_BATCH_ROWS, columns=names or self.names[:1], use_threads=False):
                 columns = {name: _as_texts(_leaf(batch, name)) for name in names}
 
-                def fields_of(places: Collection[int], first: int = line - 1) -> dict[int, Sequence[str]]:
-                    return self._fields(places, first)
+                def fields_of(indexes: Collection[int], first: int = line - 1) -> dict[int, Sequence[str]]:
+                    return self._fields(indexes, first)
 
                 yield Rows(columns, range(line, line + len(batch)), [], fields_of, kind="typed")
                 line += len(batch)
@@ -88,9 +88,9 @@ class ParquetTable:
         """As `Table`."""
         return next(self.rows(self.names), _NO_ROWS)
 
-    def _fields(self, places: Collection[int], first: int) -> dict[int, Sequence[str]]:
-        """Read the whole rows at some places of the batch that begins with row `first`."""
-        wanted = {first + place: place for place in places}
+    def _fields(self, indexes: Collection[int], first: int) -> dict[int, Sequence[str]]:
+        """Read the whole rows at some indexes of the batch that begins with row `first`."""
+        wanted = {first + index: index for index in indexes}
         found: dict[int, Sequence[str]] = {}
         with self._opened() as file:
             start = 0
@@ -177,9 +177,9 @@ class WorkbookTable:
     def has_points(self, name: str) -> bool:
         """As `Table`: beside numbers, texts that are numbers get their form."""
         if name not in self._numeric:
-            place = self.names.index(name)
+            index = self.names.index(name)
             self._numeric[name] = any(
-                type(row[place]) is float for row in islice(self._sheet.iter_rows(), self._begin, None)
+                type(row[index]) is float for row in islice(self._sheet.iter_rows(), self._begin, None)
             )
         return self._numeric[name]
 
@@ -189,7 +189,7 @@ class WorkbookTable:
 
     def rows(self, wanted: Collection[str]) -> Iterator[Rows]:
         """As `Table`."""
-        places = {name: place for place, name in enumerate(self.names) if name in wanted}
+        indexes = {name: index for index, name in enumerate(self.names) if name in wanted}
         rows = self._sheet.iter_rows()
         line = 1
         for _ in range(self._begin):
@@ -197,14 +197,14 @@ class WorkbookTable:
             line += 1
         while batch := list(islice(rows, _BATCH_ROWS)):
             columns = {
-                name: _column([row[place] for row in batch], beside_numbers=self.has_points(name))
-                for name, place in places.items()
+                name: _column([row[index] for row in batch], beside_numbers=self.has_points(name))
+                for name, index in indexes.items()
             }
 
             def fields_of(
                 wanted: Collection[int], batch: list[list[Any]] = batch
             ) -> dict[int, Sequence[str]]:
-                return {place: [_cell_text(cell) or "" for cell in batch[place]] for place in wanted}
+                return {index: [_cell_text(cell) or "" for cell in batch[index]] for index in wanted}
 
             yield Rows(columns, range(line, line + len(batch)), [], fields_of, kind="typed")
             line += len(batch)

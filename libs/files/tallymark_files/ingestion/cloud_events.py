@@ -1,4 +1,4 @@
-"""Reads files of CloudEvents, such as another metering product's export: JSON, or a table with a column for each attribute.
+"""Reads files of CloudEvents, such as another product's export: JSON, or a table with a column per attribute.
 
 The events count for the metrics whose `source` names their type, and get the same ids as over HTTP. An event
 that a program also sent therefore counts once.
@@ -48,11 +48,11 @@ class CountedLines(NamedTuple):
     """What some lines of a file count."""
 
     events: list[Event]
-    places: list[int]  # by event the place of its line
+    indexes: list[int]  # by event the index of its line
     rejected: list[BadRow]
     lines: int
     left_out: int  # lines whose types no metric counts
-    text_of: Callable[[int], str]  # of the line at a place
+    text_of: Callable[[int], str]  # of the line at an index
     numbers: list[int]  # of the lines
     metrics: set[str]  # that count the types of the lines, also where a line has no value for them
 
@@ -60,9 +60,9 @@ class CountedLines(NamedTuple):
         """Return the lines that can't count, with those whose events a receipt names as rejected."""
         found = {row.line: row for row in self.rejected}
         for item in items:
-            place = self.places[item.index]
-            line = self.numbers[place]
-            found.setdefault(line, BadRow(line, reason_text(item.message), (self.text_of(place),)))
+            index = self.indexes[item.index]
+            line = self.numbers[index]
+            found.setdefault(line, BadRow(line, reason_text(item.message), (self.text_of(index),)))
         return [found[line] for line in sorted(found)]
 
 
@@ -187,7 +187,7 @@ def counted_lines(table: CloudTable, counting: Counting) -> Iterator[CountedLine
 
 
 def _event_in(document: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the CloudEvent that a line has, by itself, as OpenMeter's API lists it, or as a database has it."""
+    """Return a line's CloudEvent: bare, wrapped as in OpenMeter's API, or as a row of a database."""
     for found in (document, document.get(_WRAPPER)):
         if isinstance(found, dict) and _has_attributes(found):
             return _from_database(found)
@@ -213,15 +213,15 @@ def _from_database(event: dict[str, Any]) -> dict[str, Any]:
 
 def _counted(documents: list[dict[str, Any]], numbers: list[int], counting: Counting) -> CountedLines:
     events: list[Event] = []
-    places: list[int] = []
+    indexes: list[int] = []
     rejected: list[BadRow] = []
     left_out = 0
     metrics: set[str] = set()
 
-    def text_of(place: int) -> str:
-        return _encoder.encode(documents[place]).decode()
+    def text_of(index: int) -> str:
+        return _encoder.encode(documents[index]).decode()
 
-    for place, document in enumerate(documents):
+    for index, document in enumerate(documents):
         found = _event_in(document)
         try:
             if found is None:
@@ -231,7 +231,7 @@ def _counted(documents: list[dict[str, Any]], numbers: list[int], counting: Coun
             if schemas:
                 check(event)
         except (InvalidRequestError, msgspec.ValidationError) as error:
-            rejected.append(BadRow(numbers[place], str(error), (text_of(place),)))
+            rejected.append(BadRow(numbers[index], str(error), (text_of(index),)))
             continue
         left_out += not schemas
         metrics.update(schema.code for schema in schemas)
@@ -245,10 +245,10 @@ def _counted(documents: list[dict[str, Any]], numbers: list[int], counting: Coun
                     error
                 )  # the event counts for the other metrics all the same, as over HTTP
             else:
-                places.append(place)
+                indexes.append(index)
         if wrong:
-            rejected.append(BadRow(numbers[place], wrong, (text_of(place),)))
-    return CountedLines(events, places, rejected, len(documents), left_out, text_of, numbers, metrics)
+            rejected.append(BadRow(numbers[index], wrong, (text_of(index),)))
+    return CountedLines(events, indexes, rejected, len(documents), left_out, text_of, numbers, metrics)
 
 
 def check_loads(schemas: Iterable[MetricSchema]) -> None:
@@ -260,8 +260,7 @@ def check_loads(schemas: Iterable[MetricSchema]) -> None:
         if schema.aggregation.counts_distinct:
             raise InvalidRequestError(
                 f"the file's events also count for {schema.code!r}, which counts distinct values and has no "
-                "loads: load the file "
-                "without a load"
+                "loads: load the file without a load"
             )
 
 

@@ -105,9 +105,9 @@ class EarlierLoads:
         return Known(is_stored, conflicts & ~is_stored)
 
     async def _are_stored(self, events: EventColumns) -> bool:
-        """Return whether all of a few events are stored as they are, the first and the last one among them."""
-        part = events.chosen(sample_of(len(events.places)))
-        return (await self._check(part, part.ids)).n_duplicates == len(part.places)
+        """Return whether a sample of the events, including the first and the last, is stored unchanged."""
+        part = events.chosen(sample_of(len(events.indexes)))
+        return (await self._check(part, part.ids)).n_duplicates == len(part.indexes)
 
     async def _by_texts(self, events: EventColumns) -> Known | None:
         """Look for ids that are numbers here, and texts there."""
@@ -118,10 +118,10 @@ class EarlierLoads:
         receipt = await self._check(part, list(map(str, part.ids)))
         if not receipt.n_duplicates and not receipt.n_conflicts:
             return None
-        return known_by(receipt, chosen, len(events.places))
+        return known_by(receipt, chosen, len(events.indexes))
 
     async def _by_other_ids(self, events: EventColumns) -> Known | None:
-        """Look for what loads stored that took ids from other columns, or made them where this one takes them, or the reverse."""
+        """Look for events that an earlier run stored under other ids: another column's, derived, or given."""
         if events.made_ids is None:
             return None
         said = np.ascontiguousarray(events.made_ids[:, :16]).view(np.uint64).reshape(-1, KEY_WORDS)
@@ -139,26 +139,26 @@ class EarlierLoads:
             numbers = np.ones(len(said), np.uint32)
             numbers[is_first] = self._made.next(said[is_first])
             made = ids_of(said, numbers)
-        all_places, has_made = np.arange(len(said)), np.zeros(len(said), np.bool_)
+        all_indexes, has_made = np.arange(len(said)), np.zeros(len(said), np.bool_)
         is_mixed = bool(has_given.any() or self._spare)
         if self._has_ids or is_mixed:
-            has_made = await self._stored(events, all_places, made)
+            has_made = await self._stored(events, all_indexes, made)
         is_stored = has_given | has_made if self._has_ids else has_given.copy()
         if self._has_ids and (is_mixed or has_made.any()):
-            has_given |= await self._stored(events, all_places, events.ids)
+            has_given |= await self._stored(events, all_indexes, events.ids)
         # Equal events are interchangeable: their order in the file says nothing.
-        for place in np.flatnonzero(has_given & has_made & is_first).tolist():
-            self._spare[said[place].tobytes()] += 1
-        for place in np.flatnonzero(~has_given & ~has_made & is_first).tolist() if self._spare else ():
-            key = said[place].tobytes()
+        for index in np.flatnonzero(has_given & has_made & is_first).tolist():
+            self._spare[said[index].tobytes()] += 1
+        for index in np.flatnonzero(~has_given & ~has_made & is_first).tolist() if self._spare else ():
+            key = said[index].tobytes()
             if self._spare[key] > 0:
                 self._spare[key] -= 1
-                is_stored[place] = True
+                is_stored[index] = True
         return Known(is_stored, np.zeros_like(is_stored)) if is_stored.any() else None
 
     async def _stored(self, events: EventColumns, chosen: Ints, ids: Any) -> Bools:
-        """Return which of all events are stored that lie at the places `chosen`, and have `ids` there."""
-        count = len(events.places)
+        """Return which of all events are stored that lie at the indexes `chosen`, and have `ids` there."""
+        count = len(events.indexes)
         if not len(chosen):
             return np.zeros(count, np.bool_)
         part = events if len(chosen) == count else events.chosen(chosen)
@@ -166,15 +166,15 @@ class EarlierLoads:
 
     async def _by_digests(self, batch: Batch, events: EventColumns) -> Known | None:
         """Look for what the first releases stored: they knew rows by hashes of their texts."""
-        count = len(events.places)
+        count = len(events.indexes)
         if not self._was_loaded:
             chosen = sample_of(count)
-            ids = [f"{digest.hex()}:1" for digest in self._digests(batch, events.places[chosen])]
+            ids = [f"{digest.hex()}:1" for digest in self._digests(batch, events.indexes[chosen])]
             receipt = await self._check(events.chosen(chosen), ids)
             if not receipt.n_duplicates and not receipt.n_conflicts:
                 return None
             self._was_loaded = True
-        digests = self._digests(batch, events.places)
+        digests = self._digests(batch, events.indexes)
         keys = np.frombuffer(b"".join(digests), np.uint64).reshape(-1, 2)
         ids = [
             f"{digest.hex()}:{n}"
@@ -194,12 +194,12 @@ class EarlierLoads:
                 self._used[metric] = True
         return self._used[metric]
 
-    def _digests(self, batch: Batch, places: Ints) -> list[bytes]:
+    def _digests(self, batch: Batch, indexes: Ints) -> list[bytes]:
         """Return the hashes by which the first releases knew rows."""
-        fields = batch.source.fields_of(places.tolist())
+        fields = batch.source.fields_of(indexes.tolist())
         found = []
-        for place in places.tolist():
-            row = fields[place]
+        for index in indexes.tolist():
+            row = fields[index]
             if batch.source.kind == "json":
                 content = row[0].encode("utf-8", "surrogateescape")
             else:
@@ -216,7 +216,7 @@ def _text_keys(ids: Iterable[Any]) -> Words:
 
 
 def known_by(receipt: Receipt, chosen: Ints, count: int) -> Known:
-    """Return which of `count` events a receipt knows. Its own events lie at the places `chosen`."""
+    """Return which of `count` events a receipt knows. Its own events lie at the indexes `chosen`."""
     found: Any = Known(np.zeros(count, np.bool_), np.zeros(count, np.bool_))
     found.is_stored[chosen[[item.index for item in receipt.duplicates]]] = True
     found.conflicts[chosen[[item.index for item in receipt.conflicts]]] = True

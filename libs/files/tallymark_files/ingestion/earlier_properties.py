@@ -1,4 +1,4 @@
-"""Finds events that are already stored with different properties, because an earlier export had one column fewer or more.
+"""Finds events that are already stored with other properties, because an export gained or lost a column.
 
 An event without its own id is identified by its content, which includes its properties. If a file gained or
 lost a dimension's column, this module looks its events up in the form that the earlier file gave them. Such
@@ -59,7 +59,7 @@ class _Said(NamedTuple):
 
 
 class _Guess:
-    """Columns that an earlier file may have lacked, or had: `changes` are the properties that its events can have."""
+    """Columns that an earlier file may have lacked or had; `changes` are its events' possible properties."""
 
     def __init__(
         self, keys: tuple[str, ...], changes: Sequence[_Change], *, is_revision: bool = False
@@ -72,13 +72,15 @@ class _Guess:
 
     @property
     def may_leave_some(self) -> bool:
-        """Whether events of the file may have the changed properties already: they lack the column's value."""
+        """Whether a change may leave some events of the file as they are, because they lack the column."""
         return any(change.without for change in self.changes)
 
-    def said(self, events: EventColumns, place: int) -> Iterator[_Said]:
-        """Yield for each change what events say with it; `place` is that of the properties among all words."""
+    def said(self, events: EventColumns, index: int) -> Iterator[_Said]:
+        """Yield the events' keys under each change; `index` is where the properties start in the words."""
         numbers = (
-            np.zeros(len(events.places), np.int64) if events.properties is None else events.properties.numbers
+            np.zeros(len(events.indexes), np.int64)
+            if events.properties is None
+            else events.properties.numbers
         )
         sets: list[Any] = [{}, *([] if events.properties is None else events.properties.sets)]
         own = [_Change().of(one) for one in sets]
@@ -86,15 +88,15 @@ class _Guess:
             changed = [change.of(one) for one in sets]
             is_altered = np.array([one != other for one, other in zip(own, changed, strict=True)])
             rows = events.words.copy()
-            rows[:, place : place + KEY_WORDS] = property_keys(changed)[numbers]
+            rows[:, index : index + KEY_WORDS] = property_keys(changed)[numbers]
             keys: Words = np.empty((len(rows), KEY_WORDS), np.uint64)
             core.row_keys(rows, len(rows), rows.shape[1], keys)
             yield _Said(keys, is_altered[numbers], counted)
 
-    def count_unaltered(self, parts: Iterator[EventColumns], place: int) -> None:
-        """Count the file's events that have the changed properties: they are stored under the first numbers."""
+    def count_unaltered(self, parts: Iterator[EventColumns], index: int) -> None:
+        """Count the file's events that a change leaves as they are: they take the first numbers of a key."""
         for events in parts:
-            for said in self.said(events, place):
+            for said in self.said(events, index):
                 said.counted.next(said.keys[~said.is_altered])
 
     def close(self) -> None:
@@ -141,7 +143,7 @@ class EarlierProperties:
         self._client = client
         self._schemas = schemas
         self._columns = columns
-        self._place = -2 * KEY_WORDS if has_source else -KEY_WORDS
+        self._properties_at = -2 * KEY_WORDS if has_source else -KEY_WORDS
         self._read_again = read_again
         self._guesses: dict[str, list[_Guess]] = {}  # by metric
         self.known: list[Resembling] = []
@@ -154,7 +156,7 @@ class EarlierProperties:
 
     async def find(self, events: EventColumns) -> Bools:
         """Return which events are stored with other properties."""
-        found = np.zeros(len(events.places), np.bool_)
+        found = np.zeros(len(events.indexes), np.bool_)
         if events.words is None:
             return found
         if events.metric not in self._guesses:
@@ -162,37 +164,37 @@ class EarlierProperties:
         guesses = self._guesses[events.metric]
         if not guesses:
             return found
-        part = events.chosen(sample_of(len(events.places)))
+        part = events.chosen(sample_of(len(events.indexes)))
         part = part.chosen(np.flatnonzero(~await self._stored(part, part.ids)))
-        if not len(part.places):
+        if not len(part.indexes):
             return found
-        place = events.words.shape[1] + self._place
+        index = events.words.shape[1] + self._properties_at
         is_own = None
         for guess in guesses:
             if not guess.is_met:
-                await self._try(guess, part, place)
+                await self._try(guess, part, index)
             if guess.is_met:
                 is_own = await self._stored(events, events.ids) if is_own is None else is_own
-                found |= await self._look(events, guess, place, is_own | found)
+                found |= await self._look(events, guess, index, is_own | found)
         return found
 
-    async def _try(self, guess: _Guess, part: EventColumns, place: int) -> None:
+    async def _try(self, guess: _Guess, part: EventColumns, index: int) -> None:
         """Look whether one of a few events is stored as a guess has it."""
-        for said in guess.said(part, place):
+        for said in guess.said(part, index):
             ids = ids_of(said.keys, np.ones(len(said.keys), np.uint32))
             if (said.is_altered & await self._stored(part, ids)).any():
                 guess.is_met = True
         if guess.is_met and guess.may_leave_some and self._read_again is not None:
-            await asyncio.to_thread(guess.count_unaltered, self._read_again(part.metric), place)
+            await asyncio.to_thread(guess.count_unaltered, self._read_again(part.metric), index)
 
-    async def _look(self, events: EventColumns, guess: _Guess, place: int, is_known: Bools) -> Bools:
+    async def _look(self, events: EventColumns, guess: _Guess, index: int, is_known: Bools) -> Bools:
         """Return which events, of those that aren't known, are stored as a guess has them.
 
         Equal events are interchangeable. So the stored events that no event of the file equals are as many of
         the file's altered events, whichever these are.
         """
-        found = np.zeros(len(events.places), np.bool_)
-        for said in guess.said(events, place):
+        found = np.zeros(len(events.indexes), np.bool_)
+        for said in guess.said(events, index):
             chosen = np.flatnonzero(said.is_altered & ~is_known & ~found)
             if len(chosen):
                 keys = said.keys[chosen]
@@ -240,7 +242,7 @@ class EarlierProperties:
             yield _Guess(lost, [_Change(more=pairs) for pairs in values])
 
     async def _stored_values(self, metric: str, keys: tuple[str, ...]) -> list[tuple[tuple[str, str], ...]]:
-        """Return the values that stored events have in some dimensions; none if they are unknown or too many."""
+        """Return the values of stored events in some dimensions; none if they are unknown or too many."""
         try:
             rows = await in_kept_time(partial(self._client.breakdown, None, metric, group_by=list(keys)))
         except (
@@ -262,7 +264,7 @@ class EarlierProperties:
         These are hashes of what events say, so other content has other properties.
         """
         receipt = await self._client.check_columns(events.metric, **{**events.arguments(), "ids": ids})
-        found = np.zeros(len(events.places), np.bool_)
-        places: Ints = np.array([item.index for item in (*receipt.duplicates, *receipt.conflicts)], np.int64)
-        found[places] = True
+        found = np.zeros(len(events.indexes), np.bool_)
+        indexes: Ints = np.array([item.index for item in (*receipt.duplicates, *receipt.conflicts)], np.int64)
+        found[indexes] = True
         return found

@@ -26,7 +26,7 @@ class LoadCodes:
         name: the loads' name.
         replaces: whether new versions of these loads begin. Nobody applies them before `complete`.
         adds: whether events go into a load that was applied already, and count with it at once.
-        mark: of the new versions; or, without `replaces`, of those that the events go into. "": random, or
+        marker: of the new versions; or, without `replaces`, of those that the events go into. "": random, or
             the newest versions.
         covered: the metrics whose loads the caller may replace; None: all that the client shows.
         metric: the metric that the caller names; "": the file names its metrics.
@@ -46,7 +46,7 @@ class LoadCodes:
         *,
         replaces: bool,
         adds: bool = False,
-        mark: str = "",
+        marker: str = "",
         covered: Container[str] | None = None,
         metric: str = "",
     ) -> None:
@@ -56,8 +56,8 @@ class LoadCodes:
         self._replaces = replaces
         self._adds = adds
         # Of the versions with which loads begin.
-        self._first_mark = FILE_MARK + client.loads.new_mark()[len(FILE_MARK) :]
-        self._mark = mark or (self._first_mark if replaces else "")
+        self._first_marker = FILE_MARK + client.loads.new_mark()[len(FILE_MARK) :]
+        self._marker = marker or (self._first_marker if replaces else "")
         self._covered = covered
         self._opening = asyncio.Lock()  # several requests of one file must not begin a version each
         self._begun: dict[str, str] = {}  # by metric the version that `complete` is about
@@ -86,9 +86,9 @@ class LoadCodes:
         loads = self._client.loads
         if self._replaces:
             return await self._begin(metric)
-        if self._mark:
+        if self._marker:
             try:
-                return await loads.complete(metric, self._name, version_code(metric, self._mark))
+                return await loads.complete(metric, self._name, version_code(metric, self._marker))
             except NotFoundError as error:
                 if all(load.name != self._name for load in await loads.list(metric)):
                     return await self._begin(metric)  # all rows of the metric were rejected, and are here
@@ -96,14 +96,14 @@ class LoadCodes:
                     f"{error.message}: load the whole file again, with these rows corrected"
                 ) from error
         try:
-            return await loads.create(metric, self._name, mark=self._first_mark)
+            return await loads.create(metric, self._name, mark=self._first_marker)
         except AlreadyExistsError:
             if not self._adds:
                 raise
             return await loads.get(metric, self._name)
 
     async def _begin(self, metric: str) -> Load:
-        load = await self._client.loads.begin(metric, self._name, mark=self._mark)
+        load = await self._client.loads.begin(metric, self._name, mark=self._marker)
         self._begun[metric] = load.code
         return load
 
@@ -127,7 +127,7 @@ class LoadCodes:
             await self._client.loads.complete(metric, self._name, code)
 
     async def _empty_others(self) -> None:
-        """Begin an empty version for each metric that the former file had, and that this one has no rows for."""
+        """Begin an empty version for each metric that the former file had and this file has no rows for."""
         present = await self._present()
         former = {
             code
@@ -138,18 +138,17 @@ class LoadCodes:
         others = {metric: _codes_of(load)[-1] for metric, load in present.items() if metric not in self.codes}
         if not self.codes:  # the file has no row, and names no metric
             former = {*others.values()}
-            if len({*map(_mark_of, former)}) > 1:
+            if len({*map(_marker_of, former)}) > 1:
                 raise InvalidRequestError(
                     f"the file has no rows, and the loads {self._name!r} of {', '.join(others):.200} come "
-                    "from several files: say "
-                    "which metric's load to replace (--metric)"
+                    "from several files: say which metric's load to replace (--metric)"
                 )
-        marks = {*map(_mark_of, former)}
+        markers = {*map(_marker_of, former)}
         for metric, code in others.items():
-            if _mark_of(code) in marks:
+            if _marker_of(code) in markers:
                 await self.code_of(metric)
                 self.emptied.append(metric)
-            elif (former and not any(_mark_of(one).startswith(FILE_MARK) for one in (code, *former))) or (
+            elif (former and not any(_marker_of(one).startswith(FILE_MARK) for one in (code, *former))) or (
                 not former and not self._metric
             ):
                 self.unsure.append(metric)
@@ -171,12 +170,12 @@ def _codes_of(load: Load) -> list[str]:
     return [*([load.applied_code] if load.applied_code else []), *(version.code for version in load.versions)]
 
 
-def _mark_of(code: str) -> str:
+def _marker_of(code: str) -> str:
     return code[-MARK_DIGITS:]
 
 
 def check_kept(rejected: Iterable[Any]) -> None:
-    """Raise NotFoundError where a load's events were refused because their version has ended; `rejected` is a receipt's."""
+    """Raise NotFoundError if a receipt's `rejected` events show that the load's version has ended."""
     if any(item.reason == Reason.UNKNOWN_METRIC for item in rejected):
         raise NotFoundError(
             "the load doesn't have this version any more: a later version replaced it, or it was discarded"

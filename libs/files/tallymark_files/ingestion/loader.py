@@ -83,7 +83,7 @@ class _Reading:
         self._reader = reader
         self._tally = tally
         self._loop = asyncio.get_running_loop()
-        self._room = threading.Semaphore(_READ_AHEAD)
+        self._slots = threading.Semaphore(_READ_AHEAD)
         self._is_stopped = False
         self._ready: asyncio.Queue[Batch | Exception | None] = asyncio.Queue()
         self._given_up: Exception | None = None
@@ -107,11 +107,11 @@ class _Reading:
         self._tally.rows += batch.rows
         for events in batch.events:
             if isinstance(events.accounts, list):
-                has_room = len(self._tally.accounts) < ACCOUNTS_MAX
+                has_capacity = len(self._tally.accounts) < ACCOUNTS_MAX
                 self._tally.accounts.update(
-                    events.accounts if has_room else confusable_names(events.accounts)
+                    events.accounts if has_capacity else confusable_names(events.accounts)
                 )
-        self._room.acquire()
+        self._slots.acquire()
         if self._is_stopped:
             raise _StoppedError
         self._tell(lambda: self._ready.put_nowait(batch))
@@ -130,7 +130,7 @@ class _Reading:
         if isinstance(found, Exception):
             raise found
         if found is not None:
-            self._room.release()
+            self._slots.release()
         return found
 
     def check(self) -> None:
@@ -146,7 +146,7 @@ class _Reading:
     def stop(self) -> None:
         """Let the thread end, if it still runs."""
         self._is_stopped = True
-        self._room.release()
+        self._slots.release()
 
 
 class _Flight(NamedTuple):
@@ -154,7 +154,7 @@ class _Flight(NamedTuple):
     sent: list[tuple[EventColumns, asyncio.Task[Receipt]]]
     duplicates: int  # events that are stored already
     differing: int  # of these, events that the file has with another value, time or property
-    refused: dict[int, str]  # by the place of a row
+    refused: dict[int, str]  # by the index of a row
 
 
 async def load(
@@ -202,18 +202,18 @@ async def load(
     reader.has_other_ids = earlier is not None and await earlier.may_know(reader.metrics)
     loop = asyncio.get_running_loop()
     reading = _Reading(rows, reader, tally)
-    room = asyncio.Semaphore(in_flight)
+    slots = asyncio.Semaphore(in_flight)
     flights: asyncio.Queue[_Flight | None] = asyncio.Queue()
     sending: set[asyncio.Task[Receipt]] = set()
     settling = loop.create_task(
-        _settle_all(flights, room, tally, rejects, reader.conflict, reading, on_progress)
+        _settle_all(flights, slots, tally, rejects, reader.conflict, reading, on_progress)
     )
     thread = loop.run_in_executor(None, reading.run)
     try:
         failure: Exception | None = None
         try:
             while (batch := await reading.next()) is not None:
-                await room.acquire()
+                await slots.acquire()
                 reading.check()  # batches after a failure must not overtake it
                 flight = _Flight(batch, [], 0, 0, {})
                 for events in batch.events:
@@ -221,9 +221,9 @@ async def load(
                         events, flight = _without(
                             events, await earlier.known(batch, events), flight, reader.conflict
                         )
-                    if in_loads is not None and len(places := await in_loads.known(events)):
-                        flight = flight._replace(duplicates=flight.duplicates + len(places))
-                        events = events.chosen(np.setdiff1d(np.arange(len(events.places)), places))
+                    if in_loads is not None and len(indexes := await in_loads.known(events)):
+                        flight = flight._replace(duplicates=flight.duplicates + len(indexes))
+                        events = events.chosen(np.setdiff1d(np.arange(len(events.indexes)), indexes))
                     if codes is not None:
                         code = await codes.code_of(events.metric)
                         if sent is not None and events.metric in codes.applied:
@@ -328,7 +328,7 @@ def _without(
     """Return the events that are not stored yet, and the flight with the outcomes of the others."""
     if known is None:
         return events, flight
-    refused = dict.fromkeys(events.places[known.conflicts].tolist(), conflict) if conflict else {}
+    refused = dict.fromkeys(events.indexes[known.conflicts].tolist(), conflict) if conflict else {}
     differing = 0 if conflict else int(known.conflicts.sum())
     flight = flight._replace(
         duplicates=flight.duplicates + int(known.is_stored.sum()) + differing,
@@ -340,8 +340,8 @@ def _without(
 
 def _parts(events: EventColumns, size: int) -> Iterator[EventColumns]:
     """Cut events into requests."""
-    for start in range(0, len(events.places), size):
-        yield events if len(events.places) <= size else events.chosen(slice(start, start + size))
+    for start in range(0, len(events.indexes), size):
+        yield events if len(events.indexes) <= size else events.chosen(slice(start, start + size))
 
 
 async def _send(client: AsyncClient, events: EventColumns) -> Receipt:
@@ -366,7 +366,7 @@ async def retried(failed: IngestError) -> Receipt:
 
 async def _settle_all(
     flights: asyncio.Queue[_Flight | None],
-    room: asyncio.Semaphore,
+    slots: asyncio.Semaphore,
     tally: Tally,
     rejects: RowSink,
     conflict: str,
@@ -382,7 +382,7 @@ async def _settle_all(
             if failure is None:
                 failure = error
                 reading.give_up(error)
-        room.release()
+        slots.release()
         on_progress()
     if failure is not None:
         raise failure
@@ -397,7 +397,7 @@ async def _settle(flight: _Flight, tally: Tally, rejects: RowSink, conflict: str
     tally.metrics.update(events.metric for events in batch.events)
     for events, task in flight.sent:
         receipt = await task
-        tally.events += len(events.places)
+        tally.events += len(events.indexes)
         tally.stored += receipt.n_stored
         tally.duplicates += receipt.n_duplicates
         if receipt.ok:
@@ -405,16 +405,16 @@ async def _settle(flight: _Flight, tally: Tally, rejects: RowSink, conflict: str
         if is_part(events.metric):
             check_kept(receipt.rejected)
         for item in receipt.rejected:
-            refused.setdefault(int(events.places[item.index]), reason_text(item.message))
+            refused.setdefault(int(events.indexes[item.index]), reason_text(item.message))
         if not conflict:
             tally.duplicates += receipt.n_conflicts
             tally.differing += receipt.n_conflicts
             continue
         for original in receipt.conflicts:
-            refused.setdefault(int(events.places[original.index]), conflict)
+            refused.setdefault(int(events.indexes[original.index]), conflict)
     fields = batch.source.fields_of(refused) if refused else {}
     rows = [
-        BadRow(batch.source.lines[place], reason, fields.get(place, ())) for place, reason in refused.items()
+        BadRow(batch.source.lines[index], reason, fields.get(index, ())) for index, reason in refused.items()
     ]
     for row in sorted([*batch.rejected, *rows], key=lambda row: row.line):
         tally.rejected += 1

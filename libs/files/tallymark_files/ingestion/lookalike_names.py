@@ -20,8 +20,7 @@ _HIDDEN = re.compile(rf"[^\S ]|  |{_ZERO_WIDTH}")
 _WARNINGS_MAX: Final = 3  # of each kind
 _ADVICE: Final = (
     "If both are one customer, correct the name before the file's first load, or join the accounts "
-    "afterwards "
-    "(tallymark accounts join)"
+    "afterwards (tallymark accounts join)"
 )
 
 

@@ -73,7 +73,7 @@ class FilePreview(msgspec.Struct):
 
 
 def open_times(schemas: Iterable[MetricSchema], now_ns: int) -> dict[str, int]:
-    """Return by metric the earliest time that its events can have, for the metrics that refuse events of sealed periods."""
+    """Return the earliest allowed event time of each metric that refuses events of sealed periods."""
     return {
         schema.code: NO_BILLINGS.open_since(schema, transitions(schema.time_zone), now_ns)
         for schema in schemas
@@ -121,15 +121,15 @@ def look_at(
 
 
 def _add_sealed(look: FilePreview, batch: Batch, plan: FilePlan, open_ns: Mapping[str, int]) -> None:
-    places: set[int] = set()
+    indexes: set[int] = set()
     for events in batch.events:
         if events.metric in open_ns and events.times is not None:
-            times = np.broadcast_to(events.times, len(events.places))
+            times = np.broadcast_to(events.times, len(events.indexes))
             sealed = events.chosen(np.flatnonzero(times < open_ns[events.metric]))
-            if len(sealed.places):
+            if len(sealed.indexes):
                 _add_months(look.sealed, sealed, plan)
-                places.update(sealed.places.tolist())
-    look.add_sealed_rows([batch.source.lines[place] for place in places])
+                indexes.update(sealed.indexes.tolist())
+    look.add_sealed_rows([batch.source.lines[index] for index in indexes])
 
 
 def _add(look: FilePreview, events: EventColumns, plan: FilePlan) -> None:
@@ -137,13 +137,13 @@ def _add(look: FilePreview, events: EventColumns, plan: FilePlan) -> None:
     if len(look.accounts) < ACCOUNTS_MAX:
         accounts = events.accounts
         look.accounts |= set(np.unique(accounts).tolist() if isinstance(accounts, np.ndarray) else accounts)
-    for number in range(min(len(events.places), _SHOWN_MAX - len(look.first))):
+    for number in range(min(len(events.indexes), _SHOWN_MAX - len(look.first))):
         look.first.append(_first(events, number))
 
 
 def _add_months(metrics: dict[str, MetricPreview], events: EventColumns, plan: FilePlan) -> None:
     schema = plan.schemas[events.metric]
-    count = len(events.places)
+    count = len(events.indexes)
     metric = metrics.setdefault(events.metric, MetricPreview())
     metric.events += count
     values = events.values if isinstance(events.values, np.ndarray) else None

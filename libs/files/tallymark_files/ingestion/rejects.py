@@ -104,7 +104,7 @@ class Rejects:
                 self.path = self._last
 
     def remove_stale(self) -> None:
-        """Remove an earlier run's file after a run that rejected no rows, because it would seem to belong to this run.
+        """Remove an earlier run's file after a run without rejected rows, where the file would mislead.
 
         A file that doesn't begin as `Rejects` writes it stays.
         """

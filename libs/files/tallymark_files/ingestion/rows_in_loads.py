@@ -49,38 +49,40 @@ class RowsInLoads:
         self.found: dict[tuple[str, str], Repeated] = {}
 
     async def known(self, events: EventColumns) -> Ints:
-        """Return the places of the events that loads have."""
+        """Return the indexes of the events that loads have."""
         known: set[int] = set()
         if events.metric not in self._loads:
             self._loads[events.metric] = await self._applied(events.metric)
         for load in self._loads[events.metric]:
             if not _may_have(load, events.times):
                 continue
-            places = await self._repeated(load.code, events)
-            if not places:
+            indexes = await self._repeated(load.code, events)
+            if not indexes:
                 continue
             times = events.times
             first = Repeated(
                 events.metric,
                 load.name,
                 0,
-                _plain(events.accounts[min(places)]),
-                _plain(times[min(places)]) if isinstance(times, np.ndarray) else times,
+                _plain(events.accounts[min(indexes)]),
+                _plain(times[min(indexes)]) if isinstance(times, np.ndarray) else times,
             )
             before = self.found.get((events.metric, load.name), first)
-            self.found[events.metric, load.name] = before._replace(events=before.events + len(places - known))
-            known |= places
+            self.found[events.metric, load.name] = before._replace(
+                events=before.events + len(indexes - known)
+            )
+            known |= indexes
         return np.array(sorted(known), np.int64)
 
     async def _repeated(self, code: str, events: EventColumns) -> set[int]:
-        """Return the places of the events that a load has, by whichever ids it was loaded."""
-        places: set[int] = set()
+        """Return the indexes of the events that a load has, by whichever ids it was loaded."""
+        indexes: set[int] = set()
         given = [given_ids(cells) for cells in events.given_ids]
         for ids in (events.ids, None if events.ids is events.made_ids else events.made_ids, *given):
             if ids is not None:
                 receipt = await self._client.check_columns(code, **{**events.arguments(), "ids": ids})
-                places.update(item.index for item in receipt.duplicates)
-        return places
+                indexes.update(item.index for item in receipt.duplicates)
+        return indexes
 
     async def _applied(self, metric: str) -> list[_Applied]:
         """Return the loads that count for a metric."""

@@ -41,19 +41,19 @@ class SentAsWell:
     async def known(self, events: EventColumns) -> Known:
         """Return which events the metric has under their own ids."""
         receipt = await self._client.check_columns(events.metric, **events.arguments())
-        count = len(events.places)
+        count = len(events.indexes)
         found = known_by(receipt, np.arange(count), count)
-        for place in np.flatnonzero(~(found.is_stored | found.conflicts)).tolist():
+        for index in np.flatnonzero(~(found.is_stored | found.conflicts)).tolist():
             if self._looked_at < _LOOKED_AT_MAX:
                 self._looked_at += 1
-                await self._compare(events, place)
+                await self._compare(events, index)
         return found
 
-    async def _compare(self, events: EventColumns, place: int) -> None:
+    async def _compare(self, events: EventColumns, index: int) -> None:
         """Look for an event of the same time and value."""
-        time = events.times[place] if isinstance(events.times, np.ndarray) else events.times
-        value = events.values if isinstance(events.values, int) else events.values[place]
-        account = events.accounts[place]
+        time = events.times[index] if isinstance(events.times, np.ndarray) else events.times
+        value = events.values if isinstance(events.values, int) else events.values[index]
+        account = events.accounts[index]
         if time is None:
             return
         try:

@@ -30,13 +30,14 @@ _DOUBTFUL: Final = frozenset(
     {"status", "code", "version", "index", "note", "notes", "comment"}
 )  # customers have such names too
 _NO_ACCOUNTS: Final = frozenset(
-    {*words.TIMES[0], *words.IDS, "ts", "at", "epoch", "start", "end", "created", "updated", "year", "month", "week", "period",
+    {*words.TIMES[0], *words.IDS, "ts", "at", "epoch", "start", "end", "created", "updated", "year", "month",
+     "week", "period",
      "average", "avg", *_DOUBTFUL}
 )  # fmt: skip
 
 
 def may_be_account(name: str) -> bool:
-    """Return whether the name of a column of numbers may be that of an account, as `year` and `event_id` can't."""
+    """Return whether a numeric column's name may be an account's name, unlike `year` or `event_id`."""
     own = words.words_of(name)
     is_id = own[-1:] == ["id"] and words.rank_of(own, words.ACCOUNTS) > 0
     is_other = is_id or plain(name) in _NO_ACCOUNTS or (bool(own) and set(own) <= _NO_ACCOUNTS)
@@ -136,8 +137,8 @@ class AccountColumnsTable:
         cells = pa.concat_arrays([rows.columns[name] for name in self._accounts])
         values = cells.take(pa.array(np.arange(len(cells)).reshape(count, -1).T.ravel()))  # row by row
         kept = np.flatnonzero(~missing_in(values))
-        places, accounts = np.divmod(kept, count)
-        written = {name: rows.columns[name].take(pa.array(places)) for name in self._others}
+        indexes, accounts = np.divmod(kept, count)
+        written = {name: rows.columns[name].take(pa.array(indexes)) for name in self._others}
         written[KEYS] = pa.array(list(self._accounts.values()), pa.string()).take(pa.array(accounts))
         written[VALUE] = values.take(pa.array(kept))
         columns = {name: written[name] for name in self.names if name in wanted}
@@ -148,7 +149,7 @@ class AccountColumnsTable:
             columns[name] = pc.if_else(are_sums, pa.scalar(None, pa.string()), columns[name])
 
         def fields_of(chosen: Collection[int]) -> dict[int, Sequence[str]]:
-            return {place: [column[place].as_py() or "" for column in written.values()] for place in chosen}
+            return {index: [column[index].as_py() or "" for column in written.values()] for index in chosen}
 
         bad = [
             BadRow(
@@ -156,4 +157,4 @@ class AccountColumnsTable:
             )
             for row in rows.bad
         ]
-        return Rows(columns, [rows.lines[place] for place in places.tolist()], bad, fields_of, "typed")
+        return Rows(columns, [rows.lines[index] for index in indexes.tolist()], bad, fields_of, "typed")

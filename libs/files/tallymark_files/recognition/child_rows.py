@@ -36,7 +36,7 @@ def check_children(table: Table, mapping: Mapping) -> None:
     if not names:
         return
     cells = _kept_cells(table, mapping)
-    usage = [[cells[name][place] for name in compared] for place in range(len(cells[names[0]]))]
+    usage = [[cells[name][index] for name in compared] for index in range(len(cells[names[0]]))]
     for name in names:
         ids = [(text or "").strip() for text in cells[name]]
         for separator in _SEPARATORS:
@@ -109,13 +109,13 @@ def _kept_cells(table: Table, mapping: Mapping) -> dict[str, list[str | None]]:
 def _children_by_parent(
     cells: dict[str, list[str | None]], mapping: Mapping, name: str, value: str
 ) -> list[list[int]]:
-    """Return the places of the rows that share an id in the column `name`, if the value belongs to that id."""
+    """Return the indexes of the rows with the same id in the column `name`, if the value is that id's."""
     keys = [cells[column] for column in (name, mapping.account, mapping.metric) if column]
-    places: dict[tuple[str | None, ...], list[int]] = {}
-    for place, key in enumerate(zip(*keys, strict=True)):
-        if key[0] and cells[value][place]:
-            places.setdefault(key, []).append(place)
-    groups = [group for group in places.values() if len(group) > 1]
+    indexes: dict[tuple[str | None, ...], list[int]] = {}
+    for index, key in enumerate(zip(*keys, strict=True)):
+        if key[0] and cells[value][index]:
+            indexes.setdefault(key, []).append(index)
+    groups = [group for group in indexes.values() if len(group) > 1]
     # Rows that repeat whole are reported as equal events.
     if not _agree(cells[value], groups) or all(_agree(column, groups) for column in cells.values()):
         return []
@@ -123,13 +123,13 @@ def _children_by_parent(
     if subject and words_of(value)[: len(subject)] == subject and "." not in name + value:
         return groups
     # Without such names, equal values may be chance, or a product's fixed quantity.
-    is_regular = 2 * len(groups) > len(places) and len({cells[value][group[0]] for group in groups}) > 1
+    is_regular = 2 * len(groups) > len(indexes) and len({cells[value][group[0]] for group in groups}) > 1
     return groups if is_regular and mapping.time and _agree(cells[mapping.time], groups) else []
 
 
 def _agree(cells: Sequence[str | None], groups: Sequence[Sequence[int]]) -> bool:
     """Return whether the rows of each group have the same cell."""
-    return all(cells[place] == cells[group[0]] for group in groups for place in group)
+    return all(cells[index] == cells[group[0]] for group in groups for index in group)
 
 
 def _repeating_child(ids: Sequence[str], usage: Sequence[Any], separator: str) -> str:

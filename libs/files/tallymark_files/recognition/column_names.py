@@ -9,34 +9,45 @@ import re
 from typing import Final
 
 ACCOUNTS: Final = (
-    ("account", "customer", "tenant", "client", "kunde", "subscriber", "cliente", "klant", "mandant", "consumer"),
-    ("subject", "subscription", "organization", "organisation", "org", "company", "firma", "workspace", "project"),
+    ("account", "customer", "tenant", "client", "kunde", "subscriber", "cliente", "klant", "mandant",
+     "consumer"),
+    ("subject", "subscription", "organization", "organisation", "org", "company", "firma", "workspace",
+     "project"),
     ("team", "user", "owner", "member", "email"),
 )  # fmt: skip
 # What belongs to a customer's machine: `client_ip`, `user_agent`.
-MACHINES: Final = frozenset({"ip", "ipv4", "ipv6", "address", "addr", "host", "hostname", "port", "agent", "version", "os", "browser"})  # fmt: skip
+MACHINES: Final = frozenset(
+    {"ip", "ipv4", "ipv6", "address", "addr", "host", "hostname", "port", "agent", "version", "os", "browser"}
+)
 TIMES: Final = (
-    ("timestamp", "datetime", "occurred", "time", "date", "day", "hour", "datum", "tag", "stunde", "fecha", "jour"),
-    ("ts", "at", "start", "when", "month", "monat", "week", "woche", "period", "bucket", "from", "window", "interval"),
+    ("timestamp", "datetime", "occurred", "time", "date", "day", "hour", "datum", "tag", "stunde", "fecha",
+     "jour"),
+    ("ts", "at", "start", "when", "month", "monat", "week", "woche", "period", "bucket", "from", "window",
+     "interval"),
 )  # fmt: skip
 # The times at which a database took a row. They are those of usage only where no other column has these.
 RECORDED: Final = frozenset(
-    {"created", "inserted", "recorded", "received", "logged", "ingested", "processed", "loaded", "synced", "indexed"}
+    {"created", "inserted", "recorded", "received", "logged", "ingested", "processed", "loaded", "synced",
+     "indexed"}
 )  # fmt: skip
 ENDS: Final = frozenset({"end", "ended", "finished", "completed", "until"})
 LATER: Final = frozenset(
-    {"updated", "modified", "changed", "expires", "due", "deleted", "stored", "imported", "exported", "export", "invoice",
+    {"updated", "modified", "changed", "expires", "due", "deleted", "stored", "imported", "exported",
+     "export", "invoice",
      "invoiced", "billed", "report", "reported", "paid"}
 )  # fmt: skip
 VALUES: Final = (
-    ("quantity", "qty", "amount", "value", "usage", "consumed", "menge", "anzahl", "verbrauch", "units", "cantidad"),
-    ("calls", "aufrufe", "requests", "minutes", "minuten", "hours", "stunden", "seconds", "tokens", "bytes", "gb", "mb", "kb",
+    ("quantity", "qty", "amount", "value", "usage", "consumed", "menge", "anzahl", "verbrauch", "units",
+     "cantidad"),
+    ("calls", "aufrufe", "requests", "minutes", "minuten", "hours", "stunden", "seconds", "tokens", "bytes",
+     "gb", "mb", "kb",
      "gib", "volume", "duration", "count", "messages", "events", "seats", "storage"),
 )  # fmt: skip
 # What is counted one by one. All else that has values may have fractions in the next file, though the first
 # one has none.
 COUNTED: Final = frozenset(
-    {"anzahl", "calls", "aufrufe", "requests", "tokens", "bytes", "count", "messages", "events", "seats", "units", "segments"}
+    {"anzahl", "calls", "aufrufe", "requests", "tokens", "bytes", "count", "messages", "events", "seats",
+     "units", "segments"}
 )  # fmt: skip
 DURATIONS: Final = frozenset({"elapsed", "runtime", "walltime", "dauer", "laufzeit", "spent", "worked"})
 GENERAL_VALUES: Final = frozenset(VALUES[0])  # they don't name what is counted
@@ -45,7 +56,8 @@ MONEY: Final = (
     ("cost", "spend", "charge", "fee", "betrag", "kosten", "total", "sum", "usd", "eur", "gbp", "revenue"),
 )
 NO_VALUES: Final = frozenset(
-    {"status", "code", "port", "year", "version", "price", "rate", "multiplier", "percent", "lat", "lon", "msec", "epoch"}
+    {"status", "code", "port", "year", "version", "price", "rate", "multiplier", "percent", "lat", "lon",
+     "msec", "epoch"}
 )  # fmt: skip
 # Columns of texts such as `10 GB` that say what was bought, and not how much was used.
 KINDS: Final = frozenset(
@@ -80,7 +92,8 @@ _MONTHS: Final = (
 _YEAR: Final = r"(19|20)\d\d"
 _MONTH: Final = r"(0?[1-9]|1[0-2]|jan|feb|mar|apr|jun|jul|aug|sep|sept|oct|nov|dec|okt|dez)"
 VERSIONS: Final = re.compile(
-    rf"(?<![^\W_])({_YEAR}([-_. ]?{_MONTH}([-_. ]?[0-3]?\d)?)?|([0-3]?\d[-_. ])?{_MONTH}[-_. ]{_YEAR}|v\d+|\(\d+\)|{_MONTHS}|"
+    rf"(?<![^\W_])({_YEAR}([-_. ]?{_MONTH}([-_. ]?[0-3]?\d)?)?|([0-3]?\d[-_. ])?{_MONTH}[-_. ]{_YEAR}|"
+    rf"v\d+|\(\d+\)|{_MONTHS}|"
     r"corrected|correction|korrigiert|final|copy|kopie)(?![^\W_])",
     re.IGNORECASE,
 )
@@ -114,7 +127,7 @@ def words_of(name: str) -> list[str]:
 
 
 def rank_of(words: list[str], tiers: tuple[tuple[str, ...], ...]) -> int:
-    """Return how well a name of these words fits: 10 for a word of the last tier, 20 for one before it; 0: not at all."""
+    """Return how well a name's words fit: 10 for the last tier, 10 more for each earlier tier, else 0."""
     for number, tier in enumerate(tiers):
         for word in words:
             if any(word == known or (len(known) > 3 and word.startswith(known)) for known in tier):

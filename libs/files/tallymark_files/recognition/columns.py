@@ -1,4 +1,4 @@
-"""Detects which columns of a file hold the account, the time and the value: from a preset, or from column names and cells.
+"""Detects the columns of a file's account, time and value: from a preset, or from column names and cells.
 
 Names are compared word by word. If two columns are candidates, the user has to choose.
 """
@@ -236,8 +236,7 @@ def _no_account(columns: Sequence[Column]) -> UnclearError:
     ]
     return UnclearError(
         f"no column name suggests accounts: name the account column (--account), one of {listed}, or the "
-        "account that the "
-        "whole file belongs to (--one-account)",
+        "account that the whole file belongs to (--one-account)",
         "account",
         _choices(sorted(possible, key=lambda column: not _has_keys(column))[:_CHOICES_MAX]),
     )

@@ -44,17 +44,18 @@ def check_counters(table: Table, mapping: Mapping, existing: MappingOf[str, Metr
 
 def _counter_in(table: Table, mapping: Mapping, value: str) -> tuple[str, str] | None:
     """Return what shows that the values are a counter's, and what to export; None if nothing does."""
-    marks = [name for name in table.names if name.rpartition(".")[2] in {"__name__", "metricKind"}]
+    kind_columns = [name for name in table.names if name.rpartition(".")[2] in {"__name__", "metricKind"}]
     labels = [name for name in table.names if "metric" in name.split(".")[:-1]]
     is_range = bool(labels) and value.rpartition(".")[2] == "values[1]"
-    if not marks and not is_range:
+    if not kind_columns and not is_range:
         return None
     rows = table.first_rows(mapping.columns())
     kept = np.flatnonzero(RowFilter(mapping.where).keeps(rows.columns, len(rows.lines)))
     cells = {
-        name: rows.columns[name].take(kept).fill_null("").to_pylist() for name in (*marks, *labels, value)
+        name: rows.columns[name].take(kept).fill_null("").to_pylist()
+        for name in (*kind_columns, *labels, value)
     }
-    for name in marks:
+    for name in kind_columns:
         for text in dict.fromkeys(cells[name]):
             if text == "CUMULATIVE":
                 return f"{name} is CUMULATIVE", "export the series with the aligner ALIGN_DELTA"

@@ -56,8 +56,7 @@ def check_repeats(table: Table, column: str) -> None:
 def _question(column: str, found: _Repeated) -> UnclearError:
     return UnclearError(
         f"{found.repeated:,} row{'s have' if found.repeated > 1 else ' has'} an id in {column} that came "
-        "before, such as "
-        f"{found.first!r:.60}",
+        f"before, such as {found.first!r:.60}",
         "id",
         [
             (column, "such a row is the same event, and counts once"),

@@ -1,4 +1,4 @@
-"""Reads JSON whose rows are stored under keys, as in `{"acme": {"minutes": 5}, "globex": {"minutes": 7}}` or `{"acme": 5, "globex": 7}`.
+"""Reads JSON whose rows are stored under keys, as in `{"acme": {"minutes": 5}}` or `{"acme": 5, "ibex": 7}`.
 
 A **path** lists the member names that lead to the object with the keys; it is empty for the row's own object.
 Each key becomes a row that also has the members of the enclosing objects. The key is in the column `*`, or in

@@ -86,8 +86,7 @@ def check_values(table: Table, plan: FilePlan) -> None:
         if measure.value is not None and not any(_is_in(measure.value, name) for name in table.key_members):
             raise InvalidRequestError(
                 f"{measure.value} belongs to all keys together, so it can't be taken for each of them: name "
-                "a value of the keys' "
-                f"objects (--value), such as one of {_listed(sorted(table.key_members))}"
+                f"a value of the keys' objects (--value), such as one of {_listed(sorted(table.key_members))}"
             )
 
 
@@ -154,7 +153,7 @@ def _keys_are_accounts(keyed: Keyed) -> bool:
 
 
 def _are_rows(table: JsonTable, columns: Sequence[Column], keyed: Keyed, said: Said) -> bool:
-    """Return whether objects with the same members are rows, unlike `input` and `output`, or `customer` and `plan`, of one event.
+    """Return whether objects with the same members are rows, and not one event's parts, such as `input`.
 
     Raises:
         InvalidRequestError: they are rows, and the caller names the account of one of them.
@@ -230,8 +229,8 @@ def _one_of_several(account: Column, keyed: Keyed, said: Said) -> InvalidRequest
     value = f" and the values {of_all(said.value)} (--value)" if said.value else ""
     return InvalidRequestError(
         f"the file has an object for each of {_listed(keyed.keys)}, and {account.name} is in one of them "
-        "alone. To load all, name the "
-        f"accounts {of_all(account.name)} (--account){value}; to load one, name its account (--one-account)"
+        f"alone. To load all, name the accounts {of_all(account.name)} (--account){value}; to load one, name "
+        "its account (--one-account)"
     )
 
 
@@ -263,8 +262,8 @@ def _check_dimensions(schema: MetricSchema, keyed: Keyed) -> None:
         if any(rest.startswith(member) for rest in rests for member in members):
             raise InvalidRequestError(
                 f"metric {schema.code} has the dimension {item.key}, so it was created by loading one "
-                "account's object, and that "
-                "account would count twice: load the file into a new metric (--metric), and delete this one"
+                "account's object, and that account would count twice: load the file into a new metric "
+                "(--metric), and delete this one"
             )
 
 
@@ -283,7 +282,7 @@ def _keys_with_values(columns: Sequence[Column]) -> list[tuple[str, str]]:
 
 
 def _ask_for_keys(columns: Sequence[Column], said: Said, choices: list[tuple[str, str]]) -> None:
-    """Offer the header or keys as accounts where no column of texts has accounts, or where the chosen column has dates."""
+    """Offer the header or keys as accounts if no text column has accounts, or the chosen one has dates."""
     if not choices:
         return
     try:

@@ -1,4 +1,4 @@
-"""Defines the metrics that a file needs but that don't exist yet: a count, or a sum with enough decimals for the file's values."""
+"""Defines the metrics that a file needs and the server lacks: a count, or a sum with enough decimals."""
 
 from __future__ import annotations
 
@@ -22,9 +22,13 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, PeriodType
 
-_ROOMY: Final = (6, 9, 12)  # decimals of a new metric whose first values have some: later ones may have more
+_GENEROUS: Final = (
+    6,
+    9,
+    12,
+)  # decimals of a new metric whose first values have some: later ones may have more
 _METRICS_MAX: Final = 100  # that a file may create
-_DIGITS_MAX: Final = 18  # that a value surely has room for
+_DIGITS_MAX: Final = 18  # that surely fit in a value
 _SPARE_DIGITS: Final = 2  # for larger values than the file's
 
 
@@ -79,8 +83,8 @@ def new_metrics(
             filters=[DimensionFilter(key=key) for key in dimensions],
             period_type=PeriodType.CALENDAR,
             time_zone=manner.zone or mapping.zone or "UTC",
-            decimals=None if size is None else _places(*size),
-            scaled=0 if size is not None and not _places(*size) else None,
+            decimals=None if size is None else _decimals_for(*size),
+            scaled=0 if size is not None and not _decimals_for(*size) else None,
         )
         for code, size in sorted(sizes.items())
     ]
@@ -120,10 +124,10 @@ def _larger(one: tuple[int, int] | None, other: tuple[int, int]) -> tuple[int, i
     return other if one is None else (max(one[0], other[0]), max(one[1], other[1]))
 
 
-def _places(decimals: int, digits: int) -> int | None:
-    """Return the decimals of a new metric, by its first values: some more than they have, if there is room."""
+def _decimals_for(decimals: int, digits: int) -> int | None:
+    """Return the decimals of a new metric: some more than its first values have, if the digits suffice."""
     if not decimals:
         return None
-    room = max(min(limits.DECIMALS_MAX, _DIGITS_MAX - digits), 0)
-    roomy = next((places for places in _ROOMY if places >= decimals), limits.DECIMALS_MAX)
-    return max(min(roomy, room - _SPARE_DIGITS), min(decimals, room))
+    fitting = max(min(limits.DECIMALS_MAX, _DIGITS_MAX - digits), 0)
+    generous = next((step for step in _GENEROUS if step >= decimals), limits.DECIMALS_MAX)
+    return max(min(generous, fitting - _SPARE_DIGITS), min(decimals, fitting))

@@ -1,4 +1,4 @@
-"""Combines the caller's options with the file's content into a plan: what each column means, and which metrics it counts for."""
+"""Makes a plan from the caller's options and the file's content: each column's meaning, and its metrics."""
 
 from __future__ import annotations
 
@@ -96,8 +96,7 @@ def make_plan(
     if mapping.time is None and manner.at_ns is None and not has_ids and not manner.source:
         raise UnclearError(
             "the file has no times and no ids, so identical rows from another day would look like "
-            "duplicates: give the time "
-            "of its usage (--at), or a name for this file (--source)",
+            "duplicates: give the time of its usage (--at), or a name for this file (--source)",
             "at",
             [],
         )
@@ -254,7 +253,7 @@ class _Planner:
         return account or columns.find_account(self._columns)
 
     def _ids(self, first: Sequence[Column], used: set[str | None]) -> tuple[str | None, list[str]]:
-        """Return the column of event ids, if there is one, and further columns by which another load may have known the events."""
+        """Return the column of event ids, if any, and other columns that an earlier run may have used."""
         said = self._said
         event_id = self._column(said.id or None, "--id")
         if self._manner.source:  # which tells even equal ids apart
@@ -272,7 +271,7 @@ class _Planner:
         return event_id, [name for name in others if name != event_id]
 
     def _within(self, column: str | None) -> str | None:
-        """Return a column's name within the entries of the list: documents of one page and of several name it alike."""
+        """Return a column's name within the list's entries, which is the same for one page and for many."""
         if column is None:
             return None
         within = column.removeprefix(f"{self._table.list_name}.")
@@ -317,8 +316,7 @@ class _Planner:
             if said.value:
                 raise InvalidRequestError(
                     f"metric {schema.code} counts events and takes no values: leave --value out, or load "
-                    "into a metric that sums "
-                    "them (tallymark metrics create NAME --agg sum)"
+                    "into a metric that sums them (tallymark metrics create NAME --agg sum)"
                 )
             if said.value is None:
                 self._check_count(schema)
@@ -344,8 +342,8 @@ class _Planner:
             if column.name == pivots.VALUE:
                 raise InvalidRequestError(
                     f"metric {schema.code} counts events, but the table has a column of values for each day "
-                    "or month: load them into a "
-                    "metric that sums them (tallymark metrics create NAME --agg sum)"
+                    "or month: load them into a metric that sums them (tallymark metrics create NAME --agg "
+                    "sum)"
                 )
             if (
                 columns.key_of(column.name) == schema.code
@@ -354,10 +352,8 @@ class _Planner:
             ):
                 raise InvalidRequestError(
                     f"metric {schema.code} counts events, but the column {column.name} has values such as "
-                    f"{column.cells[0]:.20}: "
-                    "load them into a metric that sums them (tallymark metrics create NAME --agg sum), or "
-                    "say that each row "
-                    "counts 1 (--value '')"
+                    f"{column.cells[0]:.20}: load them into a metric that sums them (tallymark metrics "
+                    "create NAME --agg sum), or say that each row counts 1 (--value '')"
                 )
 
     def _late_value(self, used: set[str | None]) -> str | None:
@@ -374,7 +370,7 @@ class _Planner:
         return None
 
     def _properties(self, used: set[str | None], code: str) -> tuple[tuple[str, str], ...]:
-        """Return the columns of properties: those by which usage can be broken down, and the dimensions of existing metrics.
+        """Return the columns of properties: those that suit a breakdown, and existing metrics' dimensions.
 
         Of a metric's events, only its own dimensions are stored. So a later load of the file makes the same
         events, though its columns look different by then.
@@ -432,8 +428,7 @@ def _of_rows(mapping: Mapping, table: Table, where: tuple[Condition, ...]) -> Ma
         if name is not None and not is_within(name, list_name):
             raise InvalidRequestError(
                 f"{name} belongs to all entries of {list_name} together, so it can't be taken for each of "
-                "them: choose columns that "
-                f"are all in {list_name}, or none"
+                f"them: choose columns that are all in {list_name}, or none"
             )
     return mapping
 
@@ -445,8 +440,7 @@ def _check_fits(measure: Measure, schema: MetricSchema | None) -> None:
     has = f"the values of {measure.value}" if measure.value else "no values"
     raise InvalidRequestError(
         f"metric {schema.code} exists, and is a {schema.aggregation.name.replace('_', ' ')}, but the file "
-        f"has {has}: give "
-        "another metric (--metric)"
+        f"has {has}: give another metric (--metric)"
     )
 
 
@@ -459,8 +453,7 @@ def _check_operations(mapping: Mapping, existing: MappingOf[str, MetricSchema]) 
     if mapping.operation is not None and others:
         raise InvalidRequestError(
             f"{mapping.operation} can't be used for operations (--operation): {others[0]} counts no distinct "
-            "values. For a "
-            "metric that sums, write removals as negative values"
+            "values. For a metric that sums, write removals as negative values"
         )
 
 

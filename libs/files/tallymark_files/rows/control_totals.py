@@ -21,24 +21,24 @@ class ControlSums:
         self._total: defaultdict[str, int] = defaultdict(int)  # by metric, of all rows so far
         self._bounds: defaultdict[str, list[int]] = defaultdict(lambda: [0])  # what the total was at each sum
 
-    def unfit(self, metric: str, places: Ints, values: Ints, is_counted: Bools, is_sum: Bools) -> set[int]:
-        """Return the places of the next rows that state another sum than the rows above them have.
+    def unfit(self, metric: str, indexes: Ints, values: Ints, is_counted: Bools, is_sum: Bools) -> set[int]:
+        """Return the indexes of the next rows that state another sum than the rows above them have.
 
         Args:
             metric: for which they count; its values add up.
-            places: of the rows with a value, in order.
+            indexes: of the rows with a value, in order.
             values: of these.
             is_counted: whether each row is usage.
             is_sum: whether each row states a sum.
         """
         found = set()
-        counted = np.where(is_counted[places], values, 0)
+        counted = np.where(is_counted[indexes], values, 0)
         bounds, start = self._bounds[metric], 0
-        for number in np.flatnonzero(is_sum[places]).tolist():
+        for number in np.flatnonzero(is_sum[indexes]).tolist():
             self._total[metric] += sum_of(counted[start:number])
             start, total = number, self._total[metric]
             if total and not _fits(int(values[number]), total, bounds):
-                found.add(int(places[number]))
+                found.add(int(indexes[number]))
             if len(bounds) < _SUMS_MAX:
                 bounds.append(total)
         self._total[metric] += sum_of(counted[start:])

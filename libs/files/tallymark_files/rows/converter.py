@@ -131,18 +131,18 @@ class EventReader:
         names = None if accounts.numbers is not None else account_cells
         problems = dict(accounts.problems)
         is_out, is_sum = find_no_usage(rows, mapping, accounts.missing, found.left_out)
-        for place in np.flatnonzero(accounts.missing & ~is_out).tolist():
-            problems.setdefault(place, f"{mapping.account} is empty")
+        for index in np.flatnonzero(accounts.missing & ~is_out).tolist():
+            problems.setdefault(index, f"{mapping.account} is empty")
         if mapping.id is not None:
-            for place in np.flatnonzero(missing_in(rows.columns[mapping.id]) & ~is_out).tolist():
-                problems.setdefault(place, f"{mapping.id} is empty")
+            for index in np.flatnonzero(missing_in(rows.columns[mapping.id]) & ~is_out).tolist():
+                problems.setdefault(index, f"{mapping.id} is empty")
         is_kept = self._filter.keeps(rows.columns, len(rows.lines))
         operations = self._operations(rows, problems)
         times: dict[str, Any] = {}
         measured = [
-            self._values(rows, measure, code, places, is_kept, times, problems)
+            self._values(rows, measure, code, indexes, is_kept, times, problems)
             for measure in mapping.measures
-            for code, places in self._metrics(rows, measure, is_out, problems)
+            for code, indexes in self._metrics(rows, measure, is_out, problems)
         ]
         self._sums.leave_out(rows, names, measured, is_out, is_sum, problems, found.left_out)
         self._sums.leave_out_of_accounts(rows, accounts, measured, is_out, problems, found.left_out)
@@ -159,8 +159,8 @@ class EventReader:
         has_usage = ~is_good | is_out
         equal = repeated = 0
         for part in measured:
-            has_usage[part.places] = True
-            chosen = np.flatnonzero(is_good[part.places])
+            has_usage[part.indexes] = True
+            chosen = np.flatnonzero(is_good[part.indexes])
             if len(chosen):
                 keys = self._keys(self._schemas[part.metric])
                 if keys not in properties:
@@ -175,14 +175,14 @@ class EventReader:
                     problems.update(dict.fromkeys(conflicts, self.conflict) if self.conflict else {})
                     repeated += int(np.count_nonzero(~is_first)) - (len(conflicts) if self.conflict else 0)
                     events = events.chosen(np.flatnonzero(is_first))
-                if len(events.places):
+                if len(events.indexes):
                     found.events.append(events)
         found.left_out[EMPTY] += int(np.count_nonzero(~has_usage))
-        refused = sorted(place for place in problems if not is_out[place])
+        refused = sorted(index for index in problems if not is_out[index])
         if refused:
             fields = rows.fields_of(refused)
             found.rejected.extend(
-                BadRow(rows.lines[place], problems[place], fields.get(place, ())) for place in refused
+                BadRow(rows.lines[index], problems[index], fields.get(index, ())) for index in refused
             )
             found.rejected.sort(key=lambda row: row.line)
         return found._replace(equal=equal, repeated=repeated)
@@ -214,30 +214,30 @@ class EventReader:
     def _metrics(
         self, rows: Rows, measure: Measure, is_out: Bools, problems: dict[int, str]
     ) -> Iterator[tuple[str, Ints]]:
-        """Yield the metrics for which rows count by a measure, and the places of the rows."""
+        """Yield the metrics for which rows count by a measure, and the indexes of the rows."""
         column = self._mapping.metric
         if measure.metric or column is None:
             yield measure.metric, np.arange(len(rows.lines))
             return
         encoded = rows.columns[column].dictionary_encode()
         codes = encoded.indices.fill_null(-1).to_numpy()
-        for place in np.flatnonzero((codes < 0) & ~is_out).tolist():
-            problems.setdefault(place, f"{column} is empty")
+        for index in np.flatnonzero((codes < 0) & ~is_out).tolist():
+            problems.setdefault(index, f"{column} is empty")
         for number, text in enumerate(encoded.dictionary.to_pylist()):
-            places = np.flatnonzero(codes == number)
+            indexes = np.flatnonzero(codes == number)
             code = text.strip()
             if code in self._schemas:
-                yield code, places
+                yield code, indexes
             else:
                 reason = f"no metric has the code {code!r:.80}: create it first"
-                problems.update((place, reason) for place in places.tolist() if not is_out[place])
+                problems.update((index, reason) for index in indexes.tolist() if not is_out[index])
 
     def _values(
         self,
         rows: Rows,
         measure: Measure,
         code: str,
-        places: Ints,
+        indexes: Ints,
         is_kept: Bools,
         times: dict[str, Any],
         problems: dict[int, str],
@@ -249,43 +249,43 @@ class EventReader:
             counts = pc.is_in(rows.columns[measure.only_in], pa.array(measure.only)).to_numpy(
                 zero_copy_only=False
             )
-            places = places[counts[places]]
+            indexes = indexes[counts[indexes]]
         column = measure.value
         if not schema.aggregation.has_values or column is None:
-            for place, reason in self._uncounted(rows, schema, column, places).items():
-                problems.setdefault(place, reason)
-            return RowValues(code, places, 1, 1, when)
+            for index, reason in self._uncounted(rows, schema, column, indexes).items():
+                problems.setdefault(index, reason)
+            return RowValues(code, indexes, 1, 1, when)
         cells = rows.columns[column]
-        if len(places) < len(cells):
-            cells = cells.take(pa.array(places))
+        if len(indexes) < len(cells):
+            cells = cells.take(pa.array(indexes))
         if schema.aggregation.counts_distinct and schema.unique_type is UniqueType.STRING:
             texts = [text or "" for text in cells.to_pylist()]
             read = Read(np.zeros(len(texts), np.int64), missing_in(cells), {})
             values: Any = np.array(texts, object)
             words: Any = text_keys(texts)
         else:
-            read, values = self._numbers(column, cells, is_kept[places], schema)
+            read, values = self._numbers(column, cells, is_kept[indexes], schema)
             words = _written(values, self._decimals(schema))
         if self._skips_empty:
             is_empty = read.missing if len(self._mapping.measures) == 1 else read.missing | (read.values == 0)
             is_empty[list(read.problems)] = False
             kept = np.flatnonzero(~is_empty)
-            if len(kept) < len(places):
-                places, values, words = places[kept], values[kept], words[kept]
+            if len(kept) < len(indexes):
+                indexes, values, words = indexes[kept], values[kept], words[kept]
                 read = Read(
                     read.values[kept],
                     read.missing[kept],
-                    {int(np.searchsorted(kept, place)): reason for place, reason in read.problems.items()},
+                    {int(np.searchsorted(kept, index)): reason for index, reason in read.problems.items()},
                 )
-        for place in np.flatnonzero(read.missing).tolist():
-            problems.setdefault(int(places[place]), f"{column} is empty")
+        for index in np.flatnonzero(read.missing).tolist():
+            problems.setdefault(int(indexes[index]), f"{column} is empty")
         _add_problems(
-            problems, column, {int(places[place]): reason for place, reason in read.problems.items()}
+            problems, column, {int(indexes[index]): reason for index, reason in read.problems.items()}
         )
-        return RowValues(code, places, values, words, when)
+        return RowValues(code, indexes, values, words, when)
 
     def _uncounted(
-        self, rows: Rows, schema: MetricSchema, column: str | None, places: Ints
+        self, rows: Rows, schema: MetricSchema, column: str | None, indexes: Ints
     ) -> dict[int, str]:
         """Return which rows can't count 1 each: those for metrics of values without one, and the reverse."""
         code = schema.code
@@ -293,14 +293,14 @@ class EventReader:
             reason = (
                 f"metric {code} is not a count, and no column has its values: say which column does (--value)"
             )
-            return dict.fromkeys(places.tolist(), reason)
+            return dict.fromkeys(indexes.tolist(), reason)
         if column is None or column.endswith(ANY):  # an export's properties may be anything
             return {}
-        cells = rows.columns[column].take(pa.array(places))
+        cells = rows.columns[column].take(pa.array(indexes))
         is_other = pc.invert(pc.is_in(cells, pa.array([None, "1", "1.0"])))
         return {
             int(
-                places[number]
+                indexes[number]
             ): f"metric {code} counts events, so it can't take the value {cells[number].as_py()!r:.40}"
             for number in np.flatnonzero(is_other.to_numpy(zero_copy_only=False)).tolist()
         }
@@ -373,8 +373,8 @@ class EventReader:
                 zone=self._zones[name],
             )
             known[name] = read.values
-            for place in np.flatnonzero(read.missing).tolist():
-                problems.setdefault(place, f"{column} is empty")
+            for index in np.flatnonzero(read.missing).tolist():
+                problems.setdefault(index, f"{column} is empty")
             _add_problems(problems, column, read.problems)
         return known[name]
 
@@ -390,20 +390,20 @@ class EventReader:
         operations: Any,
     ) -> EventColumns:
         """Return the events of those rows of a part that are good."""
-        places = part.places[chosen]
-        times = part.times[places] if isinstance(part.times, np.ndarray) else part.times
+        indexes = part.indexes[chosen]
+        times = part.times[indexes] if isinstance(part.times, np.ndarray) else part.times
         values = part.values[chosen] if isinstance(part.values, np.ndarray) else part.values
-        done = None if operations is None else operations[places]
+        done = None if operations is None else operations[indexes]
         ids, made, all_words = None, None, None
         others: tuple[pa.Array, ...] = ()
         if self._mapping.id is None or self.has_other_ids:
             words = part.words[chosen] if isinstance(part.words, np.ndarray) else part.words
             said = [
-                accounts.words(places),
+                accounts.words(indexes),
                 2**64 - 1 if times is None else times,
                 words,
                 0 if done is None else done.astype(np.uint64),
-                properties.words(places),
+                properties.words(indexes),
             ]
             all_words = joined([*self._words_of(part.metric), *said, *self._source])
             made = self._ids.of_rows(all_words)
@@ -411,39 +411,39 @@ class EventReader:
             ids = (
                 made
                 if self._mapping.id is None
-                else self._given_ids(rows.columns[self._mapping.id], rows, places)
+                else self._given_ids(rows.columns[self._mapping.id], rows, indexes)
             )
         if self.has_other_ids:
-            others = tuple(rows.columns[name].take(pa.array(places)) for name in self._mapping.other_ids)
+            others = tuple(rows.columns[name].take(pa.array(indexes)) for name in self._mapping.other_ids)
         return EventColumns(
             part.metric,
-            accounts.chosen(places),
+            accounts.chosen(indexes),
             values.tolist() if isinstance(values, np.ndarray) and values.dtype == object else values,
             times,
             ids,
             made,
             all_words if self.has_other_ids else None,
             others,
-            properties.chosen(places),
+            properties.chosen(indexes),
             done,
-            places,
+            indexes,
         )
 
     def _kept_events(self, events: EventColumns, is_kept: Bools) -> tuple[EventColumns, int]:
         """Return the events that the filter keeps, and how many of them say the same as an earlier one."""
         if self._kept is None:
             return events, int(np.count_nonzero(~are_first(events.made_ids)))
-        events = events.chosen(np.flatnonzero(is_kept[events.places]))
+        events = events.chosen(np.flatnonzero(is_kept[events.indexes]))
         return events, int(np.count_nonzero(~self._kept.are_first(events.made_ids)))
 
     def _repeats(
         self, events: EventColumns, rows: Rows, accounts: Accounts, properties: Properties
     ) -> tuple[Bools, list[int]]:
-        """Return which events have an id that comes for the first time in the file, and the places of others that say something else."""
+        """Return which events are the first with their id in the file, and the indexes of conflicts."""
         assert self._mapping.id is not None, "the events have ids of their own"
-        cells = rows.columns[self._mapping.id].take(pa.array(events.places))
+        cells = rows.columns[self._mapping.id].take(pa.array(events.indexes))
         ids = text_keys([str(one) for one in given_ids(cells)])
-        named = [*self._words_of(events.metric), accounts.words(events.places), ids]
+        named = [*self._words_of(events.metric), accounts.words(events.indexes), ids]
         is_first = are_first(self._ids.next(named))
         said = [
             column
@@ -454,25 +454,25 @@ class EventReader:
         ]
         if events.operations is not None:
             said.append(events.operations.astype(np.uint64))
-        says_new = are_first(self._whole.next([*named, *said, properties.words(events.places)]))
-        return is_first, events.places[says_new & ~is_first].tolist()
+        says_new = are_first(self._whole.next([*named, *said, properties.words(events.indexes)]))
+        return is_first, events.indexes[says_new & ~is_first].tolist()
 
     def _words_of(self, metric: str) -> list[int]:
         if metric not in self._metric_words:
             self._metric_words[metric] = text_keys([metric])[0].tolist()
         return self._metric_words[metric]
 
-    def _given_ids(self, cells: pa.Array, rows: Rows, places: Ints) -> list[str | int]:
+    def _given_ids(self, cells: pa.Array, rows: Rows, indexes: Ints) -> list[str | int]:
         """Return the ids of events that a column has."""
-        ids = given_ids(cells.take(pa.array(places)))
-        return self._cloud_ids(ids, rows, places) if self._manner.cloud_source else ids
+        ids = given_ids(cells.take(pa.array(indexes)))
+        return self._cloud_ids(ids, rows, indexes) if self._manner.cloud_source else ids
 
-    def _cloud_ids(self, ids: list[str | int], rows: Rows, places: Ints) -> list[str | int]:
+    def _cloud_ids(self, ids: list[str | int], rows: Rows, indexes: Ints) -> list[str | int]:
         """Return the ids that these events have if a program sent them as CloudEvents."""
         source = self._manner.cloud_source
         if source != LAGO:
             return [cloud_event_id(source, str(one)) for one in ids]
-        accounts = self._account_cells(rows).take(pa.array(places)).to_pylist()
+        accounts = self._account_cells(rows).take(pa.array(indexes)).to_pylist()
         return [
             cloud_event_id(lago_source(tidy_text(account)), str(one))
             for account, one in zip(accounts, ids, strict=True)
@@ -480,7 +480,7 @@ class EventReader:
 
 
 def _written(values: Any, decimals: int) -> Words:
-    """Return what stands for values in an event's id: the written numbers, whatever the metric makes of them."""
+    """Return the values' words for event ids: the numbers as written, whatever the metric's decimals."""
     words = np.zeros((len(values), 2), np.uint64)
     if values.dtype == np.uint64:
         words[:, 0] = values
@@ -492,8 +492,8 @@ def _written(values: Any, decimals: int) -> Words:
 
 
 def _add_problems(problems: dict[int, str], column: str, found: dict[int, str]) -> None:
-    for place, reason in found.items():
-        problems.setdefault(place, f"{column}: {reason}")
+    for index, reason in found.items():
+        problems.setdefault(index, f"{column}: {reason}")
 
 
 def _operation(text: str) -> int:

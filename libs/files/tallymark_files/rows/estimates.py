@@ -1,4 +1,4 @@
-"""Warns about rows that a file marks as estimates: a later export may have other values for the same usage."""
+"""Warns about rows that a file marks as estimates: a later export may have other values for them."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ def estimate_warnings(table: Table, mapping: Mapping) -> list[str]:
     return [
         f"rows have {text:.10} in {name}, so a later export may change their values. A changed row counts "
         "again unless its file replaces a load (--load). To load only final rows, require "
-        f"{name}!={text:.10} "
-        "(--where)"
+        f"{name}!={text:.10} (--where)"
         for name in names
         for text in rows.columns[name].filter(is_kept).drop_null().unique().to_pylist()
         if text.lower() in {"true", "yes"}

@@ -23,7 +23,7 @@ class RowValues(NamedTuple):
     """What some rows count for a metric."""
 
     metric: str
-    places: Ints  # of the rows
+    indexes: Ints  # of the rows
     values: Any  # as in `EventColumns`, by row
     words: Any  # what stands for them in an event's id
     times: Any  # by row of the file
@@ -42,10 +42,10 @@ class EventColumns(NamedTuple):
     given_ids: tuple[pa.Array, ...]  # further columns of ids, by which another load may have known the events
     properties: PropertySets | None
     operations: Any
-    places: Ints  # of their rows
+    indexes: Ints  # of their rows
 
     def chosen(self, chosen: Any) -> EventColumns:
-        """Return some of the events, given by their places among these or by a slice."""
+        """Return some of the events, given by their indexes among these or by a slice."""
         return EventColumns(*(_chosen(column, chosen) for column in self))
 
     def arguments(self) -> dict[str, Any]:
@@ -85,7 +85,7 @@ class Batch(NamedTuple):
 
 
 def sample_of(count: int) -> Ints:
-    """Return the places of a few events among some, the first and the last one among them."""
+    """Return the indexes of a few events among some, the first and the last one among them."""
     return np.unique(np.linspace(0, count - 1, min(count, SAMPLED)).astype(np.int64))
 
 

@@ -63,18 +63,18 @@ class KeyNumbers:
         numbers = np.zeros(len(keys), np.uint32)
         done = 0
         while done < len(keys):
-            room = int(_FILLED_MAX * len(self._table)) - self._used
+            capacity = int(_FILLED_MAX * len(self._table)) - self._used
             left = keys[done:]
-            taken = core.number_keys(left, len(left), self._table, len(self._table), room, numbers[done:])
+            taken = core.number_keys(left, len(left), self._table, len(self._table), capacity, numbers[done:])
             self._used += int((numbers[done : done + taken] == 1).sum())
             if self._earlier is not None:  # before this part is added to it
                 numbers[done : done + taken] += self._earlier.counts(left[:taken])
             done += taken
             if done < len(keys):
-                self._make_room()
+                self._grow_or_spill()
         return numbers
 
-    def _make_room(self) -> None:
+    def _grow_or_spill(self) -> None:
         size = len(self._table)
         if size < self._entries_max:
             larger = np.zeros((2 * size, KEY_WORDS), np.uint64)
@@ -149,14 +149,14 @@ def joined(words: list[Any]) -> Words:
         column.shape[1] if isinstance(column, np.ndarray) and column.ndim == 2 else 1 for column in words
     )
     rows: Words = np.empty((count, width), np.uint64)
-    place = 0
+    index = 0
     for column in words:
         if isinstance(column, np.ndarray) and column.ndim == 2:
-            rows[:, place : place + column.shape[1]] = column
-            place += column.shape[1]
+            rows[:, index : index + column.shape[1]] = column
+            index += column.shape[1]
         else:
-            rows[:, place] = column.view(np.uint64) if isinstance(column, np.ndarray) else column
-            place += 1
+            rows[:, index] = column.view(np.uint64) if isinstance(column, np.ndarray) else column
+            index += 1
     return rows
 
 
@@ -200,8 +200,8 @@ class _Earlier:
         rest: Words = np.zeros((0, KEY_WORDS), np.uint64)
         for part in range(_PARTS):  # so that sorting needs little memory
             chosen = table[(table[:, 0] >> _PART_SHIFT == part) & (table[:, 1] != 0)]
-            for places, bits in self._bits(chosen):
-                np.bitwise_or.at(self._filter, places, bits)
+            for indexes, bits in self._bits(chosen):
+                np.bitwise_or.at(self._filter, indexes, bits)
             chosen = np.concatenate((rest, chosen[np.argsort(chosen[:, 0])]))
             whole = len(chosen) if part == _PARTS - 1 else len(chosen) // _BLOCK_ENTRIES * _BLOCK_ENTRIES
             firsts.append(chosen[:whole:_BLOCK_ENTRIES, 0].copy())
@@ -214,29 +214,29 @@ class _Earlier:
         """Return how often each key came."""
         found = np.zeros(len(keys), np.uint32)
         is_possible = np.ones(len(keys), np.bool_)
-        for places, bits in self._bits(keys):
-            is_possible &= self._filter[places] & bits != 0
+        for indexes, bits in self._bits(keys):
+            is_possible &= self._filter[indexes] & bits != 0
         chosen = np.flatnonzero(is_possible)
         descriptor = self._file.fileno()
         for run in self._runs:
             blocks = np.searchsorted(run.firsts, keys[chosen, 0], "right") - 1
-            for place, block in zip(chosen.tolist(), blocks.tolist(), strict=True):
+            for index, block in zip(chosen.tolist(), blocks.tolist(), strict=True):
                 if block < 0:
                     continue
                 begin = run.start + 16 * _BLOCK_ENTRIES * block
                 data = os.pread(descriptor, min(16 * _BLOCK_ENTRIES, run.end - begin), begin)
                 entries = np.frombuffer(data, np.uint64).reshape(-1, KEY_WORDS)
-                near = int(np.searchsorted(entries[:, 0], keys[place, 0]))
+                near = int(np.searchsorted(entries[:, 0], keys[index, 0]))
                 if (
                     near < len(entries)
-                    and entries[near, 0] == keys[place, 0]
-                    and not (entries[near, 1] ^ keys[place, 1]) & _HIGH
+                    and entries[near, 0] == keys[index, 0]
+                    and not (entries[near, 1] ^ keys[index, 1]) & _HIGH
                 ):
-                    found[place] += np.uint32(entries[near, 1] & ~_HIGH)
+                    found[index] += np.uint32(entries[near, 1] & ~_HIGH)
         return found
 
     def _bits(self, keys: Words) -> Iterator[tuple[Any, npt.NDArray[np.uint8]]]:
-        """Yield the places of keys in the filter: three bits for each."""
+        """Yield the indexes of keys in the filter: three bits for each."""
         for word, shift in ((0, 0), (0, 32), (1, 32)):  # the second word's low half is a count
             bits = keys[:, word] >> np.uint64(shift) & np.uint64(8 * _FILTER_BYTES - 1)
             yield (

@@ -51,7 +51,7 @@ class Forms:
         return Durations(self.manner.duration_format, self.manner.duration_unit)
 
     def duration_problems(self, column: str, metric: str, cells: pa.Array) -> dict[int, str]:
-        """Return by place why a duration doesn't count: its unit is not said, and may not be seconds."""
+        """Return by index why a duration doesn't count: its unit is not said, and may not be seconds."""
         if not self.manner.duration_unit:
             return unclear_durations(cells, unit_conflict(column, metric))
         self._has_durations = self._has_durations or has_durations(cells)
@@ -77,11 +77,11 @@ class Forms:
         return lambda: self._found(self._signs, column, cells, SignSearch, self.manner.decimal_sign)
 
     def order(self, column: str, cells: pa.Array) -> Callable[[], str]:
-        """Return a function that finds the order of day and month in a column; `cells` are some of its cells."""
+        """Return a function that finds the order of day and month in a column, given some of its cells."""
         return lambda: self._found(self._orders, column, cells, OrderSearch, self.manner.date_order)
 
     def other_currencies(self, column: str, cells: pa.Array) -> dict[int, str]:
-        """Return by place why a cell doesn't count: its money is of another currency than the column's first amount."""
+        """Return by index the errors of cells whose currency differs from the column's first amount."""
         marked = pc.match_substring_regex(cells, r"\pL|\p{Sc}").fill_null(False)
         if not pc.any(marked).as_py():
             return {}
@@ -96,8 +96,8 @@ class Forms:
                         f"{text.strip()!r:.40} has another currency than {first!r:.40}, and they don't add up"
                     )
         codes = encoded.indices.fill_null(-1).to_numpy()
-        places = np.flatnonzero(np.isin(codes, list(reasons))).tolist()
-        return {place: reasons[int(codes[place])] for place in places}
+        indexes = np.flatnonzero(np.isin(codes, list(reasons))).tolist()
+        return {index: reasons[int(codes[index])] for index in indexes}
 
     def _found(
         self,

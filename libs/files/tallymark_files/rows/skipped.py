@@ -1,4 +1,4 @@
-"""Detects rows that aren't usage: empty rows, days without usage, units below a header, and sums of other rows."""
+"""Detects rows that aren't usage: empty rows, days without usage, units below a header, and sums of rows."""
 
 from __future__ import annotations
 
@@ -33,37 +33,37 @@ def find_no_usage(
     is_out: Bools = np.zeros(len(rows.lines), np.bool_)
     is_sum = np.zeros_like(is_out)
     lacks_time = np.zeros_like(is_out) if mapping.time is None else missing_in(rows.columns[mapping.time])
-    places = np.flatnonzero(lacks_account | lacks_time)
-    if not len(places):
+    indexes = np.flatnonzero(lacks_account | lacks_time)
+    if not len(indexes):
         return is_out, is_sum
-    chosen = pa.array(places)
+    chosen = pa.array(indexes)
     values = [rows.columns[m.value].take(chosen).to_pylist() for m in mapping.measures if m.value is not None]
-    times = [None] * len(places)
+    times = [None] * len(indexes)
     if mapping.time is not None:
         times = rows.columns[mapping.time].take(chosen).to_pylist()
-    unsure: dict[int, bool] = {}  # by place whether the row has a time
-    for number, place in enumerate(places.tolist()):
+    unsure: dict[int, bool] = {}  # by index whether the row has a time
+    for number, index in enumerate(indexes.tolist()):
         time = times[number]
         has_time = not _is_missing(time) and TOTAL.search(time or "") is None
-        if rows.kind == "log" and lacks_account[place]:
-            is_out[place] = True
+        if rows.kind == "log" and lacks_account[index]:
+            is_out[index] = True
             left_out[OF_NOBODY] += 1
             continue
         texts = [column[number] for column in values]
         is_usage = any(map(_has_number, texts)) if values else has_time or mapping.time is None
-        if lacks_account[place] and not is_usage:
+        if lacks_account[index] and not is_usage:
             if all(map(_is_missing, texts)) or not has_time:
-                is_out[place] = True
+                is_out[index] = True
                 left_out[EMPTY] += 1
-        elif not has_time or lacks_account[place]:
-            unsure[place] = has_time
+        elif not has_time or lacks_account[index]:
+            unsure[index] = has_time
     if unsure:
-        for place, fields in rows.fields_of(unsure).items():
+        for index, fields in rows.fields_of(unsure).items():
             # A sum says so in its first cell; notes may say anything.
             first = next((field.strip() for field in fields if field.strip()), "")
-            if is_only_total(first) if unsure[place] else TOTAL.search(first):
-                is_out[place] = True
-                is_sum[place] = not unsure[place]  # a sum with a time is that of its time
+            if is_only_total(first) if unsure[index] else TOTAL.search(first):
+                is_out[index] = True
+                is_sum[index] = not unsure[index]  # a sum with a time is that of its time
                 left_out[SUMS] += 1
     return is_out, is_sum
 

@@ -24,7 +24,7 @@ def find_sums(
     parts: Iterable[Any],
     is_counted: Bools,
 ) -> set[int]:
-    """Return the places of rows that have the sum of their account's others.
+    """Return the indexes of rows that have the sum of their account's others.
 
     Args:
         accounts: of the rows.
@@ -66,14 +66,14 @@ def _matching(texts: pa.Array, pattern: str) -> Bools:
 
 
 def _sums_in(part: Any, owners: Any, is_named: Bools, is_counted: Bools) -> set[int]:
-    """Return the places of named rows whose value is that of their owner's others, of the same time or of all."""
-    places: Ints = part.places[is_counted[part.places]]
-    values = part.values[is_counted[part.places]]
-    marked = is_named[places]
+    """Return the indexes of named rows that sum their owner's other rows, at the same time or overall."""
+    indexes: Ints = part.indexes[is_counted[part.indexes]]
+    values = part.values[is_counted[part.indexes]]
+    marked = is_named[indexes]
     found: set[int] = set()
-    times = part.times[places] if isinstance(part.times, np.ndarray) else None
+    times = part.times[indexes] if isinstance(part.times, np.ndarray) else None
     for when in (times, None):
-        keys = [owners[places]] if when is None else [owners[places], when]
+        keys = [owners[indexes]] if when is None else [owners[indexes], when]
         _, groups = np.unique(np.stack([key.astype(np.int64) for key in keys]), axis=1, return_inverse=True)
         groups = groups.reshape(-1)
         sums = np.zeros(int(groups.max(initial=-1)) + 1, np.int64)
@@ -81,5 +81,5 @@ def _sums_in(part: Any, owners: Any, is_named: Bools, is_counted: Bools) -> set[
         np.add.at(sums, groups[~marked], values[~marked])
         np.add.at(counts, groups[~marked], 1)
         is_sum = marked & (counts[groups] > 0) & (sums[groups] == values) & (values != 0)
-        found.update(places[is_sum].tolist())
+        found.update(indexes[is_sum].tolist())
     return found

@@ -65,19 +65,19 @@ class SumChecks:
         is_counted[list(problems)] = False
         parts = []
         for part in self._summed(measured):
-            chosen = np.flatnonzero(is_counted[part.places])
-            parts.append(SummedPart(part.metric, part.places[chosen], part.values[chosen], part.times))
-        for place, kind in self._sums.kinds(names, parts, is_counted).items():
+            chosen = np.flatnonzero(is_counted[part.indexes])
+            parts.append(SummedPart(part.metric, part.indexes[chosen], part.values[chosen], part.times))
+        for index, kind in self._sums.kinds(names, parts, is_counted).items():
             if kind == UNSURE and names is not None:
-                name = names[place].as_py().strip()
-                problems[place] = f"{name!r:.60} may be an account, or the sum of others: say which (--sums)"
-            is_out[place] = kind == LEAVE_OUT
+                name = names[index].as_py().strip()
+                problems[index] = f"{name!r:.60} may be an account, or the sum of others: say which (--sums)"
+            is_out[index] = kind == LEAVE_OUT
             left_out[SUMS] += kind == LEAVE_OUT
         column = self._mapping.time
         if column is not None:
-            for place in [place for place in problems if not is_out[place]]:
-                if TOTAL.search(rows.columns[column][place].as_py() or ""):
-                    is_out[place] = is_sum[place] = True
+            for index in [index for index in problems if not is_out[index]]:
+                if TOTAL.search(rows.columns[column][index].as_py() or ""):
+                    is_out[index] = is_sum[index] = True
                     left_out[SUMS] += 1
 
     def leave_out_of_accounts(
@@ -95,12 +95,12 @@ class SumChecks:
         is_counted = ~is_out
         is_counted[list(problems)] = False
         properties = [rows.columns[column] for _, column in self._mapping.properties]
-        for place in find_sums(accounts, properties, [*self._summed(measured)], is_counted):
+        for index in find_sums(accounts, properties, [*self._summed(measured)], is_counted):
             if self._said == LEAVE_OUT:
-                is_out[place] = True
+                is_out[index] = True
                 left_out[SUMS] += 1
             else:
-                problems[place] = (
+                problems[index] = (
                     "it may be usage, or the sum of the account's other rows: say which (--sums)"
                 )
 
@@ -131,14 +131,14 @@ class SumChecks:
             return
         unfit = set()
         for part in self._summed(measured):
-            found = self._control.unfit(part.metric, part.places, part.values, is_good, is_sum)
+            found = self._control.unfit(part.metric, part.indexes, part.values, is_good, is_sum)
             if self._mapping.where:
                 found &= self._kept_control.unfit(
-                    part.metric, part.places, part.values, is_good & is_kept, is_sum
+                    part.metric, part.indexes, part.values, is_good & is_kept, is_sum
                 )
             unfit |= found
         if unfit:
-            customers = {place for place in unfit if names is not None and _is_customer(names[place].as_py())}
+            customers = {index for index in unfit if names is not None and _is_customer(names[index].as_py())}
             is_out[list(customers)] = False
             left_out[SUMS] -= len(unfit)
             left_out[UNFIT] += len(unfit - customers)

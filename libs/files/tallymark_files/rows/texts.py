@@ -42,19 +42,19 @@ class Accounts(NamedTuple):
     missing: Bools
     problems: dict[int, str]
 
-    def chosen(self, places: Ints) -> Any:
+    def chosen(self, indexes: Ints) -> Any:
         """Return the accounts of some rows, as the SDK takes them."""
         if self.numbers is not None:
-            return self.numbers[places]
-        return list(map(self.entries.__getitem__, self.codes[places].tolist()))
+            return self.numbers[indexes]
+        return list(map(self.entries.__getitem__, self.codes[indexes].tolist()))
 
-    def words(self, places: Ints) -> Words:
+    def words(self, indexes: Ints) -> Words:
         """Return what stands for the accounts of some rows in an event's id."""
         if self.numbers is not None:
-            found = np.zeros((len(places), KEY_WORDS), np.uint64)
-            found[:, 0] = self.numbers[places]
+            found = np.zeros((len(indexes), KEY_WORDS), np.uint64)
+            found[:, 0] = self.numbers[indexes]
             return found
-        return self.keys[self.codes[places]]
+        return self.keys[self.codes[indexes]]
 
 
 _NO_KEYS: Final[Words] = np.zeros((0, KEY_WORDS), np.uint64)
@@ -97,7 +97,7 @@ def read_accounts(cells: pa.Array, column: str) -> Accounts:
     problems = {}
     if reasons:
         is_bad = np.isin(codes, list(reasons))
-        problems = {place: reasons[int(codes[place])] for place in np.flatnonzero(is_bad).tolist()}
+        problems = {index: reasons[int(codes[index])] for index in np.flatnonzero(is_bad).tolist()}
     return Accounts(None, entries, codes, keys, missing | is_blank[codes], problems)
 
 
@@ -129,13 +129,13 @@ class Properties(NamedTuple):
     sets: PropertySets
     keys: Words  # of each set; the first one is for no properties
 
-    def chosen(self, places: Ints) -> PropertySets | None:
+    def chosen(self, indexes: Ints) -> PropertySets | None:
         """Return the properties of some rows, as the SDK takes them."""
-        return PropertySets(self.sets.numbers[places], self.sets.sets) if self.sets.sets else None
+        return PropertySets(self.sets.numbers[indexes], self.sets.sets) if self.sets.sets else None
 
-    def words(self, places: Ints) -> Words:
+    def words(self, indexes: Ints) -> Words:
         """Return what stands for the properties of some rows in an event's id."""
-        words: Words = self.keys[self.sets.numbers[places]]
+        words: Words = self.keys[self.sets.numbers[indexes]]
         return words
 
 

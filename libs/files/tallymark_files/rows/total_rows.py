@@ -53,7 +53,7 @@ class SummedPart(NamedTuple):
     """What some rows count for a metric whose values add up."""
 
     metric: str
-    places: Ints  # of the rows in their batch, in order
+    indexes: Ints  # of the rows in their batch, in order
     values: Ints
     times: Any  # of all rows of the batch, or one for all
 
@@ -76,7 +76,7 @@ class SumRows:
     def kinds(
         self, accounts: pa.Array | None, parts: Sequence[SummedPart], is_counted: Bools
     ) -> dict[int, str]:
-        """Return by place which of the next rows are sums (`LEAVE_OUT`), and which may be either (`UNSURE`).
+        """Return by index which of the next rows are sums (`LEAVE_OUT`), and which may be either (`UNSURE`).
 
         Args:
             accounts: of the rows; None: they are numbers, and no names.
@@ -86,8 +86,8 @@ class SumRows:
         names: dict[int, str] = {}
         if accounts is not None:
             named = pc.match_substring_regex(accounts, TOTAL_CELL).fill_null(False)
-            places = np.flatnonzero(named.to_numpy(zero_copy_only=False) & is_counted)
-            names = {place: accounts[place].as_py().strip() for place in places.tolist()}
+            indexes = np.flatnonzero(named.to_numpy(zero_copy_only=False) & is_counted)
+            names = {index: accounts[index].as_py().strip() for index in indexes.tolist()}
         if self._search is None:
             for part in parts:
                 self._seen.look(part, names)
@@ -99,8 +99,8 @@ class SumRows:
             whole = SumRows(COUNT, None)
             self._search(whole)
             self._kinds = whole._seen.found()
-        found = {place: self._kinds.get(name, COUNT) or self._said for place, name in names.items()}
-        return {place: kind for place, kind in found.items() if kind != COUNT}
+        found = {index: self._kinds.get(name, COUNT) or self._said for index, name in names.items()}
+        return {index: kind for index, kind in found.items() if kind != COUNT}
 
 
 class _Seen:
@@ -114,31 +114,31 @@ class _Seen:
         self._named: defaultdict[str, list[_Row]] = defaultdict(list)
 
     def look(self, part: SummedPart, names: dict[int, str]) -> None:
-        """Look at the next rows; `names` has by place the accounts that may be sums."""
-        metric, places, values, times = part
-        is_named = np.isin(places, list(names))
+        """Look at the next rows; `names` has by index the accounts that may be sums."""
+        metric, indexes, values, times = part
+        is_named = np.isin(indexes, list(names))
         start = 0
         for number in np.flatnonzero(is_named).tolist():
             self._since[metric] += sum_of(values[start:number])
             start = number + 1
-            place, value, since = int(places[number]), int(values[number]), self._since[metric]
-            time = int(times[place]) if isinstance(times, np.ndarray) else None
+            index, value, since = int(indexes[number]), int(values[number]), self._since[metric]
+            time = int(times[index]) if isinstance(times, np.ndarray) else None
             is_of_above = value in (since, self._above[metric] + since)
-            self._named[names[place]].append(_Row(metric, time, value, is_of_above))
+            self._named[names[index]].append(_Row(metric, time, value, is_of_above))
             if is_of_above:
                 self._above[metric] += since
                 self._since[metric] = 0
-            elif not is_only_total(names[place]):
+            elif not is_only_total(names[index]):
                 self._since[metric] += value  # perhaps of a company
         self._since[metric] += sum_of(values[start:])
-        self._add(metric, times, places[~is_named], values[~is_named])
+        self._add(metric, times, indexes[~is_named], values[~is_named])
 
-    def _add(self, metric: str, times: Any, places: Ints, values: Ints) -> None:
+    def _add(self, metric: str, times: Any, indexes: Ints, values: Ints) -> None:
         """Add the values of rows that are no sums to those of their times."""
         if not isinstance(times, np.ndarray):
             _add(self._at[metric], None, sum_of(values), int(np.count_nonzero(values)))
-        elif len(places):
-            different, numbers = np.unique(times[places], return_inverse=True)
+        elif len(indexes):
+            different, numbers = np.unique(times[indexes], return_inverse=True)
             order = np.argsort(numbers, kind="stable")
             firsts = np.searchsorted(numbers[order], np.arange(len(different)))
             parts = (values >> 32, values & 0xFFFFFFFF, (values != 0).astype(np.int64))
@@ -147,7 +147,7 @@ class _Seen:
                 _add(self._at[metric], time, (high << 32) + low, rows)
 
     def found(self) -> dict[str, str]:
-        """Return by account whether its rows are sums (`LEAVE_OUT`), those of a customer (`COUNT`), or may be either (`UNSURE`).
+        """Return by account whether its rows are sums (`LEAVE_OUT`), usage (`COUNT`), or either (`UNSURE`).
 
         Of a pipe, the rows so far decide.
         """
@@ -173,7 +173,7 @@ class _Seen:
 
 
 def _are_sums(rows: list[_Row], at: _At) -> bool:
-    """Return whether each row of a name has a sum of others: of those above it, of its time or its month, or of all."""
+    """Return whether each row of a name sums other rows: those above it, of its time or month, or all."""
     of_all = sum(total for total, _ in at.values())
     left = [
         row for row in rows if not row.is_of_above and row.value not in (at.get(row.time, (0, 0))[0], of_all)
@@ -190,11 +190,11 @@ def _are_sums(rows: list[_Row], at: _At) -> bool:
         values[row.time] += row.value
     # A month's sum may have the month's first day, or its last one.
     for side in (bisect.bisect_left, bisect.bisect_right):
-        places = [side(times, bound) for bound in bounds]
-        places = [*places, len(times)] if side is bisect.bisect_left else [0, *places]
+        indexes = [side(times, bound) for bound in bounds]
+        indexes = [*indexes, len(times)] if side is bisect.bisect_left else [0, *indexes]
         if all(
             sums[end] - sums[start] == values[bound]
-            for bound, start, end in zip(bounds, places, places[1:], strict=False)
+            for bound, start, end in zip(bounds, indexes, indexes[1:], strict=False)
         ):
             return True
     return False

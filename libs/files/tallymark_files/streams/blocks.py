@@ -76,8 +76,8 @@ def pieces(
 
 def count_lines(data: bytes) -> int:
     """Return the number of lines, the last one with or without an end."""
-    mark = b"\n" if b"\n" in data else b"\r"
-    return data.count(mark) + (not data.endswith(mark))
+    line_end = b"\n" if b"\n" in data else b"\r"
+    return data.count(line_end) + (not data.endswith(line_end))
 
 
 def end_of_lines(data: bytes) -> int:

@@ -10,7 +10,7 @@ _BLOCK_BYTES: Final = 1024 * 1024
 
 
 def checked(stream: io.BufferedReader, check: Callable[[bytes], None]) -> io.BufferedReader:
-    """Return a stream that gives `check` each piece of its data first, and ends with the error that `check` raises."""
+    """Return a stream that first passes each piece of data to `check`, and raises what `check` raises."""
     return io.BufferedReader(_Checked(stream, check), _BLOCK_BYTES)
 
 

@@ -12,7 +12,7 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 
 
 def limited(stream: io.BufferedReader, bytes_max: int | None) -> io.BufferedReader:
-    """Return a stream that ends with an InvalidRequestError once more than so many bytes were read; None: with none."""
+    """Return a stream that raises InvalidRequestError after more than `bytes_max` bytes; None: no limit."""
     if bytes_max is None:
         return stream
     left = bytes_max

@@ -61,7 +61,7 @@ def read_cloud_file(
         add_months(look.metrics, part.events, schemas)
         sealed = [
             (event, position)
-            for event, position in zip(part.events, part.places, strict=True)
+            for event, position in zip(part.events, part.indexes, strict=True)
             if isinstance(event.timestamp, int) and event.timestamp < open_ns.get(event.metric_code, 0)
         ]
         add_months(look.sealed, [event for event, _ in sealed], schemas)

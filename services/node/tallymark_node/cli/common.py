@@ -75,7 +75,8 @@ class Failure(click.ClickException):
 
     def __init__(self, message: str, status: int, *, as_json: bool = False, code: str = "") -> None:
         super().__init__(message)
-        self.exit_code = status  # type: ignore[misc]  # declared as a class variable, but read from the instance
+        # Click declares a class variable, but reads it from the instance.
+        self.exit_code = status  # type: ignore[misc]
         self._as_json = as_json
         self._code = code
 
@@ -180,7 +181,7 @@ def execute(options: Options, make: Callable[[], Coroutine[Any, Any, int | None]
 
 
 async def _introduced(options: Options, make: Callable[[], Coroutine[Any, Any, int | None]]) -> int | None:
-    """Show what the environment has to nodes that a command calls: the cluster's secret or certificate, or a key."""
+    """Run a command with the environment's credentials: the cluster's secret or certificate, or a key."""
     from tallymark.connections.credentials import identity_for
     from tallymark_framing.identity import introduce
 

@@ -1,4 +1,4 @@
-"""The examples in `--help` and in the manual's page on the command: by command, the arguments of each example. A test parses them all."""
+"""By command, the arguments of each example in `--help` and in the manual. A test parses them all."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Runs a server in the foreground: handles signals, sets the exit status, and reports a failed start in one line."""
+"""Runs a server in the foreground: handles signals, sets the exit status, and reports a failed start."""
 
 from __future__ import annotations
 
@@ -112,7 +112,8 @@ def _start_problem(error: Exception, settings: Settings | None, role: str | None
         return f"can't listen on {where}: {error}"
     if settings is not None and number is not None and path is not None:
         way = "with --data-dir" if role is None else "with TALLYMARK_DATA_DIR"
-        return f"can't keep data in {settings.data_dir}: {path}: {os.strerror(number)}; choose another folder {way}"
+        problem = f"{path}: {os.strerror(number)}"
+        return f"can't keep data in {settings.data_dir}: {problem}; choose another folder {way}"
     return f"can't start: {error}"
 
 

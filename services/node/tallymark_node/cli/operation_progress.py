@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class OperationProgress:
-    """Shows progress on standard error: a bar in a terminal, else one line, and another one for each cause of waiting."""
+    """Shows progress on standard error: a bar in a terminal, else a line, and one for each cause of delay."""
 
     def __init__(self) -> None:
         self._bar: Any = None

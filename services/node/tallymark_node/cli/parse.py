@@ -32,7 +32,7 @@ _UNIT_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400, "w": 604_8
 
 
 class Zoneless(int):
-    """An instant that was given without a zone: a reading of a clock, counted from 1970-01-01 00:00 on that clock.
+    """An instant that was given without a zone: a wall-clock time, counted from 1970-01-01 00:00.
 
     By default the clock is UTC. Only the server knows the instant for a metric of another zone.
     """

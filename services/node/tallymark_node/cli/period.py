@@ -129,7 +129,7 @@ async def instant_by_clocks(client: AsyncClient, code: str, time_ns: int | None)
 
 
 def _local_period(start_ns: int, end_ns: int) -> PeriodSpec:
-    """Return the range between two bounds, each an instant or (`Zoneless`) a reading of the metric's clocks."""
+    """Return the range between two bounds: instants, or (`Zoneless`) times in the metric's zone."""
     starts_by_clock, ends_by_clock = isinstance(start_ns, parse.Zoneless), isinstance(end_ns, parse.Zoneless)
     return PeriodSpec(
         PeriodKind.LOCAL_RANGE,

@@ -56,7 +56,8 @@ _LAST_NEWS_S = (
 @click.option(
     "--processes",
     metavar="N|auto",
-    help="Number of processes, or auto for one per core. [default: 1, or the number that last served this data directory]",
+    help="Number of processes, or auto for one per core. [default: 1, or the number that last served this "
+    "data directory]",
 )
 @click.option(
     "--config",
@@ -69,14 +70,16 @@ _LAST_NEWS_S = (
     is_flag=False,
     flag_value="now",
     metavar="[TIME]",
-    help="Give a new data directory a clock that tests can move forward. It starts at TIME, such as 2027-01-01, or now.",
+    help="Give a new data directory a clock that tests can move forward. It starts at TIME, such as "
+    "2027-01-01, or now.",
 )
 @click.option(
     "--apply",
     "definitions",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Apply this definitions file before `ready`, without asking. Nothing that the file lacks is deleted.",
+    help="Apply this definitions file before `ready`, without asking. Nothing that the file lacks is "
+    "deleted.",
 )
 def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
     """Run a server with all roles on this machine.
@@ -197,8 +200,7 @@ def bench(arguments: tuple[str, ...]) -> None:
             raise
         raise click.ClickException(
             "the benchmarks aren't installed with Tallymark: they are in the folder `benchmarks` of its "
-            "repository, where "
-            "`make bench` runs them"
+            "repository, where `make bench` runs them"
         ) from None
     sys.exit(measuring.main(list(arguments), prog_name="tallymark bench"))
 
@@ -240,7 +242,7 @@ async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None,
 
 
 async def _apply(settings: Settings, address: str, file: DefinitionsFile | None) -> None:
-    """Apply a definitions file to the server that this process has started, with the key of an administrator."""
+    """Apply a definitions file to the server that this process has started, with the admin key."""
     from tallymark import AsyncClient
     from tallymark_framing.addresses import join_address, split_address
 

@@ -1,4 +1,4 @@
-"""`tallymark servers-for-tests`, which `tallymark.testing` starts: it runs one empty server with a test clock after the other.
+"""`tallymark servers-for-tests`: runs empty servers with a test clock, one by one, for `tallymark.testing`.
 
 Each line of standard input is a request in JSON, and gets a line of JSON on standard output. The SDK at the
 other end may be of another release, so requests and answers only gain fields.
@@ -101,8 +101,8 @@ async def _serve(request: dict[str, Any], folder: str, gateway: socket.socket, a
     dev.check_replication(settings, 1)
     file = None if request["definitions"] is None else read_file(Path(request["definitions"]))
     listens = (inherited_address(os.dup(one.fileno())) for one in (gateway, api))  # the roles close these
-    place = dev.ProcessSlot(1, new_secret(), *listens)
-    async with dev.roles_running(settings, place, open_coordinator(settings), lambda _: None) as node:
+    slot = dev.ProcessSlot(1, new_secret(), *listens)
+    async with dev.roles_running(settings, slot, open_coordinator(settings), lambda _: None) as node:
         await wait_served(node.address)
         if file is not None:
             # The file's senders and webhooks have the addresses and the secrets of production.

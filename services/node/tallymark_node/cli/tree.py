@@ -66,7 +66,7 @@ SECTIONS: Final[dict[str, list[click.Command]]] = {
 }
 
 # Commands that are defined apart from their group: by group, each with its name there.
-_PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
+_SUBCOMMANDS: Final[dict[click.Group, dict[str, click.Command]]] = {
     metrics: {"top": top},
     features: {"caps": caps},
     _GRANTS: {"create": grants.grant, "list": grants.list_grants, "change": grants.change, "end": grants.end},
@@ -131,8 +131,8 @@ class RootCommand(click.Group):
 
 def assemble(root: click.Group) -> None:
     """Add all commands to the root, each with its example."""
-    for group, placed in _PLACED.items():
-        for name, command in placed.items():
+    for group, subcommands in _SUBCOMMANDS.items():
+        for name, command in subcommands.items():
             group.add_command(command, name)
     for section in SECTIONS.values():
         for command in section:
@@ -149,7 +149,7 @@ def assemble(root: click.Group) -> None:
 
 
 def visible_commands(command: click.Command, path: str = "tallymark") -> Iterator[tuple[str, click.Command]]:
-    """Yield a command and all commands below it that help lists, each with its words on the command line, in the long spelling."""
+    """Yield a command and all commands below it that help lists, each with its long spelling."""
     yield path, command
     for name, below in getattr(command, "commands", {}).items():
         if not below.hidden and not (path == "tallymark" and below in SHORT):

@@ -88,7 +88,7 @@ async def load_file(context: ApiContext, call: Call) -> Answer:
             context.client,
             params.load,
             replaces=params.replace == "true",
-            mark=params.version[-MARK_DIGITS:] or _mark(call),
+            marker=params.version[-MARK_DIGITS:] or _mark(call),
             covered=call.permissions.metrics,
             metric=params.metric or "",
         )

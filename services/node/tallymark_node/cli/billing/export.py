@@ -43,7 +43,8 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     "--plans",
     "has_plans",
     is_flag=True,
-    help="Export a row for each plan line, with its seats and dates; with --feature, with its usage of the feature.",
+    help="Export a row for each plan line, with its seats and dates; with --feature, with its usage of the "
+    "feature.",
 )
 @click.option(
     "--hard-limit",
@@ -58,14 +59,16 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     "--adjustments",
     "invoice",
     metavar="RUN",
-    help="Add a row for each open adjustment, and mark it as settled by the invoice run RUN, such as 2026-12.",
+    help="Add a row for each open adjustment, and mark it as settled by the invoice run RUN, such as "
+    "2026-12.",
 )
 @click.option(
     "--output",
     "-o",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="File to write: Parquet if the name ends with .parquet, otherwise CSV. [default: CSV on standard output]",
+    help="File to write: Parquet if the name ends with .parquet, otherwise CSV. [default: CSV on standard "
+    "output]",
 )
 @client_command
 async def export(
@@ -160,8 +163,7 @@ async def export(
     if written.running and len(written.ends) > 1:
         tell(
             f"{written.running:,} of the lines are for billing months that haven't ended: the last one ends "
-            "at "
-            f"{max(written.ends)}"
+            f"at {max(written.ends)}"
         )
 
 
@@ -213,7 +215,7 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     schema = pa.schema([(name, kinds.get(name, pa.string())) for name in columns])
 
     def write(rows: list[list[str]]) -> None:
-        texts = [pa.array([row[place] or None for row in rows], pa.string()) for place in range(len(columns))]
+        texts = [pa.array([row[index] or None for row in rows], pa.string()) for index in range(len(columns))]
         file.write_table(
             pa.table(
                 [text.cast(field.type) for text, field in zip(texts, schema, strict=True)], schema=schema

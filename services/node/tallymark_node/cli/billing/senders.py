@@ -76,7 +76,8 @@ def senders() -> None:
 @click.option(
     "--name",
     default="",
-    help="Name that distinguishes this sender from an otherwise identical one, such as for a second Stripe account.",
+    help="Name that distinguishes this sender from an otherwise identical one, such as for a second Stripe "
+    "account.",
 )
 @client_command
 async def create(
@@ -194,8 +195,7 @@ async def show(options: Options, sender_id: str) -> None:
             sender.uninvoiced,
             (
                 f"reported, but on no invoice: invoice it by hand; the metric {sender.uninvoiced_code} has "
-                "each "
-                "account's amount"
+                "each account's amount"
             ),
         ),
         (sender.withheld, "withheld: overage under a hard limit or in a trial isn't reported"),
@@ -211,8 +211,7 @@ async def show(options: Options, sender_id: str) -> None:
         output.line()
         output.line(
             f"{sender.unclear_count:,} reports got no response for a day. Check whether the destination "
-            "received "
-            "them, then run"
+            "received them, then run"
         )
         output.line(f"`tallymark senders settle {sender.id} IDENTIFIER --taken`, or --missing:")
         output.table(
@@ -275,7 +274,7 @@ async def settle(options: Options, sender_id: str, identifier: str, taken: bool 
 async def delete(options: Options, sender_id: str, yes: bool) -> None:
     """Delete SENDER.
 
-    Its report log is kept, so if you create the same sender again, it continues where it stopped.
+    The sender's report log is kept, so if you create the same sender again, it continues where it stopped.
     """
     async with connected(options) as client:
         sender = await client.senders.get(sender_id)

@@ -1,6 +1,6 @@
 """`tallymark bills statement`, `adjustments` and `settle`, and `tallymark check statement`.
 
-The commands are defined in the hidden group `tallymark statement`, and `tree` places them in their visible
+The commands are defined in the hidden group `tallymark statement`, and `tree` puts them into their visible
 groups.
 """
 
@@ -59,7 +59,7 @@ def statement() -> None:
 async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
     """List the open adjustments of closed bills.
 
-    Each appears on the next open bill, unless a credit note settles it.
+    An adjustment appears on the next open bill, unless a credit note or an invoice settles it.
     """
     from tallymark_documents.exports import countable
     from tallymark_node.cli import json_output

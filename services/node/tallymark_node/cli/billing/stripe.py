@@ -33,7 +33,7 @@ _api_option: Final = click.option(
 @_api_option
 @client_command
 async def check_stripe(options: Options, compare: bool, api: str) -> int | None:
-    """Show the customers and checkouts that the server couldn't make equal to Stripe's, and what to do about them.
+    """Show the customers and checkouts that the server couldn't match to Stripe's, and what to do about them.
 
     Exit status: 1 if something differs, or if the server can't read from Stripe.
     """
@@ -105,7 +105,8 @@ async def _request(options: Options, api: str, method: str, path: str) -> Any:
         ):
             document = json.loads(await response.read() or "{}")
     except (OSError, ValueError, aiohttp.ClientError) as error:
-        text = f"no HTTP API of Tallymark answers at {api} ({str(error) or 'timed out'}); give its address with --api"
+        cause = str(error) or "timed out"
+        text = f"no HTTP API of Tallymark answers at {api} ({cause}); give its address with --api"
         raise Failure(text, STATUS_UNAVAILABLE, as_json=options.as_json, code="unavailable") from None
     if response.status >= 300:
         status = STATUS_UNAVAILABLE if response.status >= 500 else STATUS_REFUSED
@@ -122,7 +123,7 @@ async def _request(options: Options, api: str, method: str, path: str) -> Any:
 )
 @_api_option
 def stripe_stand_in(port: int, api: str) -> None:
-    """Run a stand-in for Stripe on this machine, to try subscriptions and credit packs without a Stripe account."""
+    """Run a stand-in for Stripe on this machine, to try subscriptions and packs without a Stripe account."""
     from tallymark_node.stand_in.server import serve
 
     with contextlib.suppress(KeyboardInterrupt):

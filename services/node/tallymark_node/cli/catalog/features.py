@@ -57,9 +57,9 @@ _DEFINITION = stacked(
     click.option(
         "--unit",
         metavar="NAME[/DECIMALS]",
-        help="Unit of the feature's amounts: a currency, such as USD/9, or a word, such as credits. DECIMALS are those of "
-        "the rates, and can't change: with USD/9, a RATE of 2500 is $0.0000025, and an AMOUNT of 5 or '$5' "
-        "is $5.00.",
+        help="Unit of the feature's amounts: a currency, such as USD/9, or a word, such as credits. DECIMALS "
+        "are those of the rates, and can't change: with USD/9, a RATE of 2500 is $0.0000025, and an AMOUNT "
+        "of 5 or '$5' is $5.00.",
     ),
     click.option(
         "--default",
@@ -77,8 +77,8 @@ _DEFINITION = stacked(
         "alerts",
         multiple=True,
         metavar="PERCENT%|AMOUNT|pace",
-        help="Raise an alert when an account has used this share of its recurring grants (80%), has less "
-        "than this amount left (500), or is on course to run out (pace); repeatable.",
+        help="Raise an alert when an account has used this percentage of its recurring grants (80%), has "
+        "less than this amount left (500), or is on course to run out (pace); repeatable.",
     ),
     click.option(
         "--cap",
@@ -120,13 +120,14 @@ async def _defined(
     schemas = [schema for schema in await client.metrics.list() if schema.code in named]
     new_unit = _unit(unit, before.unit if before else None)
     measure = measure_of(amount_decimals(schemas, new_unit), new_unit.name if new_unit else None)
-    marks = [mark for mark in alerts if mark != _PACE]
+    thresholds = [threshold for threshold in alerts if threshold != _PACE]
     allowance = None
     if default is not None:
         amount, _, every = default.partition("/")
         if every and every not in EVERY:
             raise click.UsageError(f"--default: {every!r} is not one of {', '.join(EVERY)}")
-        allowance = Allowance(parse_amount(amount, measure), every or None, **limit_terms(overage, measure))  # type: ignore[arg-type]
+        terms = {"every": every or None, **limit_terms(overage, measure)}
+        allowance = Allowance(parse_amount(amount, measure), **terms)
     elif overage is not None:
         raise click.UsageError("--overage requires --default: grants set their own overage")
     return Feature(
@@ -136,9 +137,13 @@ async def _defined(
         time_zone=zone,
         description=description,
         alert_at_percent=[
-            _rate(mark.removesuffix("%"), f"--alert {mark}") for mark in marks if mark.endswith("%")
+            _rate(threshold.removesuffix("%"), f"--alert {threshold}")
+            for threshold in thresholds
+            if threshold.endswith("%")
         ],
-        alert_below=[parse_amount(mark, measure) or 0 for mark in marks if not mark.endswith("%")],
+        alert_below=[
+            parse_amount(threshold, measure) or 0 for threshold in thresholds if not threshold.endswith("%")
+        ],
         caps=cap_text.changed_caps(before.caps if before else [], caps, removed_caps, measure),
         unit=new_unit,
         name=(before.name if before else "") if name is None else name,
@@ -335,7 +340,11 @@ def _default(feature: Feature, plan: Plan | None, measure: Measure) -> str:
 
 
 def _alert_thresholds(feature: Feature, measure: Measure) -> str:
-    below = [f"below {amount_text(mark, measure)}" for mark in feature.alert_below]
+    below = [f"below {amount_text(threshold, measure)}" for threshold in feature.alert_below]
     return "; ".join(
-        [*(f"{mark}%" for mark in feature.alert_at_percent), *below, *[_PACE] * feature.alert_on_pace]
+        [
+            *(f"{threshold}%" for threshold in feature.alert_at_percent),
+            *below,
+            *[_PACE] * feature.alert_on_pace,
+        ]
     )

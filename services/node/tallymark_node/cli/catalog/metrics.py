@@ -80,8 +80,8 @@ _threshold_help = (
 @click.option(
     "--time-unit",
     type=click.Choice(TIME_UNITS),
-    help="With --agg time_sum: the unit of time; for example, hour turns gigabytes into gigabyte-hours. A day "
-    "is 24 hours; calendar days and months follow --zone.",
+    help="With --agg time_sum: the unit of time; for example, hour turns gigabytes into gigabyte-hours. A "
+    "day is 24 hours; calendar days and months follow --zone.",
 )
 @click.option(
     "--ends-with-period",
@@ -173,13 +173,13 @@ async def create(
 
     if also is not None and counted is not None:
         raise click.UsageError("--backfill-from also counts the metric's later events: omit --also")
-    places = 0 if agg.upper() == AggType.COUNT.name else decimals or 0
+    of_thresholds = 0 if agg.upper() == AggType.COUNT.name else decimals or 0
     source = also if counted is None else counted
     schema = MetricSchema(
         code=code,
         agg_type=AggType[agg.upper()],
         filters=parse.dimensions(dimension),
-        thresholds=parse.thresholds(threshold, SCALED_DECIMALS if scaled else places),
+        thresholds=parse.thresholds(threshold, SCALED_DECIMALS if scaled else of_thresholds),
         period_type=PeriodType[PERIODS[period]],
         billing_cycle_day=1 if cycle_day is None else cycle_day,
         time_zone=zone,
@@ -217,7 +217,7 @@ async def create(
 @click.argument("code")
 @client_command
 async def backfill(options: Options, code: str) -> None:
-    """Backfill the derived metric CODE: recount the earlier events of its source metric, excluding voided events."""
+    """Backfill the derived metric CODE from the earlier events of its source metric, except voided events."""
     async with connected(options) as client:
         schema = await metric(client, code)
         found = await client.backfill(code)
@@ -323,7 +323,8 @@ async def update(
     """Update the metric CODE.
 
     You can add thresholds and dimension values, retire thresholds, and set the name, description, retention,
-    decimals and grace period. Nothing else about a metric can change. Existing additions are ignored.
+    decimals and grace period. Nothing else about a metric can change. A threshold or a value that the
+    metric already has is ignored.
     """
     additions = parse.added_dimension_values(dimension)
     values = (name, description, retain_raw_days, decimals, grace)

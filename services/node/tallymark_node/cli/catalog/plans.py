@@ -37,18 +37,17 @@ _DEFINITION = stacked(
         "features",
         multiple=True,
         metavar=allowances.METAVAR,
-        help="What the plan includes of a feature: api=50000/month, api=unlimited, a one-time amount such as credits=500, "
-        "or sso for on/off access. The terms are soft, overage=AMOUNT (soft, with a maximum), per-seat, "
-        "rollover, "
-        "rollover=MAX and rollover-months=N. Repeatable.",
+        help="What the plan includes of a feature: api=50000/month, api=unlimited, a one-time amount such as "
+        "credits=500, or sso for on/off access. The terms are soft, overage=AMOUNT (soft, with a maximum), "
+        "per-seat, rollover, rollover=MAX and rollover-months=N. Repeatable.",
     ),
     click.option(
         "--cap",
         "caps",
         multiple=True,
         metavar=f"FEATURE/{cap_text.METAVAR}",
-        help="Cap on one of the plan's features, such as api/daily=50/day or api/member=10/hour,per=member. The terms "
-        f"are {cap_text.TERMS}. Repeatable.",
+        help="Cap on one of the plan's features, such as api/daily=50/day or api/member=10/hour,per=member. "
+        f"The terms are {cap_text.TERMS}. Repeatable.",
     ),
     click.option("--name", default="", help="Display name."),
     click.option("--description", default="", help="Free-text description."),
@@ -57,14 +56,16 @@ _DEFINITION = stacked(
         type=click.Choice(("base", "add_on", "pack")),
         default="base",
         show_default=True,
-        help="A base plan replaces default allowances, an add-on adds to them, and a Stripe checkout grants a pack once.",
+        help="A base plan replaces default allowances, an add-on adds to them, and a Stripe checkout grants "
+        "a pack once.",
     ),
     click.option("--group", default="", help="Plans of one kind and group replace each other."),
     click.option("--default", is_flag=True, help="The plan holds for every account without a subscription."),
     click.option(
         "--term",
         type=click.Choice(("month", "year")),
-        help="What one payment covers. Cancellations and downgrades wait for its end. [default: unchanged, or month]",
+        help="What one payment covers. Cancellations and downgrades wait for its end. [default: unchanged, "
+        "or month]",
     ),
     click.option(
         "--stripe-price",
@@ -318,7 +319,8 @@ async def subscribers(options: Options, code: str | None, limit: int | None) -> 
 @click.option(
     "--when",
     type=click.Choice(("now", "month_end", "term_end")),
-    help="When the change takes effect. [default: now, but a smaller allowance waits for the end of each account's term]",
+    help="When the change takes effect. [default: now, but a smaller allowance waits for the end of each "
+    "account's term]",
 )
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @YES
@@ -328,8 +330,8 @@ async def migrate(
 ) -> None:
     """Move the subscribers of the plan CODE to another version, after a preview.
 
-    They keep their usage, rollover, quantity and overrides. The preview replays their last three months under
-    that version.
+    Subscribers keep their usage, rollover, quantity and overrides. The preview replays their last three
+    months under the other version.
     """
     from tallymark_documents.plans import migration_document
     from tallymark_node.cli.catalog.what_if import Preview, preview_of

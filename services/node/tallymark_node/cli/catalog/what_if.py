@@ -1,4 +1,4 @@
-"""Replays a plan's accounts under another plan for the previews of `apply` and `plans migrate`, and puts the result into lines."""
+"""Replays a plan's accounts under another plan for `apply` and `plans migrate`, and formats the result."""
 
 from __future__ import annotations
 

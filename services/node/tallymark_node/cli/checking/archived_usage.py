@@ -66,7 +66,7 @@ class _StatementPart(NamedTuple):
 def differences_from_archive(
     statement: dict[str, Any], folder: Path, corrected: Path | None = None
 ) -> list[str]:
-    """Return what differs between a statement and the events in an archive's files: "events", "total", or a part's name.
+    """Return what differs between a statement and an archive's events: "events", "total", or a part's name.
 
     `corrected` is a file with the output of `tallymark events --json`. Events that name a correction there
     don't count.
@@ -140,7 +140,7 @@ def _differences(statement: dict[str, Any], folder: Path, out: set[tuple[int, in
 
 
 def _differences_over_time(statement: dict[str, Any], folder: Path, out: set[tuple[int, int]]) -> list[str]:
-    """Do the same for an amount, which counts within the ranges of its account and its part, whenever its changes are timed."""
+    """Return the differences of a level, which counts in its account's and part's ranges, whenever set."""
     terms = statement["over_time"] | {"period_type": PeriodType[statement["over_time"]["period_type"]]}
     schema = MetricSchema(
         code=statement["metric"], agg_type=AggType[statement["aggregation"].upper()], **terms
@@ -171,7 +171,7 @@ def _is_in(ranges: list[tuple[int, int]], event: ArchivedEvent) -> bool:
 
 
 def _accounts(statement: dict[str, Any]) -> dict[int, list[tuple[int, int]]]:
-    """Return by account the ranges in which its events count in a statement, the statement's own account first."""
+    """Return by account the ranges in which its events count in a statement, the statement's own first."""
     own = statement["account_id"]
     found = statement.get("accounts", {own: [[statement["from"], statement["to"]]]})
     return {

@@ -192,8 +192,7 @@ def _read(name: str) -> _Totals:
         if not account:
             raise InvalidRequestError(
                 f"a row for {start:.40} has no {columns['account']}: the totals must be by account; in "
-                "OpenMeter, "
-                "group the query by subject"
+                "OpenMeter, group the query by subject"
             )
         try:
             totals = found.setdefault(_window(start, end), {})

@@ -65,7 +65,7 @@ class Recount:
         self._last: tuple[int, ...] = ()  # the sort key of the latest event
         self._members: dict[int | str, tuple[tuple[int, ...], bool]] = {}
 
-    def _place(self, event: Any) -> tuple[int, ...]:
+    def _sort_key(self, event: Any) -> tuple[int, ...]:
         """Return the sort key of an event, from the earliest to the latest."""
         time, offset = event.timestamp_ns, event.offset
         # A partition that is missing among others came with a later move, and has had one order from its
@@ -80,7 +80,7 @@ class Recount:
         from tallymark import OperationType
 
         self.count += 1
-        at = self._place(event)
+        at = self._sort_key(event)
         if self._is_unique:
             before = self._members.get(event.value)
             if before is None or before[0] < at:
@@ -116,7 +116,7 @@ class Recount:
 
 
 class AmountRecount:
-    """Computes the total of a metric over time from single changes, which may be timed before the timeline's only range.
+    """Computes the total of a metric over time from single changes, which may precede the timeline's range.
 
     Args:
         timeline: of the range.

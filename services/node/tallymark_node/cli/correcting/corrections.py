@@ -1,4 +1,4 @@
-"""`tallymark corrections list`, `revert` and `voided`, and `tallymark bills explain`, which breaks a total down."""
+"""`tallymark corrections list`, `revert` and `voided`, and `bills explain`, which breaks a total down."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def explain(
     start_ns: int | None,
     end_ns: int | None,
 ) -> None:
-    """Break ACCOUNT's total of METRIC down into events, loads and voided events, and show what was refused."""
+    """Break ACCOUNT's total of METRIC down into events, loads and voided events, and show any refusals."""
     from tallymark_node.cli import json_output
 
     async with connected(options) as client:

@@ -136,7 +136,7 @@ class EffectShown(NamedTuple):
         )
 
     def _adjustment_cells(self, one: Adjustment) -> list[tuple[str, ...]]:
-        """Return the cells of an adjustment's rows: one row, or one for each plan line whose quantity it changes."""
+        """Return an adjustment's rows: one row, or a row for each plan line whose quantity it changes."""
         if one.change.metric_code != PLANS_CODE or not one.plans:
             return [self._cells(one.change)]
         return [

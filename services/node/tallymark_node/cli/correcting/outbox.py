@@ -48,7 +48,7 @@ async def show(options: Options, folder: Path) -> None:
 
 
 def _contents(folder: Path) -> list[tuple[str, str, int | None, int]]:
-    """Return the state and the label of each kind of file, with the count of its refused events and its bytes."""
+    """Return the state and label of each kind of file, with its count of refused events and its bytes."""
     from tallymark.tracking import file_names
 
     sizes, events = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
@@ -70,7 +70,7 @@ async def resend(options: Options, folder: Path) -> None:
     """Send the refused events that an outbox keeps, after you have created their metric or widened a key.
 
     The application may be running. Each event counts once. Events that are refused again stay in the folder,
-    and the status is 1.
+    and the exit status is 1.
     """
     from tallymark.tracking import resending
     from tallymark_documents.kept_lines import entry_in

@@ -1,4 +1,4 @@
-"""`tallymark features caps`: list an account's caps with their usage, and set and remove the account's own caps."""
+"""`tallymark features caps`: list an account's caps with their usage, and set and remove its own caps."""
 
 from __future__ import annotations
 
@@ -62,7 +62,8 @@ async def list_(
     "set",
     short_help="Give an account a cap.",
     help="Give ACCOUNT a cap on FEATURE, in place of the feature's or the plan's cap with the same code.\n\n"
-    "EVERY is like minute, 15minutes, hour, day, week or month. The amount `unlimited` lifts a cap. "
+    "EVERY is a window such as minute, 15minutes, hour, day, week or month. The amount `unlimited` lifts a "
+    "cap. "
     f"The terms are {TERMS}. The cap keeps its count if it counts the same usage in the same windows.",
 )
 @click.argument("account", type=ACCOUNT)
@@ -123,7 +124,7 @@ def _report(
 
 
 async def known_caps(client: AsyncClient, account: int | str, feature: str | None) -> list[CapState]:
-    """Return an account's caps, each with its first few values; none where the server's release has no caps."""
+    """Return an account's caps, each with its first few values; none if the server's release has no caps."""
     return await unless_unknown(client.caps.list(account, feature, limit=_VALUES_IN_SUMMARY)) or []
 
 

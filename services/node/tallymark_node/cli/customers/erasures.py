@@ -1,4 +1,4 @@
-"""`tallymark accounts erase` and `erasures`: erase a customer's personal data, and check that none remains."""
+"""`tallymark accounts erase` and `erasures`: erase a customer's personal data, and show what remains."""
 
 from __future__ import annotations
 

@@ -171,7 +171,7 @@ async def change(
 async def end(options: Options, account: int | str, feature: str, grant_id: str) -> None:
     """End the grant ID immediately.
 
-    Its remaining amount is forfeited, and the usage that it covered stays covered.
+    The grant's remaining amount is forfeited, and the usage that it covered stays covered.
     """
     from tallymark import internal
 
@@ -186,7 +186,7 @@ async def end(options: Options, account: int | str, feature: str, grant_id: str)
 async def _find(
     client: AsyncClient, account: int | str, feature: str, shown_id: str
 ) -> tuple[EventId, GrantState]:
-    """Return the grant that `grants list` shows under an id, with the id itself: that may be a number, a UUID or bytes."""
+    """Return the grant that `grants list` shows under an id, and the id, which may not be a string."""
     grants = await client.grants(account, feature)
     found = [(one.id, one) for one in grants if one.id is not None and str(one.id) == shown_id]
     if not found:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 @click.option("--leave-credits", is_flag=True, help="Don't move the account's credits.")
 @client_command
 async def join(options: Options, account: int | str, into: int | str, leave_credits: bool) -> None:
-    """Bill the usage of ACCOUNT to another account, in all unsealed periods, and move its credits to that account.
+    """Bill the usage of ACCOUNT to another account in all unsealed periods, and move its credits there.
 
     Events stay stored under the account that they were sent for. Each account keeps its own limits and
     alerts.

@@ -1,4 +1,4 @@
-"""`tallymark subscriptions`: subscribe accounts to plans, and change, pause, cancel and list subscriptions."""
+"""`tallymark subscriptions`: subscribe accounts, and change, pause, cancel and list subscriptions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ _OVERRIDE = click.option(
     "overrides",
     multiple=True,
     metavar=allowances.METAVAR,
-    help="Allowance that replaces the plan's, including its caps, for this account; written as in `plans create --feature`; repeatable.",
+    help="Allowance that replaces the plan's, including its caps, for this account; written as in `plans "
+    "create --feature`; repeatable.",
 )
 _NO_OVERRIDES = click.option("--no-overrides", is_flag=True, help="Remove the account's overrides.")
 
@@ -105,7 +106,8 @@ def subscriptions() -> None:
     "--zone",
     "time_zone",
     metavar="ZONE",
-    help="IANA time zone of the billing months of an account without a billing day. With --anchor, UTC makes the terms count in UTC. [default: UTC]",
+    help="IANA time zone of the billing months of an account without a billing day. With --anchor, UTC makes "
+    "the terms count in UTC. [default: UTC]",
 )
 @click.option("--source", metavar="LABEL", help="Label for the system that manages the subscription.")
 @click.option(
@@ -128,11 +130,13 @@ async def subscribe(
     no_overrides: bool,
     **terms: Any,
 ) -> None:
-    """Put ACCOUNT on PLAN, in place of any other plan of the same group. Short: `tallymark subscribe`.
+    """Put ACCOUNT on PLAN, in place of any other plan of the same group.
 
     An upgrade takes effect immediately and keeps the month's usage. A downgrade waits for the end of the paid
     term. The command ends a trial or a pause. To change only seats or overrides, use
     `tallymark subscriptions change`.
+
+    Short spelling: `tallymark subscribe`.
     """
     _check_overrides(overrides, no_overrides=no_overrides)
     async with connected(options) as client:
@@ -167,7 +171,10 @@ async def change(
     no_overrides: bool,
     **terms: Any,
 ) -> None:
-    """Change the seats or the overrides of ACCOUNT on PLAN. A trial, and all else that is scheduled, stay."""
+    """Change the seats or the overrides of ACCOUNT on PLAN.
+
+    A trial and all other scheduled changes stay as they are.
+    """
     _check_overrides(overrides, no_overrides=no_overrides)
     async with connected(options) as client:
         measures = await feature_measures(client)
@@ -199,7 +206,7 @@ async def cancel(options: Options, account: int | str, plan: str | None, when: A
 async def pause(options: Options, account: int | str, plan: str | None, when: Any) -> None:
     """Pause the subscription of ACCOUNT to PLAN, or all its subscriptions.
 
-    The default plan holds meanwhile.
+    The default plan holds during the pause.
     """
     async with connected(options) as client:
         _report(options, await client.pause(account, plan, when=when), await feature_measures(client))
@@ -237,7 +244,7 @@ async def withdraw(options: Options, account: int | str, plan: str | None, kind:
 @click.option("--include-paused", is_flag=True, help="With --json, also list paused subscriptions.")
 @client_command
 async def list_(options: Options, account: int | str, include_paused: bool) -> None:
-    """List the current, scheduled and paused subscriptions of ACCOUNT, including the default plan if it holds."""
+    """List the current, scheduled and paused subscriptions of ACCOUNT, and the default plan if it holds."""
     async with connected(options) as client:
         found = await client.subscriptions(account, include_paused=include_paused or not options.as_json)
         _report(options, found, await feature_measures(client))

@@ -1,4 +1,4 @@
-"""Compares a file with a server, and lists the changes that make the server equal to the file, in an order that works. Pure."""
+"""Lists the changes that make a server equal to a file, in an order that the server accepts. Pure."""
 
 from __future__ import annotations
 

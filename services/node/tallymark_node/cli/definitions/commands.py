@@ -1,4 +1,4 @@
-"""`tallymark init`, `apply`, `pull` and `rates`: keep metrics, features, plans, senders and webhooks in a file."""
+"""`tallymark init`, `apply`, `pull` and `rates`: keep a server's definitions in a file."""
 
 from __future__ import annotations
 
@@ -53,8 +53,10 @@ def definitions() -> None:
 async def init(options: Options, template: str | None, path: Path, schema: bool) -> None:
     """Write a commented definitions file for an API (the default), an AI product or seats.
 
-    Short: `tallymark init`. Also writes tallymark.schema.json, which editors use to complete and check the
-    file. An existing file is never overwritten.
+    The command also writes tallymark.schema.json, which editors use to complete and check the file. It never
+    overwrites an existing definitions file.
+
+    Short spelling: `tallymark init`.
     """
     from importlib import resources
 
@@ -84,7 +86,9 @@ async def init(options: Options, template: str | None, path: Path, schema: bool)
 async def pull(options: Options, path: Path, force: bool) -> None:
     """Write the server's definitions to FILE: tallymark.toml by default, or - for standard output.
 
-    Short: `tallymark pull`. The file has no secrets, only names for the environment variables that hold them.
+    The file has no secrets, only names for the environment variables that hold them.
+
+    Short spelling: `tallymark pull`.
     """
     from tallymark_node.cli.definitions.file import text_of
     from tallymark_node.cli.definitions.server import read_present
@@ -117,9 +121,11 @@ async def pull(options: Options, path: Path, force: bool) -> None:
 async def apply(options: Options, path: Path, check: bool, yes: bool, pairs: tuple[str, ...]) -> int:
     """Show what FILE (tallymark.toml by default) would change, ask, and make the changes.
 
-    Short: `tallymark apply`. Unused metrics, features and plans that the file lacks are deleted. Anything
-    with usage or subscribers stays, and so do senders and webhooks. The preview replays the last three months
-    of a changed plan's accounts under that plan, except with --yes.
+    Unused metrics, features and plans that the file lacks are deleted. Anything with usage or subscribers
+    stays, and so do senders and webhooks. The preview replays the last three months of a changed plan's
+    accounts under that plan, except with --yes.
+
+    Short spelling: `tallymark apply`.
     """
     from tallymark_node.cli.definitions.replays import replays_of
     from tallymark_node.cli.definitions.server import find_changes, read_secrets
@@ -197,9 +203,10 @@ async def rates(
 ) -> None:
     """Write the prices of some models into the definitions file, as the rates of a feature in dollars.
 
-    Short: `tallymark rates`. The prices are those of the table genai-prices. Name each model as your requests
-    do; NAME=MODEL gives NAME, such as a deployment, the prices of MODEL. The file's other models, lines and
-    comments stay.
+    The prices are those of the table genai-prices. Name each model as your requests do; NAME=MODEL gives
+    NAME, such as a deployment, the prices of MODEL. The file's other models, lines and comments stay.
+
+    Short spelling: `tallymark rates`.
     """
     from genai_prices.update_prices import DEFAULT_UPDATE_URL
 

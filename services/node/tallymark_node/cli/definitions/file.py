@@ -109,7 +109,7 @@ class DefinitionsFile:
 
 @contextmanager
 def at(*path: str | int) -> Iterator[None]:
-    """Turn the refusal of a check into an EntryError for a place in the file."""
+    """Turn the refusal of a check into an EntryError for a path in the file."""
     try:
         yield
     except (InvalidRequestError, NotFoundError) as error:
@@ -189,7 +189,7 @@ def tables_of(definitions: Definitions, **others: Any) -> dict[str, Any]:
 
 
 def keys_of(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of an entry by dotted key: one for each feature of a plan, and one for any other field.
+    """Return an entry's values by dotted key: a key for each feature of a plan, and for each other field.
 
     An allowance with caps is too long for one line, so each of its fields has a key.
     """

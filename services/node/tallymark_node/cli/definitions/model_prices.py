@@ -1,4 +1,4 @@
-"""Turns the providers' prices, as the table of `genai-prices` has them, into rates in billionths of a dollar."""
+"""Turns the providers' prices in the table of `genai-prices` into rates in billionths of a dollar."""
 
 from __future__ import annotations
 

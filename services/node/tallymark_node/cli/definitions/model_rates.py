@@ -1,4 +1,4 @@
-"""Writes the rates of models into the text of a definitions file, and leaves its other lines and comments as they are. Pure."""
+"""Writes the rates of models into the text of a definitions file, and keeps its other lines. Pure."""
 
 from __future__ import annotations
 

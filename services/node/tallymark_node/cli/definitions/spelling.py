@@ -1,8 +1,8 @@
-"""How the file spells the documents: `read` and `spelled` convert in both directions, and `json_schema` describes the result. Pure.
+"""How the file spells the documents. Pure.
 
-All three follow the documents' types. The file differs from JSON in three ways: a code is a table's key; TOML
-has no null, so the file has "unlimited" and "once"; and some tables have a short form, such as `1000` for
-`{ amount = 1000 }`.
+`read` and `spelled` convert in both directions, and `json_schema` describes the result. All three follow the
+documents' types. The file differs from JSON in three ways: a code is a table's key; TOML has no null, so the
+file has "unlimited" and "once"; and some tables have a short form, such as `1000` for `{ amount = 1000 }`.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ async def run(
 
 
 def repository(path: Path | None) -> Path:
-    """Return the top folder of the repository that holds `path`; None: this package's repository, or the current one.
+    """Return the top folder of the repository of `path`; None: this package's repository, or the current one.
 
     Raises:
         InvalidRequestError: there is no repository.

@@ -75,8 +75,7 @@ async def serve(
             if not options.stay:
                 output.line(
                     "The server stops when the demo ends. To keep a server running, run `tallymark demo` in "
-                    "a terminal, "
-                    "or `tallymark dev`."
+                    "a terminal, or `tallymark dev`."
                 )
                 return outcome.status
             output.line("Try more queries in another terminal:")

@@ -1,4 +1,4 @@
-"""`tallymark cluster backup` and `restore`: back up a cluster to a folder or an object store, and restore it."""
+"""`tallymark cluster backup` and `restore`: back up a cluster to a folder or a bucket, and restore it."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def coordinator_options(command: Callable[..., None]) -> Callable[..., None]:
     url = click.option(
         "--coordinator",
         metavar="URL",
-        help="The cluster's coordinator, in the format of the setting `coordinator`. [default: the coordinator "
-        "embedded in a store of --server]",
+        help="The cluster's coordinator, in the format of the setting `coordinator`. [default: the "
+        "coordinator embedded in a store of --server]",
     )
     prefix = click.option(
         "--coordinator-prefix",
@@ -130,16 +130,13 @@ async def backup(
     else:
         output.line(
             f"backup {summary.number} is in {shown}: {summary.bytes:,} bytes in {summary.objects:,} objects, "
-            "of which "
-            f"{summary.written_bytes:,} bytes in {summary.written_objects:,} were written now"
+            f"of which {summary.written_bytes:,} bytes in {summary.written_objects:,} were written now"
         )
     if summary.plain_secrets:
         tell(
             f"note: the backup contains {summary.plain_secrets:,} secrets of webhooks, senders or customer "
-            "tokens "
-            "in plain text: to encrypt them, give the cluster a secret and set TALLYMARK_CLUSTER_SECRET_FILE "
-            "for "
-            "this command"
+            "tokens in plain text: to encrypt them, give the cluster a secret and set "
+            "TALLYMARK_CLUSTER_SECRET_FILE for this command"
         )
     for lacking in summary.incomplete:
         click.echo(
@@ -207,9 +204,8 @@ async def _embedded(options: Options) -> Coordinator:
     if isinstance(error, NotAllowedError):
         raise NotAllowedError(
             "this command needs the cluster's secret, and a key is not enough: set "
-            "TALLYMARK_CLUSTER_SECRET_FILE "
-            "to the same file for the server, when it starts, and for this command (the server says: "
-            f"{error})"
+            "TALLYMARK_CLUSTER_SECRET_FILE to the same file for the server, when it starts, and for this "
+            f"command (the server says: {error})"
         )
     await probe(options)  # the server may have ended meanwhile
     if not stores:
@@ -250,7 +246,8 @@ async def _embedded(options: Options) -> Coordinator:
     "--without-secrets",
     "drops_secrets",
     is_flag=True,
-    help="Skip webhooks, senders and customer token secrets, for example if the old cluster's secret is lost.",
+    help="Skip webhooks, senders and customer token secrets, for example if the old cluster's secret is "
+    "lost.",
 )
 @click.option(
     "--separate",
@@ -260,8 +257,9 @@ async def _embedded(options: Options) -> Coordinator:
 )
 @click.option(
     "--erasure-list",
-    metavar="PLACE",
-    help="Folder or URL of the list of erased accounts, which are erased again. [default: the setting `erasure_list`]",
+    metavar="LOCATION",
+    help="Folder or URL of the list of erased accounts, which are erased again. [default: the setting "
+    "`erasure_list`]",
 )
 @click.option("--list", "only_list", is_flag=True, help="List the backups instead of restoring.")
 @global_options(at_group=False)
@@ -318,21 +316,23 @@ def restore(
         raise click.UsageError("give --data-dir DIR for the new data directory, or --list to see the backups")
     progress = Progress()
     try:
-        place = open_target(target)
-        known = layout.numbers(place)
+        storage = open_target(target)
+        known = layout.numbers(storage)
         if only_list:
-            _list(target, place, known, as_json=options.as_json)
+            _list(target, storage, known, as_json=options.as_json)
             return
         assert data_dir is not None, "the options were checked"
         if not known or (number is not None and number not in known):
             raise NotFoundError(f"there is no {'such ' if known else ''}backup in {without_secrets(target)}")
-        backup = layout.load_newest(place, known) if number is None else layout.load_manifest(place, number)
+        backup = (
+            layout.load_newest(storage, known) if number is None else layout.load_manifest(storage, number)
+        )
         given = {"node_id": node_id, "coordinator": coordinator, "coordinator_prefix": coordinator_prefix}
         settings = load(None, os.environ, given | {"erasure_list": erasure_list})
         if coordinator is not None and not is_etcd(coordinator):
             raise InvalidRequestError(f"--coordinator must be etcd://…, not {coordinator!r}")
         restorer = Restorer(
-            place,
+            storage,
             backup,
             data_dir,
             node_id=settings.node_id,
@@ -376,21 +376,21 @@ def restore(
         click.echo(printable(_incomplete(part.partition, part.archive_problem, part.raw_start)), err=True)
 
 
-def _erased_accounts(place: str) -> list[int]:
+def _erased_accounts(location: str) -> list[int]:
     """Return the accounts of a list of erasures.
 
-    An empty list is refused: a mistyped place would bring customers back.
+    An empty list is refused: a mistyped location would bring customers back.
     """
     from tallymark_runtime.catalogs.erasures import read_list
     from tallymark_runtime.object_stores.targets import without_secrets
     from tallymark_runtime.object_stores.urls import open_target
 
-    found = read_list(open_target(place)) if place else []
-    if place and not found:
+    found = read_list(open_target(location)) if location else []
+    if location and not found:
         raise NotFoundError(
-            f"{without_secrets(place)} lists no erased account: give the correct location, or --erasure-list "
-            "'' "
-            "if no account was erased"
+            f"{without_secrets(location)} lists no erased account: give the correct location, or "
+            "--erasure-list "
+            "'' if no account was erased"
         )
     return found
 
@@ -407,7 +407,7 @@ async def _restore_into(restorer: Restorer, url: str, prefix: str) -> None:
         await coordinator.close()
 
 
-def _list(target: str, place: Target, known: list[int], *, as_json: bool) -> None:
+def _list(target: str, storage: Target, known: list[int], *, as_json: bool) -> None:
     """List the backups. A damaged backup hides no others, but makes the status 1."""
     from tallymark_node.backup import layout
 
@@ -417,7 +417,7 @@ def _list(target: str, place: Target, known: list[int], *, as_json: bool) -> Non
     damaged: list[str] = []
     for number in known:
         try:
-            backups.append(layout.load_manifest(place, number))
+            backups.append(layout.load_manifest(storage, number))
         except RemoteProtocolError as error:
             damaged.append(error.message)
     if as_json:

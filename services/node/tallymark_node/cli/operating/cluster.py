@@ -94,7 +94,7 @@ async def drain(options: Options, node: str, wait: bool, within: float | None) -
 async def undrain(options: Options, node: str) -> int | None:
     """Allow new replicas on the store NODE again.
 
-    Run `tallymark cluster rebalance` to give the store its share.
+    Run `tallymark cluster rebalance` to move replicas to the store.
     """
     from tallymark_protocol.messages import ClusterDrain
 
@@ -113,7 +113,7 @@ async def undrain(options: Options, node: str) -> int | None:
 async def rebalance(options: Options, copies: int | None, wait: bool, within: float | None) -> int | None:
     """Spread replicas and leaders evenly over the stores, with as few moves as possible.
 
-    A new store gets its share this way. Replicas on a store that is down stay there (see
+    Run this command to move replicas to a new store. Replicas on a store that is down stay there (see
     `tallymark cluster replace`), unless you reduce the number of replicas: those replicas are then removed
     first.
     """
@@ -266,7 +266,7 @@ async def _change(options: Options, call: Call, *, wait: bool, within: float | N
 
 
 async def _watch(gateway: _Gateway, within: float | None) -> str:
-    """Wait until all copies and leaders are in their places. Return what is missing if waiting can't help."""
+    """Wait until all replicas and leaders are in place. Return what is missing if waiting can't help."""
     loop = asyncio.get_running_loop()
     until = None if within is None else loop.time() + within
     stuck = 0

@@ -19,7 +19,7 @@ PARTITIONS_NAMED = 5  # how many partitions a message lists
 
 
 def remaining(info: ClusterInfo) -> tuple[int, int]:
-    """Return how many copies and how many leaderships are not in their places."""
+    """Return how many replicas and how many leaderships still have to move."""
     copies = leaders = 0
     for item in info.partitions:
         missing = set(item.wished) - set(item.members)
@@ -41,7 +41,7 @@ def blockers(info: ClusterInfo) -> list[str]:
             needed = members or wished
         elif item.is_placed:
             needed = {item.wished[0]}
-        elif wished <= members:  # copies are only removed, which needs a majority of the others
+        elif wished <= members:  # replicas are only removed, which needs a majority of the others
             needed = wished if 2 * len(wished & down) >= len(wished) else set()
         else:
             needed = wished - members
@@ -136,7 +136,7 @@ def store_state(store: StoreInfo) -> str:
 
 
 def _away(info: ClusterInfo) -> set[str]:
-    """Return the stores whose copies don't count now."""
+    """Return the stores whose replicas don't count now."""
     return {store.node_id for store in info.stores if not store.is_up or store.error}
 
 
@@ -181,7 +181,8 @@ def show_status(info: ClusterInfo) -> None:
             )
             for store in info.stores
         ],
-        title=f"Stores ({info.replication_factor} {'replica' if info.replication_factor == 1 else 'replicas'} of each partition)",
+        title=f"Stores ({info.replication_factor} "
+        f"{'replica' if info.replication_factor == 1 else 'replicas'} of each partition)",
         numbers={4, 5, 6, 7},
     )
     output.line()

@@ -144,7 +144,8 @@ async def move(
     start = (
         f"`tallymark dev --data-dir {data_dir}`, with --processes for several cores"
         if new is None
-        else f"the store {settings.node_id} on it first, all roles with coordinator_prefix {settings.coordinator_prefix!r}, "
+        else f"the store {settings.node_id} on it first, all roles with coordinator_prefix "
+        f"{settings.coordinator_prefix!r}, "
         "and then run `tallymark cluster rebalance --copies 3`"
     )
     _report(outcome, data_dir, start, as_json=options.as_json)

@@ -40,7 +40,8 @@ async def _cluster(options: Options, _: AsyncClient) -> _Summary:
         problems.append(f"no leader for {named_partitions(leaderless)}; see `tallymark cluster status`")
     served = len(info.partitions) - len(leaderless)
     healthy = len(info.stores) - len(unwell)
-    text = f"{healthy} of {len(info.stores)} stores healthy, {served} of {len(info.partitions)} partitions served"
+    text = f"{healthy} of {len(info.stores)} stores healthy, "
+    text += f"{served} of {len(info.partitions)} partitions served"
     capacities = {store.node_id: store.capacity for store in info.stores if store.capacity is not None}
     for name, capacity in capacities.items():
         problems += [f"the store {name}: {warning}" for warning in capacity.warnings.values()]
@@ -128,9 +129,10 @@ _LINE_SECONDS = 5.0
 @click.command(short_help="Show the server's health and what needs attention.")
 @client_command
 async def status(options: Options) -> int | None:
-    """Show a summary of the server: stores, memory and disk, definitions, running operations, senders, webhooks and retention.
+    """Show a summary of the server's health.
 
-    Lines that your key has no right to read are marked as not covered.
+    The summary covers stores, memory and disk, definitions, running operations, senders, webhooks and
+    retention. Lines that your key has no right to read are marked as not covered.
 
     Exit status: 1 if something needs attention.
     """

@@ -33,9 +33,9 @@ def tls() -> None:
 def init(folder: Path, nodes: tuple[str, ...]) -> None:
     """Create TLS certificates for a cluster's nodes.
 
-    Creates a private certificate authority in DIR, and one certificate per node. Running the command again
-    adds certificates from the same authority. Anyone who has `ca-key.pem` can join the cluster, so keep that
-    file off the nodes.
+    The command creates a private certificate authority in DIR, and one certificate per node. Running the
+    command again adds certificates from the same authority. Anyone who has `ca-key.pem` can join the cluster,
+    so keep that file off the nodes.
     """
     from tallymark_node.certificates import make
     from tallymark_runtime.system.clock import RealClock

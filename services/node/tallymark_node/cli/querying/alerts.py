@@ -64,7 +64,8 @@ ALERT_COLUMNS = ("account", "metric", "threshold", "period", "total when raised"
     "--since",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="With --follow: save the position in FILE, and resume after the last alert that an earlier run printed.",
+    help="With --follow: save the position in FILE, and resume after the last alert that an earlier run "
+    "printed.",
 )
 @click.option(
     "--limit",
@@ -302,7 +303,7 @@ class _Offsets:
         return offsets
 
     def write(self, subscription: AlertSubscription) -> None:
-        """Write changed offsets in one step, so that readers of the file see either the old ones or the new ones."""
+        """Write changed offsets atomically, so that readers see either the old or the new offsets."""
         if self._file is None:
             return
         offsets = subscription.offsets()
@@ -321,7 +322,7 @@ class _Offsets:
 
 
 def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[str, ...]:
-    """Return an alert as the cells of `ALERT_COLUMNS`, with its period in the metric's zone if `zones` has that."""
+    """Return an alert as the cells of `ALERT_COLUMNS`, with its period in the metric's zone, if known."""
     measure = measure_of(units.of(alert.metric_code), units.name_of(alert.metric_code))
     value = amount_text(alert.threshold_value, measure)
     zone = zones.get(alert.metric_code)

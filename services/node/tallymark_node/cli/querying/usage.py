@@ -315,7 +315,8 @@ class _Shown:
             more = {"agg_type": self._schema.agg_type.name, "period": interval(bounds), **self._origin(rows)}
             output.document(json_output.usage_rows(self._account, self._schema, groups, **more))
             return
-        title = f"account {self._account}, {self._schema.code}, {output.span(bounds.start_ns, bounds.end_ns, self._zone)}"
+        span = output.span(bounds.start_ns, bounds.end_ns, self._zone)
+        title = f"account {self._account}, {self._schema.code}, {span}"
         if not rows:
             output.line(f"{title}: no usage")
             return

@@ -33,7 +33,7 @@ class Choices(NamedTuple):
     where: tuple[str, ...]  # the conditions that an event must meet
     in_flight: int
     load_name: str | None
-    load_mark: str  # of the load's version; "": any
+    load_marker: str  # of the load's version; "": any
     replaces: bool
     applies: bool
     has_rest: bool  # whether the file has the corrected lines of an earlier load
@@ -152,7 +152,7 @@ class _Load:
                 choices.load_name,
                 replaces=choices.replaces,
                 adds=choices.has_rest,
-                mark=choices.load_mark,
+                marker=choices.load_marker,
             )
         self.rows = self.stored = self.duplicates = self.differing = self.left_out = 0
         self._accounts: set[int | str] = set()  # at most about `ACCOUNTS_MAX`

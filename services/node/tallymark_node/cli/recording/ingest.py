@@ -40,7 +40,8 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
 @click.option(
     "--account",
     metavar="COLUMN",
-    help="Column that holds account names or numbers; '*' if each column, or each key of an object, is an account.",
+    help="Column that holds account names or numbers; '*' if each column, or each key of an object, is an "
+    "account.",
 )
 @click.option(
     "--one-account", metavar="ACCOUNT", help="Account for all events, if the file has no account column."
@@ -128,7 +129,8 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
 @click.option(
     "--source",
     default="",
-    help="Name for this file, so that its events aren't treated as duplicates of identical events in other files.",
+    help="Name for this file, so that its events aren't treated as duplicates of identical events in other "
+    "files.",
 )
 @click.option(
     "--cloud-source",
@@ -149,7 +151,7 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
 )
 @click.option(
     "--load-mark",
-    "load_mark",
+    "load_marker",
     hidden=True,
     default="",
     help="Marker of the load version that receives the events.",
@@ -188,7 +190,8 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
     "--in-flight",
     type=click.IntRange(1, 256),
     metavar="N",
-    help=f"Concurrent requests. [default: {IN_FLIGHT}; 1 for latest and count_unique metrics, where row order matters]",
+    help=f"Concurrent requests. [default: {IN_FLIGHT}; 1 for latest and count_unique metrics, where row "
+    "order matters]",
 )
 @client_command
 async def ingest(options: Options, file: str, **given: Any) -> int | None:

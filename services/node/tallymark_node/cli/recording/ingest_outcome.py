@@ -43,15 +43,14 @@ def warn_of_source(plan: FilePlan, manner: Manner) -> None:
 
 
 def warn_of_repeats(plan: FilePlan, manner: Manner, metrics: Collection[str]) -> None:
-    """Say so where one of some metrics may have events of the file already, under ids that the file's rows don't have."""
+    """Warn if a metric may already have the file's events as CloudEvents, under other ids."""
     for code in sorted(metrics):
         schema = plan.schemas.get(code)
         is_counting = schema is not None and schema.source is not None and schema.source.type
         if is_counting and not manner.cloud_source:
             tell(
                 f"{code} also counts CloudEvents. Rows that applications already sent as CloudEvents count "
-                "twice, "
-                "unless you give the column of event ids (--id) and the CloudEvents' `source` "
+                "twice, unless you give the column of event ids (--id) and the CloudEvents' `source` "
                 "(--cloud-source)"
             )
             return
@@ -90,8 +89,7 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
             how = "without" if set(keys) <= set(columns) else "with"
             how = "with another value of" if some[0].is_revision else how
             tell(
-                f"{many(events, 'event')} of {some[0].metric}, such as one for "
-                f"{some[0].account}{time}, "
+                f"{many(events, 'event')} of {some[0].metric}, such as one for {some[0].account}{time}, "
                 f"{'are' if events != 1 else 'is'} already stored, {how} {' and '.join(keys)}. {advice}"
             )
 
@@ -106,7 +104,7 @@ def _sent_as_well(sent: Sent) -> str:
 
 
 def tell_of_repeats(repeats: Repeats, properties: Sequence[tuple[str, str]]) -> None:
-    """Say which events are stored already, or may be, though not as the file has them; `properties` are those of its mapping."""
+    """Say which events are, or may be, stored in another form; `properties` are the file's mapping's."""
     for found in repeats.in_loads.found.values():
         tell(_in_load(found))
     _tell_of_properties(repeats.properties, [key for key, _ in properties])
@@ -169,8 +167,7 @@ def report(
                 "sums",
                 (
                     f"{tally.unfit_sums:,} total {'row differs' if one else 'rows differ'} from the sum of "
-                    "the rows "
-                    "above: the file may be missing rows"
+                    "the rows above: the file may be missing rows"
                 ),
             )
         )

@@ -38,9 +38,9 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
         for code in codes:
             schema = plan.schemas.get(code)
             counted = _counted_as(schema, measure.value) if measure.value else "the number of rows"
-            places = "" if schema is None or not schema.places else f", with up to {schema.places} decimals"
+            decimals = "" if schema is None or not schema.places else f", with up to {schema.places} decimals"
             facts.append(
-                ("metric", f"{code}: {counted}" + (f", to be created{places}" if code in new else ""))
+                ("metric", f"{code}: {counted}" + (f", to be created{decimals}" if code in new else ""))
             )
     if mapping.properties:
         facts.append(

@@ -44,7 +44,7 @@ class Request:
         self.replaces: bool = given["replaces"]
         self.applies: bool = given["applies"]
         # Names the version of the load that has this file's events, for its rejected rows to find it.
-        self.load_mark: str = given["load_mark"] or (
+        self.load_marker: str = given["load_marker"] or (
             FILE_MARK + secrets.token_hex(MARK_DIGITS // 2)[len(FILE_MARK) :] if self.replaces else ""
         )
         self.has_rest = False  # whether the file has the corrected rows of an earlier load
@@ -145,7 +145,7 @@ def as_before(
     request: Request,
     parsed: Callable[[list[str]], dict[str, Any]],
 ) -> Request:
-    """Return the request with which the rows of a file of rejected rows were loaded; `request` for another file.
+    """Return the request that first loaded the rows of a file of rejected rows; `request` for other files.
 
     `parsed` returns what further arguments of the command say.
     """
@@ -159,14 +159,13 @@ def as_before(
     if load is not None and given["replaces"]:
         raise click.UsageError(
             f"{file} contains rows that were rejected from the load {load}, and --replace would leave only "
-            "these "
-            "rows in the load: omit --replace to add them"
+            "these rows in the load: omit --replace to add them"
         )
     if given["load_name"] not in (None, load):
-        before["load_mark"] = ""
+        before["load_marker"] = ""
     said = {name: value for name, value in given.items() if value not in (None, "", (), False)}
     if request.says_metric:
-        kept = ("load_mark", "where", *(("load_name", "applies") if given["load_name"] is None else ()))
+        kept = ("load_marker", "where", *(("load_name", "applies") if given["load_name"] is None else ()))
         found = request_of(file, {**given, **{name: before[name] for name in kept}, **said})
     else:
         found = request_of(file, {**{name: before[name] for name in given}, **said})
@@ -179,8 +178,8 @@ def saved_selection(request: Request) -> list[str]:
     where = [word for condition in request.said.where for word in ("--where", condition)]
     if request.load_name is None:
         return where
-    mark = ["--load-mark", request.load_mark] if request.load_mark else []
-    return [*where, "--load", request.load_name, *mark, *(["--apply"] if request.applies else [])]
+    marker = ["--load-mark", request.load_marker] if request.load_marker else []
+    return [*where, "--load", request.load_name, *marker, *(["--apply"] if request.applies else [])]
 
 
 def saved(plan: FilePlan, manner: Manner, request: Request) -> str:

@@ -96,7 +96,7 @@ class IngestRun:
         """Leave nothing of a load whose corrected file has no rows."""
         request = self._request
         if request.load_name is not None and request.replaces and not request.is_look:
-            staged = StagedLoads(self._client, request.load_name, replaces=True, mark=request.load_mark)
+            staged = StagedLoads(self._client, request.load_name, replaces=True, marker=request.load_marker)
             metrics = [] if request.said.metric is None else [request.said.metric]
             await staged.finish(
                 applies=request.applies, rejected=0, as_json=self._options.as_json, metrics=metrics
@@ -116,7 +116,7 @@ class IngestRun:
             where=request.said.where,
             in_flight=request.in_flight or IN_FLIGHT,
             load_name=request.load_name,
-            load_mark=request.load_mark,
+            load_marker=request.load_marker,
             replaces=request.replaces,
             applies=request.applies,
             has_rest=request.has_rest,
@@ -229,7 +229,7 @@ class IngestRun:
         ask(f"load {many(events, 'event')}?")
 
     async def _with_decimals(self, plan: FilePlan) -> FilePlan:
-        """Let an unused metric keep in mind that its values are stored times 1,000,000, for a load that doesn't say so."""
+        """Record in an unused metric that its values are scaled by 10^6, for later runs without --scaled."""
         from tallymark.reading.kept_time import unless_deleted
         from tallymark_protocol.values.scale import DECIMALS
 
@@ -276,7 +276,7 @@ class IngestRun:
                 request.load_name,
                 replaces=request.replaces,
                 adds=request.has_rest,
-                mark=request.load_mark,
+                marker=request.load_marker,
                 metric=request.said.metric or "",
             )
         warn_of_source(plan, request.manner)

@@ -29,10 +29,9 @@ async def confirm_repeats(client: AsyncClient, metric: str, name: str, version: 
     found = await client.loads.repeats(metric, name, version)
     if found.in_loads:
         text = (
-            f"{many(found.in_loads, 'event')} of the load {name} equal events of other "
-            f"loads of {metric}, and would count in addition to them. To correct a load, replace it under "
-            "the "
-            "same name (--replace)"
+            f"{many(found.in_loads, 'event')} of the load {name} equal events of other loads of {metric}, "
+            "and would count in addition to them. To correct a load, replace it under the same name "
+            "(--replace)"
         )
         if sys.stdin.isatty():
             ask(f"{text}. Apply it anyway?")
@@ -54,7 +53,7 @@ async def confirm_repeats(client: AsyncClient, metric: str, name: str, version: 
 
 
 async def _gone(client: AsyncClient, metric: str, name: str, version: str) -> str:
-    """Say whose usage goes with the version of a load that counts, once another one takes its place; "": nobody's."""
+    """Say which accounts lose their usage when `version` replaces a load's applied version; "": none."""
     load = await client.loads.get(metric, name)
     if load.state is not LoadState.APPLIED or load.applied_code == version:
         return ""
@@ -87,10 +86,9 @@ class StagedLoads(LoadCodes):
         if self.unsure:
             tell(
                 f"{' and '.join(self.unsure)} also {'have loads' if len(self.unsure) > 1 else 'has a load'} "
-                "named "
-                f"{self._name}, and this file has no rows for {'them' if len(self.unsure) > 1 else 'it'}. If "
-                "the "
-                f"previous file had such rows, revert them: tallymark loads revert METRIC {self._name}"
+                f"named {self._name}, and this file has no rows for "
+                f"{'them' if len(self.unsure) > 1 else 'it'}. If the previous file had such rows, revert "
+                f"them: tallymark loads revert METRIC {self._name}"
             )
         versions = dict(self.codes)
         if self._adds and applies and not rejected:
@@ -105,7 +103,10 @@ class StagedLoads(LoadCodes):
             if metric in self.applied:
                 text = f"the load {self._name} of {metric} counts, including these events"
             elif metric in self.reverted:
-                text = f"the load {self._name} of {metric} was reverted; these events count once it is applied again"
+                text = (
+                    f"the load {self._name} of {metric} was reverted; these events count once it is applied "
+                    "again"
+                )
             elif applies and not rejected:
                 text = f"the load {self._name} of {metric} counts" + (
                     ", and is empty: the file has no rows for it" if metric in self.emptied else gone[metric]
@@ -113,11 +114,12 @@ class StagedLoads(LoadCodes):
             elif rejected:
                 text = (
                     f"the load {self._name} of {metric} lacks {rejected:,} rejected "
-                    f"row{'s' * (rejected != 1)}, so it isn't "
-                    "applied: correct the file of rejected rows, and load that file"
+                    f"row{'s' * (rejected != 1)}, so it isn't applied: correct the file of rejected rows, "
+                    "and load that file"
                 )
             else:
-                text = f"the load {self._name} of {metric} is staged; to apply it, run: tallymark loads apply {metric} {self._name}"
+                command = f"tallymark loads apply {metric} {self._name}"
+                text = f"the load {self._name} of {metric} is staged; to apply it, run: {command}"
             if not as_json:
                 tell(text)
 
@@ -133,7 +135,7 @@ class StagedLoads(LoadCodes):
         return gone
 
     async def _versions_elsewhere(self) -> dict[str, str]:
-        """Return by metric the versions that waited for these corrected rows, though none of the rows are theirs."""
+        """Return by metric the other versions that waited for these corrected rows, but get none."""
         found: dict[str, str] = {}
         for schema in await self._client.metrics.list():
             if schema.code in self.codes or schema.aggregation.counts_distinct:
@@ -142,9 +144,9 @@ class StagedLoads(LoadCodes):
                 if load.name != self._name:
                     continue
                 for version in load.versions:
-                    if self._mark and version.code.endswith(self._mark):
+                    if self._marker and version.code.endswith(self._marker):
                         found[schema.code] = version.code
-                if load.state is LoadState.STAGED and not self._mark:  # perhaps of another file
+                if load.state is LoadState.STAGED and not self._marker:  # perhaps of another file
                     tell(
                         f"the load {load.name} of {schema.code} is staged, too: tallymark loads apply "
                         f"{schema.code} {load.name}"

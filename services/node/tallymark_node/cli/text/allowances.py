@@ -1,4 +1,4 @@
-"""Allowances as text: the value of `--feature` and `--override`, and the words in which the command shows them."""
+"""Allowances as text: the values of `--feature` and `--override`, and how the command shows allowances."""
 
 from __future__ import annotations
 

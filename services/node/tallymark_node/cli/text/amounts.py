@@ -46,7 +46,7 @@ def decimals_by_feature(measures: Measures) -> dict[str, int | None]:
 
 
 async def unit_names(client: AsyncClient) -> dict[str, str]:
-    """Return by feature the name of its unit; none where the key may not list features, or the server's release has none."""
+    """Return each feature's unit name; none if the key may not list features, or the server has none."""
     try:
         features = await unless_unknown(client.features.list()) or ()
     except NotAllowedError:

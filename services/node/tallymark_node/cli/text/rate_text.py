@@ -42,7 +42,7 @@ def prices_text(draw: Draw, unit: Unit) -> str:
 
 
 def rate_rows(draw: Draw, unit: Unit | None) -> list[tuple[str, str, str]]:
-    """Return for each of a draw's rates the events to which it applies, the rate, and the price that it means."""
+    """Return for each of a draw's rates the events to which it applies, the rate, and its price."""
     count, per = _quantity(draw, unit) if unit else (1, "")
     return [
         (
