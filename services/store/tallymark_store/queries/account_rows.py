@@ -1,4 +1,4 @@
-"""Builds the results of all-accounts queries from rows that each hold one account's total for a bucket and group.
+"""Builds the results of all-accounts queries from rows with one account's total for a bucket and group.
 
 The rows are scan rows (`layouts.ScanRow`). This module merges the rows of a metric's parts with those of the
 metric's own events, into one row per account.
@@ -38,7 +38,7 @@ def _shown(agg_type: AggType, row: list[int]) -> Stats:
 
 
 def is_behind(request: StoreTotals, rows: IntArray) -> npt.NDArray[np.bool_]:
-    """Return which rows are of accounts that the caller of a list hasn't seen."""
+    """Return a mask of the rows whose accounts come after the request's pagination cursor."""
     after = request.after
     assert after is not None, "accounts are listed"
     accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
@@ -47,7 +47,7 @@ def is_behind(request: StoreTotals, rows: IntArray) -> npt.NDArray[np.bool_]:
 
 
 def without(request: StoreTotals, rows: IntArray) -> IntArray:
-    """Return the rows of the accounts that a sum doesn't leave out."""
+    """Return the rows without those of the accounts in `request.without`."""
     if not request.without:
         return rows
     found: IntArray = rows[
@@ -57,11 +57,11 @@ def without(request: StoreTotals, rows: IntArray) -> IntArray:
 
 
 def listed(request: StoreTotals, agg_type: AggType, rows: IntArray, group_of: GroupOf) -> list[Row]:
-    """Return the rows of the next accounts, in the order of their numbers."""
+    """Return the next page of a list of accounts, sorted by account id."""
     rows = rows[is_behind(request, rows) & (rows[:, ScanRow.COUNT] > 0)]
     rows = rows[np.argsort(rows[:, ScanRow.ACCOUNT].view(np.uint64), kind="stable")]
     _, firsts = np.unique(rows[:, ScanRow.ACCOUNT].view(np.uint64), return_index=True)
-    # Whole accounts, as many as were asked for and as an answer has room for, but one at least.
+    # Cut at an account boundary: up to `top` accounts that fit the row limit, but at least one account.
     ends = np.append(firsts, len(rows))[1 : request.top + 1]
     if len(ends):
         rows = rows[: ends[max(int(ends.searchsorted(limits.QUERY_ROWS_MAX, side="right")) - 1, 0)]]
@@ -86,7 +86,7 @@ def ranked(request: StoreTotals, agg_type: AggType, rows: IntArray) -> list[Row]
 
 
 def summed(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]:
-    """Return what the totals of all accounts add up to, by bucket and group."""
+    """Return the sums over all accounts as result rows, sorted by bucket and group."""
     found: dict[tuple[int, GroupKey], Row] = {}
     for (bucket, number), row in sums.rows.items():
         group = group_of(number)
@@ -103,7 +103,7 @@ def summed(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]
 
 
 def subtracted(rows: IntArray) -> IntArray:
-    """Return rows that take away what the given ones have."""
+    """Return negated copies of scan rows, so that merging them subtracts their counts and sums."""
     found: IntArray = rows.copy()
     found[:, ScanRow.COUNT] = -rows[:, ScanRow.COUNT]
     found[:, ScanRow.LO] = ~rows[:, ScanRow.LO] + 1
@@ -113,13 +113,13 @@ def subtracted(rows: IntArray) -> IntArray:
 
 
 def joined(pieces: Sequence[IntArray], rules: LogRules) -> IntArray:
-    """Return one row for each bucket, group and account of several tables of rows."""
+    """Merge several arrays of scan rows into one row for each bucket, group and account."""
     rows: IntArray = np.concatenate(pieces)
     rows = rows[rows[:, ScanRow.COUNT] != 0]
     if not len(rows):
         return rows
     time, offset = rows[:, ScanRow.LAST_TIME], rows[:, ScanRow.LAST_OFFSET]
-    # The order of `fold.event_order`, in which the last event of each account comes last.
+    # Sort by `event_order` within each key, so that the row with the latest event comes last.
     is_ordered = offset >= rules.ordered_from
     bounded = np.where(is_ordered, time, np.minimum(time, rules.ordered_since))
     is_reduced = offset == REDUCED
@@ -139,9 +139,8 @@ def joined(pieces: Sequence[IntArray], rules: LogRules) -> IntArray:
     ]
     keys = rows[:, [ScanRow.BUCKET, ScanRow.GROUP, ScanRow.ACCOUNT]]
     firsts = np.flatnonzero(np.concatenate([[True], (keys[1:] != keys[:-1]).any(axis=1)]))
-    found: IntArray = rows[
-        np.append(firsts[1:], len(rows)) - 1
-    ].copy()  # the last event's fields, and the marks
+    # Has the latest event's fields, or the REDUCED flag.
+    found: IntArray = rows[np.append(firsts[1:], len(rows)) - 1].copy()
     found[:, ScanRow.COUNT] = np.add.reduceat(rows[:, ScanRow.COUNT], firsts)
     found[:, ScanRow.MIN] = np.minimum.reduceat(rows[:, ScanRow.MIN], firsts)
     found[:, ScanRow.MAX] = np.maximum.reduceat(rows[:, ScanRow.MAX], firsts)

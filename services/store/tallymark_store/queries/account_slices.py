@@ -1,6 +1,6 @@
-"""Lists the accounts that have a row of a feature in the ledger, a slice at a time.
+"""Lists the accounts that have a grant row for a feature, one slice at a time.
 
-A cursor is a row of the grants. Rows never move, and are the same on every replica.
+The cursor is a row number in the ledger's grants. Rows never move, and are the same on every replica.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from tallymark_store.partition.partition import Partition
 
 Accounts = npt.NDArray[np.uint64]
 
-_ACCOUNTS_MAX: Final = 256  # of a slice: about a millisecond of the loop's time
-_ROWS_MAX: Final = 16_384  # that are searched for them
+_ACCOUNTS_MAX: Final = 256  # in one slice: about a millisecond on the event loop
+_ROWS_MAX: Final = 16_384  # grant rows searched for one slice
 
 
 def accounts_from(partition: Partition, place: int, cursor: int) -> tuple[Accounts, int]:
-    """Return the next accounts that aren't erased, and the next cursor; -1 at the end."""
+    """Return the next slice of accounts that aren't erased, and the next cursor, which is -1 at the end."""
     tables, accounts = partition.judged.ledger.tables, np.empty(_ACCOUNTS_MAX, np.uint64)
     row = np.array([cursor], np.int64)
     accounts = accounts[

@@ -1,4 +1,4 @@
-"""Queries one account's totals: reads what the cells hold immediately, and prepares a stepped read for the rest."""
+"""Queries one account's totals: reads the cells immediately, and prepares a stepped read for the rest."""
 
 from __future__ import annotations
 
@@ -28,14 +28,15 @@ from tallymark_store.queries.stepped_reads import AccountSums, RowsScan, Stepped
 
 IntArray = npt.NDArray[np.int64]
 
-_SERIES_MIN: Final = 8  # buckets from which a series of days is read in one look
-_MONTH_NS_MIN: Final = 25 * DAY_NS  # but for the first month of a billing
+_SERIES_MIN: Final = 8  # with at least this many buckets, a series of days is read in one call
+# A billing month is longer, unless it is the first after a new billing day.
+_MONTH_NS_MIN: Final = 25 * DAY_NS
 _LONG_DAYS: Final = 400
-_SERIES_DAYS_MAX: Final = 2  # days in each of these buckets
+_SERIES_DAYS_MAX: Final = 2  # the longest bucket, in days, of such a series
 
 
 class AccountTotals:
-    """Runs queries for one account. The arguments are those of `answers.Reads`, plus its `Questions`."""
+    """Runs queries for one account. The arguments are those of `reads.Reads`, plus its `QueryBinder`."""
 
     def __init__(
         self,
@@ -52,9 +53,9 @@ class AccountTotals:
         self._uniques_max = uniques_max
 
     def plan(self, request: StoreTotals, account: int) -> SteppedRead[TotalsResult]:
-        """Take from cells what they have of the answer, and prepare the scans for the rest.
+        """Read the cells that the request needs, and prepare scans of raw events for the rest.
 
-        Raises as `Reads.plan_totals`.
+        Raises the errors of `Reads.plan_totals`.
         """
         fold, questions = self._fold, self._questions
         slot = questions.slot(request.metric_code)
@@ -75,7 +76,7 @@ class AccountTotals:
                     rows = [row for row in rows if row.stats.count or any(row.stats.sum)]
                 if len(rows) > limits.QUERY_ROWS_MAX:
                     raise too_many_rows(limits.QUERY_ROWS_MAX)
-            # A customer may read this, and is told nothing of loads with the usage of others.
+            # Customers may read this result, so it names only the loads that have usage of this account.
             names = {part.part.name for part, own_rows in found if any(row.stats.count for row in own_rows)}
             return TotalsResult(
                 rows=rows,
@@ -125,7 +126,10 @@ class AccountTotals:
     def _cells_of(
         self, request: StoreTotals, account: int, slot: int, plan: IntArray
     ) -> TotalsByGroup | None:
-        """Return what cells have of an account's totals by a plan without raw events; None where some day lacks cells, or may."""
+        """Return an account's totals from cells alone, for a bucket plan that needs no raw events.
+
+        Return None if the cells of some day are incomplete, or may have been deleted.
+        """
         fold = self._fold
         plan = self._without_empty_years(slot, plan)
         if plan_error(fold, slot, plan) is not None:
@@ -147,7 +151,10 @@ class AccountTotals:
         return cells
 
     def _without_empty_years(self, slot: int, plan: IntArray) -> IntArray:
-        """Return a plan whose long ranges are cut to the time in which a slot has events: each day costs time."""
+        """Clip a plan's long ranges of days to the time in which the metric has events.
+
+        Every day in a range costs a lookup, even if it is empty.
+        """
         days = plan[:, [BucketPlan.DAYS_START, BucketPlan.DAYS_END]]
         if (days[:, 1] // DAY_NS - days[:, 0] // DAY_NS).max() <= _LONG_DAYS:
             return plan
@@ -160,7 +167,7 @@ class AccountTotals:
         return plan
 
     def plan_slot(self, question: Question, account: int) -> AccountSums:
-        """Do what `plan` does for the events of one slot, without parts."""
+        """Do what `plan` does, for one metric slot without its parts."""
         request, slot = question.request, question.slot
         metric, plan = question.metric, question.plan
         selection, group_by = question.selection, question.group_by
@@ -189,7 +196,10 @@ class AccountTotals:
         return AccountSums(metric.aggregation, cells, scan, flags, is_single=_is_single(request))
 
     def _add_months(self, cells: TotalsByGroup, question: Question, account: int) -> IntArray:
-        """Add the cells of the buckets that are an account's own months, and return the plan for the other buckets."""
+        """Read the cells of the buckets that are billing months of the account.
+
+        Return the plan for the remaining buckets.
+        """
         fold, plan = self._fold, question.plan
         months = fold.billings.months_of(account)
         if not months.billings or not fold.schemas.counts_months(question.slot):
@@ -225,10 +235,10 @@ class AccountTotals:
         )
 
     def _moved_flags(self, account: int, slot: int, starts: IntArray, ends: IntArray) -> dict[int, int]:
-        """Return, by bucket, the thresholds that have fired in billing periods whose cells have other bounds.
+        """Return the fired thresholds by bucket, for billing periods whose bounds differ from their cells'.
 
-        Thresholds are checked within the bounds of cells. A billing period gets those of the cell that has
-        most of it.
+        Thresholds are checked on cells. Such a period reports the thresholds of the cell that covers most of
+        it.
         """
         flags = {}
         for bucket in self._fold.schemas.moved_periods(slot, starts, ends).tolist():
@@ -251,8 +261,8 @@ class AccountTotals:
         if stats is None or not stats.count:
             return
         if tuple(exact) != (start, end):
-            # The cell has the bucket's events only because the period has no others; its flags are the whole
-            # period's.
+            # The bucket is only a part of the period, which happens to have no other events. The cell's alert
+            # flags refer to the whole period, so they are dropped.
             stats = msgspec.structs.replace(stats, alert_flags=0)
         cells.add(bucket, (), stats)
 
@@ -265,9 +275,10 @@ class AccountTotals:
         selection: IntArray,
         group_by: list[int],
     ) -> dict[int, list[int]] | None:
-        """Add the whole days of all buckets in one look at the cells; return, by bucket, the days that cells don't hold.
+        """Add the day cells of all buckets in one call, and return each bucket's days with incomplete cells.
 
-        Returns None where the buckets are few or long: then each is better merged by itself.
+        Return None without reading if the buckets are few or long: merging each one separately is faster
+        then.
         """
         if len(plan) < _SERIES_MIN:
             return None
@@ -304,7 +315,7 @@ class AccountTotals:
         selection: IntArray,
         group_by: list[int],
     ) -> list[int]:
-        """Add the cells of a bucket's whole days; return the days that cells don't hold."""
+        """Add the cells of a bucket's whole days, and return the days whose cells are incomplete."""
         start, end = part[BucketPlan.DAYS_START], part[BucketPlan.DAYS_END]
         if start == end:
             return []
@@ -317,9 +328,9 @@ class AccountTotals:
 
 
 def _without_cells(plan: IntArray) -> tuple[list[p.Interval], Sequence[int]]:
-    """Return the buckets that need raw events throughout, and the numbers of the buckets with cells.
+    """Return the intervals of the buckets that use no cells, and the indexes of the other buckets.
 
-    No Python runs for each bucket of a long series of hours.
+    This is vectorized, because a series of hours may have very many buckets.
     """
     in_cells = (plan[:, BucketPlan.IS_PERIOD] != 0) | (
         plan[:, BucketPlan.DAYS_START] != plan[:, BucketPlan.DAYS_END]

@@ -1,8 +1,8 @@
-"""Queries over all accounts: the accounts with the largest totals, the sum of all totals, and the list of individual totals.
+"""Queries over all accounts: the top accounts, the sum of all totals, and the list of each account's total.
 
-`AccountsRead` works like the reads in `stepped_reads`, but starts with `look`, which scans the cells of all
-accounts. That scan runs in a thread while folding is paused. `look` reports days whose cells are incomplete,
-and the query then has to be planned again with raw events for those days.
+`AccountsRead` works like the reads in `stepped_reads`, but starts with `read_cells`, which scans the cells of
+all accounts. That scan runs in a thread while folding is paused. `read_cells` reports days whose cells are
+incomplete, and the query then has to be planned again with raw events for those days.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ from tallymark_store.queries.stepped_reads import Answer_co, SteppedRead
 IntArray = npt.NDArray[np.int64]
 
 NO_DAYS: Final[IntArray] = np.zeros(0, np.int64)
-_MANY_COMBINATIONS: Final = 2_000  # of dimension values
-_PIECE: Final = 65_536  # cells looked at in one go
-_SHORTEST_DAY_NS: Final = 20 * 3_600 * 10**9  # clocks are never set by more
+_MANY_COMBINATIONS: Final = 2_000  # above this, only the combinations of the queried days are resolved
+_PIECE: Final = 65_536  # cells processed at a time
+_SHORTEST_DAY_NS: Final = 20 * 3_600 * 10**9  # no time zone transition shortens a day by more
 
 
 class _Slot(NamedTuple):
-    """Cells that are added, or subtracted."""
+    """A metric slot whose cells are added to the result, or subtracted from it."""
 
     number: int
-    selection: IntArray  # the filters, as `Dimensions.selection` has them
+    selection: IntArray  # the filters, in the form of `Dimensions.selection`
     sign: int = 1
 
 
@@ -60,25 +60,25 @@ class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
 
     @abc.abstractmethod
     def look(self) -> IntArray:
-        """Take from the cells what they have.
+        """Read the cells, and return the days whose cells are incomplete.
 
-        Return days whose cells are incomplete; then plan the question again.
+        If there are such days, the caller must plan the query again.
         """
 
 
 class AccountsRead(AllAccountsRead[TotalsResult]):
-    """A query over all accounts: call `look`, then `step` until it returns True, then `result`.
+    """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
     Args:
-        fold: the totals.
+        fold: the partition's totals.
         source: the log that was folded.
-        question: what is asked.
-        uniques_max: members of sets that a scan may hold.
-        lacking: sorted starts of days that are counted from raw events, because their cells are incomplete.
-        joins: whether the rows are joined to those of other parts of the metric: then ask for `rows` in place
-            of `result`.
-        beside: parts of the metric that count at all times. Only their cells are read, so no bucket may need
-            raw events of theirs.
+        query: the request, bound to the partition's current state.
+        uniques_max: the most set members that a scan may keep in memory.
+        incomplete_days: the sorted starts of days that must be computed from raw events.
+        joins: whether the caller merges the rows with those of the metric's parts. It then uses `rows`
+            instead of `result`.
+        cell_parts: parts of the metric that count at all times. Only their cells are read, so no bucket may
+            need their raw events.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
                 question.metric,
                 account=None,
                 keeps_accounts=keeps_accounts,
-                # Without accounts, each row is one of the answer's.
+                # Without a row for each account, every scan row becomes a result row.
                 rows_max=None if keeps_accounts else limits.QUERY_ROWS_MAX,
                 intervals=self._intervals(),
                 applied=fold.applied,
@@ -125,8 +125,8 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
                 erased=fold.erased,
             )
         self._periods = Sums(agg_type)
-        self._kept: list[IntArray] = []  # rows made of period cells, where rows are asked for
-        self._ranked: list[Row] = []  # by period cells
+        self._kept: list[IntArray] = []  # scan rows made from period cells, if the caller needs rows
+        self._ranked: list[Row] = []  # the result of a ranking by period cells
         super().__init__([] if self._events is None else [self._events], self._answer, self._count)
 
     @property
@@ -135,7 +135,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         return self._events
 
     def _intervals(self) -> list[p.Interval]:
-        """Return the times that are counted from raw events, each with its bucket."""
+        """Return the time ranges that are computed from raw events, each with its bucket."""
         if not len(self._lacking):
             return p.edges(self._question.plan)
         request, found = self._question.request, []
@@ -156,9 +156,9 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
     # ------------------------------------------------------------ cells
 
     def look(self) -> IntArray:
-        """Take from the cells what they have.
+        """Read the cells, and return the days whose cells are incomplete.
 
-        Return further days whose cells are incomplete; then plan the question again.
+        If there are such days, the caller must plan the query again.
         """
         plan = self._question.plan
         periods = np.flatnonzero(plan[:, BucketPlan.IS_PERIOD])
@@ -184,15 +184,15 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         is_exact = tuple(request.buckets[0]) == self._fold.schemas.period_of(slot, max(start, 0))
         self._ranked = []
         for account, stats in top_period(self._fold, slot, start, request.top):
-            # The cell has the bucket's events only because the period has no others; its flags are the whole
-            # period's.
+            # The bucket is only a part of the period, which happens to have no other events. The cell's alert
+            # flags refer to the whole period, so they are dropped.
             shown = stats if is_exact else msgspec.structs.replace(stats, alert_flags=0)
             self._ranked.append(Row(shown, account_id=account))
 
     def _add_periods(self, buckets: IntArray, starts: IntArray) -> None:
-        """Add up the period cells.
+        """Add the period cells of all accounts.
 
-        A bucket that has them has nothing else, and each account has one of them.
+        A bucket that is planned as a period needs no other source, and each account has one cell for it.
         """
         if not len(buckets):
             return
@@ -212,7 +212,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
                     self._periods.add(without(self._question.request, rows))
 
     def _add_periods_with_parts(self, buckets: IntArray, starts: IntArray) -> None:
-        """Add the period cells of the metric and its parts, account by account, and subtract those of voided events."""
+        """Add each account's period cells of the metric and its parts, and subtract those of voided events."""
         if not len(buckets):
             return
         slots = {self._question.slot: 1}
@@ -223,15 +223,15 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
     def _cells_by_sign(
         self, slots: dict[int, int], kind: int, first: int, end: int
     ) -> Iterator[tuple[StateArrays, IntArray]]:
-        """Yield cells, in memory and in files, with the sign of each slot's: 0 for those to leave out.
+        """Yield arrays of cells from memory and from files, each with a sign by metric slot; 0 skips a slot.
 
         Cells that are subtracted come last.
 
         Args:
-            slots: by slot the sign of its cells.
+            slots: the sign of each slot's cells.
             kind: 0 for days, 1 for periods.
-            first: where the days or periods begin.
-            end: where they end, exclusive.
+            first: the earliest start of a day or period.
+            end: the exclusive upper bound of the starts.
         """
         for sign in sorted(set(slots.values()), reverse=True):
             chosen = [slot for slot, own in slots.items() if own == sign]
@@ -251,7 +251,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         self._kept.append(rows)
 
     def _add_days(self, buckets: IntArray, slots: Sequence[_Slot]) -> IntArray:
-        """Add the day cells of the metric, and of parts of it. What is subtracted comes last."""
+        """Add the day cells of the metric and its parts, and return the days whose cells are incomplete."""
         if not len(buckets):
             return NO_DAYS
         question, fold = self._question, self._fold
@@ -267,12 +267,11 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             skipped=self._lacking,
             skipped_count=len(self._lacking),
         )
-        groups = np.zeros(
-            fold.dimensions.combo_count, np.int64
-        )  # metrics without dimensions share one combination
+        # By combination; metrics without dimensions all use the same one.
+        groups = np.zeros(fold.dimensions.combo_count, np.int64)
         for slot in slots:
             self._set_groups(groups, slot, int(starts[0]), int(ends[-1]))
-        # Each bound is divided by itself, since the difference of an endless range may exceed an int64.
+        # Divide each bound separately: the length of an unbounded range may overflow an int64.
         days = ends // _SHORTEST_DAY_NS - starts // _SHORTEST_DAY_NS + 1
         lacking = np.zeros(int(days.sum()) * len(slots) + 1, np.int64)
         by_sign = {slot.number: slot.sign for slot in slots}
@@ -281,10 +280,10 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         return sorted_distinct(lacking[1 : 1 + lacking[0]])
 
     def _set_groups(self, groups: IntArray, slot: _Slot, first: int, end: int) -> None:
-        """Write the numbers of the scan's groups for a slot's combinations of dimension values, -1 where a filter refuses them.
+        """Map each of a slot's combinations of dimension values to a scan group, or to -1 if it is filtered.
 
         Raises:
-            InvalidRequestError: the days that begin in [first, end) have more groups than an answer.
+            InvalidRequestError: the days that start in [first, end) have more groups than a result may have.
         """
         dimensions = self._fold.dimensions
         combos = dimensions.arrays.combos[: dimensions.combo_count]
@@ -295,11 +294,10 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             own &= is_selected
         if not self._question.group_by:
             return
-        # A value that a filter refuses must not become known to the scan, which would let it pass.
+        # Skip filtered combinations: adding their values to the scan's tables would let them pass the filter.
         places = np.flatnonzero(own)
-        if (
-            len(places) > _MANY_COMBINATIONS
-        ):  # naming those of other times would take long, while the fold waits
+        # Resolving the combinations of all time would pause the fold too long.
+        if len(places) > _MANY_COMBINATIONS:
             places = np.intersect1d(places, self._combinations(slot.number, first, end))
         columns = [C_CODES + dimension for dimension in self._question.group_by]
         codes, place = np.unique(combos[places][:, columns], axis=0, return_inverse=True)
@@ -309,7 +307,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         groups[places] = np.array(self._scan.tables.add_groups(found), np.int64)[place.reshape(-1)]
 
     def _combinations(self, slot: int, first: int, end: int) -> IntArray:
-        """Return the combinations of dimension values that the cells of some days have."""
+        """Return the combinations of dimension values in a slot's cells for the days in [first, end)."""
         found = [np.zeros(0, np.int64)]
         for state in memory_and_spilled(self._fold, 2 * slot, first, end):
             rows = scan_days(self._fold, state, slot, first, end, NO_SELECTION)
@@ -354,18 +352,18 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
 
     @property
     def rows(self) -> IntArray:
-        """The rows that are asked for, each with one account's total in a bucket and group; all steps have to be done."""
+        """The scan rows, each with one account's total for a bucket and group. All steps must be done."""
         return np.concatenate([*self._kept, self._scan.rows])
 
     def group(self, number: int) -> GroupKey:
-        """Return a group that rows refer to."""
+        """Return the dimension values of a group number in `rows`."""
         return self._scan.tables.group(number)
 
 
 def needs_accounts(request: StoreTotals, agg_type: AggType) -> bool:
-    """Say whether an answer needs a row for each account.
+    """Return whether a query needs a scan row for each account.
 
-    Otherwise, counts and sums of all accounts add up in one row.
+    If not, the counts and sums of all accounts are added up in one row.
     """
     is_single = len(request.buckets) == 1 and not request.group_by
     return request.top > 0 or is_single or not aggregation_of(agg_type).adds_up

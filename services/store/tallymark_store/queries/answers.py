@@ -82,17 +82,19 @@ from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 IntArray = npt.NDArray[np.int64]
 
-ALERTS_SCANNED_MAX: Final = 1 << 20  # alert records looked at for one page: a slice of the loop's time
-FILED_ALERTS_SCANNED_MAX: Final = 1 << 16  # of those in files, which are verified and copied first
+# Alert records searched for one page, to bound the time on the event loop.
+ALERTS_SCANNED_MAX: Final = 1 << 20
+# The same for records in files, which are verified and copied first.
+FILED_ALERTS_SCANNED_MAX: Final = 1 << 16
 
 
 Answer = TypeVar("Answer")
 
 
 def looked(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
-    """Begin a read of all accounts, and take from the cells what they have.
+    """Start a read of all accounts and read its cells, planning it again while days are incomplete.
 
-    `begin` gets the days whose cells are incomplete.
+    `begin` plans the read, given the days whose cells are known to be incomplete.
     """
     read, lacking = begin(NO_DAYS), NO_DAYS
     while len(more := read.look()):
@@ -101,17 +103,17 @@ def looked(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[
 
 
 class Reads:
-    """The queries of one partition. It is cheap to make, and keeps no state of its own.
+    """Runs the queries of one partition. It is cheap to create, and keeps no state of its own.
 
     Args:
         fold: the partition's totals.
         source: the log that was folded.
-        uniques_max: members of sets that a scan may hold.
-        archive: returns the archive of that log as it is now, if there is one.
+        uniques_max: the most set members that a scan may keep in memory.
+        archive: returns a current view of the log's archive, or None if there is no archive.
         shared: collects the scans of queries for single accounts; see `sharing`.
 
     Attributes:
-        raw: reads for corrections.
+        raw: reads of raw events, for corrections.
     """
 
     def __init__(
@@ -133,7 +135,7 @@ class Reads:
         self._amounts = HeldAmounts(self._questions, fold, self._accounts)
 
     def sharing(self) -> tuple[Reads, SharedScans]:
-        """Return reads whose queries for single accounts share their scans, and those scans."""
+        """Return a `Reads` whose single-account queries use common scans, and the collector of those scans."""
         shared = SharedScans(self._fold, self._source, self._archive, self._uniques_max)
         return Reads(
             self._fold, self._source, uniques_max=self._uniques_max, archive=self._archive, shared=shared
@@ -142,11 +144,11 @@ class Reads:
     # ------------------------------------------------------------ totals
 
     def totals(self, request: StoreTotals, now_ns: int = TIME_END_NS) -> TotalsResult:
-        """Answer at once. Raises what `plan_totals` and `SteppedRead.step` raise."""
+        """Run a query for totals to completion. Raises the errors of `plan_totals` and `SteppedRead.step`."""
         return self.plan_totals(request, now_ns).run()
 
     def plan_totals(self, request: StoreTotals, now_ns: int = TIME_END_NS) -> SteppedRead[TotalsResult]:
-        """Take from cells what they have of the answer, and prepare the scan for the rest.
+        """Read the cells that the request needs, and prepare scans of raw events for the rest.
 
         Amounts count until `now_ns`.
 
@@ -161,7 +163,7 @@ class Reads:
         return looked(partial(self.begin_all_accounts, request, now_ns=now_ns))
 
     def first_event_ns(self) -> int:
-        """Return an instant before which no event is timed; TIME_END_NS where there is no event."""
+        """Return a lower bound of all event times, or TIME_END_NS if there are no events."""
         bounds = map(self._questions.bounds, range(self._fold.schemas.count))
         return min((low for low, high in bounds if low < high), default=TIME_END_NS)
 
@@ -171,10 +173,7 @@ class Reads:
     def begin_all_accounts(
         self, request: StoreTotals, lacking: IntArray = NO_DAYS, now_ns: int = TIME_END_NS
     ) -> AllAccountsRead[TotalsResult]:
-        """Prepare the answer to a question about all accounts.
-
-        See `AccountsRead`. Raises what `plan_totals` raises.
-        """
+        """Plan a query over all accounts; see `AccountsRead`. Raises the errors of `plan_totals`."""
         slot = self._questions.slot(request.metric_code)
         counted = self._fold.schemas.parts_of(slot)
         if self._is_over_time(slot):
@@ -221,7 +220,7 @@ class Reads:
         answer: Callable[[AllChanges], Answer],
         lacking: IntArray = NO_DAYS,
     ) -> AllAccountsRead[Answer]:
-        """Prepare to read the changes of all accounts of a metric over time, of which a function makes an answer."""
+        """Plan a read of a time-weighted metric for all accounts. `answer` builds the result."""
         uses_levels, lacking = LEVEL_START not in lacking, lacking[lacking != LEVEL_START]
         timeline, members = members_of(self._questions, self._fold, request, now_ns, uses_levels=uses_levels)
         reads = [
@@ -238,7 +237,10 @@ class Reads:
         return HeldAccountsRead(self._fold, request, timeline, members, reads, answer)
 
     def _days_of(self, slot: int, days: IntArray) -> IntArray:
-        """Return those of some days that begin when a slot's days do: a part may follow other clock changes than its metric."""
+        """Return those of `days` that are day starts of a metric slot.
+
+        A part may use other time zone rules than its metric.
+        """
         schemas = self._fold.schemas
         return np.array(
             [day for day in days.tolist() if schemas.day_of(slot, max(day, 0))[0] == day], np.int64
@@ -269,9 +271,9 @@ class Reads:
     # ------------------------------------------------------------ the rest
 
     def realtime(self, request: StoreRealtime, now_ns: int) -> RealtimeResult:
-        """Answer with the running total of a billing period.
+        """Return the running total of a billing period, scanning raw events if necessary.
 
-        Raises what `realtime_now`, `plan_realtime` and `SteppedRead.step` raise.
+        Raises the errors of `realtime_now`, `plan_realtime` and `SteppedRead.step`.
         """
         found = self.realtime_now(request, now_ns)
         if found is not None:
@@ -279,7 +281,7 @@ class Reads:
         return self.plan_realtime(request, now_ns).run()
 
     def realtime_now(self, request: StoreRealtime, now_ns: int) -> RealtimeResult | None:
-        """Answer with the running total of a billing period; None where the period has no cell of its own.
+        """Return the running total of a billing period from its cell, or None if cells don't suffice.
 
         Raises:
             NotFoundError: no metric has this code here (yet).
@@ -332,7 +334,7 @@ class Reads:
         )
 
     def plan_realtime(self, request: StoreRealtime, now_ns: int) -> SteppedRead[RealtimeResult]:
-        """Prepare to answer as `realtime` for any billing period. Raises what `plan_totals` raises."""
+        """Plan the result of `realtime`, for any billing period. Raises the errors of `plan_totals`."""
         slot = self._questions.slot(request.metric_code)
         period = self._fold.schemas.billing_period_of(slot, _instant_of(request, now_ns))
         totals = StoreTotals(request.partition, request.metric_code, request.account_id, [period])
@@ -353,7 +355,7 @@ class Reads:
         return SteppedRead(read.scans, answer, lambda: read.size)
 
     def events(self, request: StoreEvents) -> EventsResult:
-        """Answer at once. Raises what `plan_events` and `SteppedRead.step` raise."""
+        """Read a page of events to completion. Raises the errors of `plan_events` and `SteppedRead.step`."""
         return self.plan_events(request).run()
 
     def plan_events(self, request: StoreEvents) -> SteppedRead[EventsResult]:
@@ -374,7 +376,7 @@ class Reads:
         erased = self._fold.erased
         check_listable(erased, request)
         slot = None if request.metric_code is None else self._questions.slot(request.metric_code)
-        # Events of a metric's parts are found among those of all metrics.
+        # Parts have their own metric codes, so a metric with parts needs a scan of all metrics.
         schemas = self._fold.schemas
         parts = () if slot is None else schemas.parts_of(slot)
         metric = None if slot is None or parts else self._questions.metric(slot)
@@ -411,7 +413,7 @@ class Reads:
         return SteppedRead([scan], answer, lambda: len(scan.events))
 
     def plan_latest(self, request: StoreEvents) -> SteppedRead[EventsResult]:
-        """Prepare to list the newest events, without those that the engine writes for itself.
+        """Plan a list of the newest events, without those of internal metrics.
 
         Raises InvalidRequestError.
         """
@@ -426,14 +428,14 @@ class Reads:
 
         @functools.cache
         def first_offset(of_code: str) -> int:
-            """Return where a metric's events begin: earlier ones with its code are a deleted metric's, in other units."""
+            """Return a metric's first offset. Earlier events with its code belong to a deleted metric."""
             slot = schemas.slot_of(of_code)
             return as_of if slot < 0 else self._questions.metric(slot).first_offset
 
         def shown(event: EventRecord) -> EventRecord | None:
             if erased.offset_of(event.account_id) >= 0:
                 return None
-            if event.metric_code == code and event.verdict == Reason.PERIOD_SEALED:  # also of a staged load
+            if event.metric_code == code and event.verdict == Reason.PERIOD_SEALED:  # even in a staged load
                 return event
             found = counted.shown(event)
             if found is None or is_internal(found.metric_code):
@@ -441,7 +443,7 @@ class Reads:
             is_deleted = found.verdict == Reason.ACCEPTED and found.offset < first_offset(event.metric_code)
             return None if is_deleted else found
 
-        # Events of a metric's parts are found among those of all metrics.
+        # Parts have their own metric codes, so a metric with parts needs a scan of all metrics.
         if (
             code is not None
             and (slot := schemas.slot_of(code)) >= 0
@@ -454,7 +456,9 @@ class Reads:
         )
 
     def plan_refused(self, request: StoreEvents, since_ns: int) -> SteppedRead[EventsResult]:
-        """Prepare to count refused events; `since_ns` is when the last record was appended that has left the log.
+        """Plan a count of refused events.
+
+        `since_ns` is the append time of the last record that was dropped from the log.
 
         Raises:
             InvalidRequestError: no account or metric is named, or bounds make no sense.
@@ -508,7 +512,7 @@ class Reads:
         fold = self._fold
         end = fold.alerts.count
         if request.end_ns < TIME_END_NS:
-            # The next position stays before alerts that were raised later: the next call may ask for them.
+            # Stop before the alerts raised after the range, so that the next call can still get them.
             end = fold.alerts.at_time(request.end_ns)
         positions = fold.alerts.positions
         start = max(positions.number(request.from_position), fold.alerts.first)
@@ -523,7 +527,7 @@ class Reads:
         number = found[-1] + 1 if len(found) == request.limit else scanned
         return AlertsResult(
             alerts=fold.alerts.at(found),
-            # A position beyond the end stays: the caller has read from a replica that is ahead of this one.
+            # Keep a position beyond the end: the caller has read from a replica that is ahead of this one.
             next_position=max(positions.position(number), request.from_position),
             more=max(number, start) < end,
             end=fold.alerts.end,
@@ -531,9 +535,9 @@ class Reads:
 
 
 def _instant_of(request: StoreRealtime, now_ns: int) -> int:
-    """Return the instant whose billing period is asked for.
+    """Return the instant whose billing period is requested.
 
-    Raises InvalidRequestError where there is no such instant.
+    Raises InvalidRequestError if it is out of range.
     """
     at_ns = now_ns if request.at_ns is None else request.at_ns
     if not 0 <= at_ns < TIME_END_NS:

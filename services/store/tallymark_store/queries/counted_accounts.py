@@ -1,4 +1,4 @@
-"""All-accounts queries for a metric with parts (see `counted_parts`).
+"""All-accounts queries for a metric with parts (see `totals_with_parts`).
 
 Works like `all_accounts.AccountsRead`.
 """
@@ -24,23 +24,23 @@ from tallymark_store.queries.scan.scanned_metric import GroupKey
 
 
 class Member(NamedTuple):
-    """The query for the metric's own events, or for the events of a part."""
+    """The read of the metric's own events, or of the events of one part."""
 
     read: AccountsRead
-    buckets: Sequence[int]  # by bucket of this question: that of the whole one
+    buckets: Sequence[int]  # maps this read's buckets to those of the whole request
     subtracts: bool = False
     name: str = ""
 
 
 class CountedAccountsRead(AllAccountsRead[TotalsResult]):
-    """A query over all accounts: call `look`, then `step` until it returns True, then `result`.
+    """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
     Args:
-        request: the whole question.
-        members: the metric's own events first, then its parts.
-        rules: of the log.
-        agg_type: the metric's.
-        uid: the metric's.
+        request: the whole request.
+        components: the read of the metric's own events first, then those of its parts.
+        rules: the log's rules.
+        agg_type: the metric's aggregation.
+        uid: the metric's uid.
         as_of: the fold's offset.
     """
 
@@ -64,9 +64,9 @@ class CountedAccountsRead(AllAccountsRead[TotalsResult]):
         super().__init__(scans, self._join, lambda: sum(member.read.size for member in members))
 
     def look(self) -> IntArray:
-        """Take from the cells what they have.
+        """Read the cells, and return the days whose cells are incomplete.
 
-        Return days whose cells are incomplete; then plan the question again.
+        If there are such days, the caller must plan the query again.
         """
         return sorted_distinct(*[member.read.look() for member in self._members])
 

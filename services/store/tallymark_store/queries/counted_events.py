@@ -1,4 +1,7 @@
-"""Prepares events for listing: events of parts get the code of the metric they count for, and events removed by corrections are omitted."""
+"""Prepares raw events for listing.
+
+Events of parts get the code of the metric they count for, and events removed by corrections are omitted.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +17,16 @@ from tallymark_store.fold.metrics.schemas import SchemaTable
 
 
 class CountedEvents:
-    """Chooses from the events of all metrics those that count now.
+    """Selects the events that currently count, from a scan of all metrics.
 
     Args:
-        schemas: the metrics.
-        code: only events that count for this metric; None: for any.
+        schemas: the partition's metrics.
+        code: select only events that count for this metric; None: for any metric.
     """
 
     def __init__(self, schemas: SchemaTable, code: str | None) -> None:
         self._code = code
-        self._parts: dict[str, tuple[str, Part]] = {}  # by the code of a part's own metric
+        self._parts: dict[str, tuple[str, Part]] = {}  # by the code of the part's internal metric
         for slot in range(schemas.count):
             record = schemas.record(slot)
             if not record.deleted:
@@ -31,7 +34,10 @@ class CountedEvents:
                     self._parts[schemas.record(part_slot).schema.code] = record.schema.code, part
 
     def shown(self, event: EventRecord) -> EventRecord | None:
-        """Return an event with the metric and the load for which it counts; None if it doesn't count, or isn't asked for."""
+        """Return an event labelled with the metric and the load that it counts for.
+
+        Return None if the event doesn't count, or counts for another metric than the requested one.
+        """
         if is_part(event.metric_code):
             code, part = self._parts.get(event.metric_code, ("", None))
             if part is None or part.subtracts or not counts_at(part, event.event_time_ns):
@@ -41,7 +47,10 @@ class CountedEvents:
 
 
 def as_corrected(events: list[EventRecord], corrections: Corrections, *, keeps: bool) -> list[EventRecord]:
-    """Return events without those that corrections have taken out; with `keeps`, such events stay, and name their correction."""
+    """Remove the events that corrections have excluded.
+
+    With `keeps`, such events stay in the list, and name their correction.
+    """
     if not len(corrections.excluded):
         return events
     offsets = np.array([event.offset for event in events], np.int64)

@@ -1,4 +1,4 @@
-"""Computes the totals of a metric with parts: its own events, plus each part during the time in which the part counts.
+"""Computes the totals of a metric with parts: its own events, plus each part while that part counts.
 
 Every part is a metric itself, so it is read like any other metric, at the same offset. A voided event may
 have been the minimum, the maximum or the latest event, so a total from which events are subtracted reports
@@ -22,19 +22,19 @@ from tallymark_store.queries.stepped_reads import AccountSums, GrowingTotals
 
 
 class CountedPart(NamedTuple):
-    """What a part adds to the totals of its metric."""
+    """One part's contribution to the totals of its metric."""
 
     sums: AccountSums
-    buckets: Sequence[int]  # by bucket of the part's question: that of the whole one
+    buckets: Sequence[int]  # maps the buckets of the part's query to those of the whole request
     part: Part
 
 
 class CountedTotals:
-    """Statistics to which those of parts are added, or from which they are subtracted."""
+    """Accumulates a metric's statistics, adding or subtracting those of its parts."""
 
     def __init__(self, rules: LogRules) -> None:
         self._added = GrowingTotals(rules)
-        self._count = 0  # subtracted
+        self._count = 0  # this and the next field sum what is subtracted
         self._total = 0
 
     def take(self, stats: Stats, *, subtracts: bool) -> None:
@@ -46,7 +46,7 @@ class CountedTotals:
             self._added.add(stats)
 
     def stats(self) -> Stats:
-        """Return what has come together."""
+        """Return the accumulated statistics."""
         found = self._added.stats()
         if not self._count:
             return found
@@ -83,7 +83,7 @@ def joined_rows(
 def rows_by_part(
     own: Sequence[Row], parts: Sequence[tuple[CountedPart, Sequence[Row]]], uid: int
 ) -> list[Row]:
-    """Return the rows of a metric, whose uid is given, and of its parts, each with what it says of its part."""
+    """Return the rows of the metric `uid` and of its parts unmerged, each labelled with its origin."""
     return [msgspec.structs.replace(row, metric_uid=uid) for row in own] + [
         msgspec.structs.replace(
             row,

@@ -1,6 +1,6 @@
-"""Filters and orders the accounts of a feature, and keeps the first ones (ADR 57).
+"""Filters and sorts the accounts of a feature for one page of the list of customers (ADR 57).
 
-It works on slices of `layouts.AccountRow`.
+It processes slices of `layouts.AccountRow`.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ Keys = npt.NDArray[np.float64]
 Position = tuple[float, float, str, int]  # the fields of a `CustomerPosition`
 Terms = tuple[tuple[str, int, int], ...]  # plan, version and quantity of each subscription
 
-_KNOWN_USAGE, _KNOWN_ALL = 1, 2  # as in the core
+_KNOWN_USAGE, _KNOWN_ALL = 1, 2  # values of `AccountRow.KNOWN`, as in the core
 _NO_REFUSAL: Final = RefusalCount(0, 0)
-_FIGURES: Final = [  # that an entitlement completes
+_FIGURES: Final = [  # the columns that `complete` fills from an entitlement
     AccountRow.AMOUNT,
     AccountRow.LEFT,
     AccountRow.USED,
@@ -45,19 +45,21 @@ _FIGURES: Final = [  # that an entitlement completes
 
 
 class Unknown(NamedTuple):
-    """A row that needs its account's entitlement, as after the end of a window."""
+    """A row that the core couldn't fill, for example after a window has ended. It needs an entitlement."""
 
     at: int
     account: int
-    terms: Terms | None  # of an account without usage, whose figures serve others on the same terms
+    terms: Terms | None  # set for an idle account: all idle accounts with these terms have the same figures
 
 
 class CustomerSelection:
-    """The first rows of one call in one partition. Give each slice to `wanted`, `unknown` and then `add`.
+    """Selects one partition's rows for a page of the list of customers.
+
+    Pass each slice of accounts to `wanted`, then its rows to `incomplete_rows`, and then to `add`.
 
     Attributes:
-        needs_pace: whether the order or the filter has the run-out date.
-        total: of the accounts so far that meet the filter.
+        needs_pace: whether the order or the filter uses the run-out date.
+        total: the number of accounts so far that match the filter.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class CustomerSelection:
         )
         self._idle_figures: dict[Terms | None, list[int]] = {}
         self._first: list[Position] = []
-        self._last: Position | None = None  # of the first rows, once there are enough
+        self._last: Position | None = None  # the last position that can be on the page, once the page is full
         self.needs_pace = self._order == "runs_out" or (
             self._where.runs_out_before_ns,
             self._where.is_outgrown,
@@ -96,7 +98,7 @@ class CustomerSelection:
         return accounts if len(found) == len(accounts) else np.array(found, np.uint64)
 
     def unknown(self, rows: Ints, now_ns: int) -> list[Unknown]:
-        """Return the rows that lack a figure which the call needs. Give each one to `complete`."""
+        """Return the rows that lack a figure which the call needs. The caller passes each to `complete`."""
         where, order, ledger = self._where, self._order, self._partition.judged.ledger
         known = rows[:, AccountRow.KNOWN]
         is_active = (rows[:, AccountRow.USED] > 0) | (rows[:, AccountRow.HAS_PACE] != 0)
@@ -104,7 +106,7 @@ class CustomerSelection:
         needs_all = np.full(len(rows), needs_room or order == "amount")
         if order == "share" or where.min_share is not None or self.needs_pace:
             needs_all |= is_active
-        is_special = np.zeros(len(rows), np.bool_)  # the core knows neither caps nor reservations
+        is_special = np.zeros(len(rows), np.bool_)  # has caps or reservations, which the core's rows ignore
         if (
             where.is_allowed is not None
             and ledger.caps is not None
@@ -124,14 +126,14 @@ class CustomerSelection:
         ]
 
     def still_unknown(self, rows: Ints, unknown: list[Unknown]) -> list[Unknown]:
-        """Complete the rows whose figures an account on the same terms has told, and return the others."""
+        """Fill rows with the cached figures of an idle account on the same terms. Return the other rows."""
         for one in unknown:
             if one.terms in self._idle_figures:
                 rows[one.at, _FIGURES] = self._idle_figures[one.terms]
         return [one for one in unknown if one.terms not in self._idle_figures]
 
     def _plain_terms(self, account: int, now_ns: int) -> Terms | None:
-        """Return an account's plans, if every account with these has the same amount while it uses nothing."""
+        """Return an account's subscriptions if they alone determine its amount while it is idle, else None."""
         subscriptions = self._partition.judged.ledger.subscriptions
         uid, found = self._partition.judged.ledger.features[self._place].uid, []
         for timeline in subscriptions.of(account).values():
@@ -157,7 +159,7 @@ class CustomerSelection:
             self._idle_figures[unknown.terms] = figures
 
     def add(self, rows: Ints, now_ns: int) -> None:
-        """Count the rows that meet the filter, and keep those that are among the first."""
+        """Count the rows that match the filter, and keep those that may be on the page."""
         rows = rows[self._meets_filter(rows, now_ns)]
         self.total += len(rows)
         accounts, (keys, seconds) = accounts_of(rows), self._keys(rows, now_ns)
@@ -185,7 +187,7 @@ class CustomerSelection:
         del self._first[self._call.limit + 1 :]
 
     def first_positions(self) -> list[Position]:
-        """Return the first positions so far: one more than the limit, if there is one."""
+        """Return the sorted positions of the page so far, plus one more if there is a next page."""
         self._trim()
         return self._first
 
@@ -216,9 +218,9 @@ class CustomerSelection:
         return found
 
     def _keys(self, rows: Ints, now_ns: int) -> tuple[Keys, Keys]:
-        """Return both keys of the rows' positions.
+        """Return the primary and secondary sort keys of some rows.
 
-        Accounts without a plan or a run-out date come last either way.
+        Accounts without a plan or a run-out date come last in both directions.
         """
         keys: npt.NDArray[Any] = np.zeros(len(rows))
         seconds: Keys = np.zeros(len(rows))
@@ -240,7 +242,7 @@ class CustomerSelection:
             case "refusals":
                 counts = [self._refused.get(one, _NO_REFUSAL).count for one in accounts_of(rows).tolist()]
                 keys = np.array(counts, np.float64)
-            case "runs_out":  # by the time until then, which stays the same from one page to the next
+            case "runs_out":  # by the time remaining, which is stable from one page to the next
                 runs_out_ns = rows[:, AccountRow.RUNS_OUT_NS]
                 keys = np.where(runs_out_ns != 0, runs_out_ns // SECOND_NS - now_ns // SECOND_NS, np.nan)
                 keys[_have_run_out(rows)] = -1
@@ -251,9 +253,9 @@ class CustomerSelection:
         return self._partition.judged.names.name_of(account) or str(account)
 
     def _plan_of(self, account: int, now_ns: int) -> str:
-        """Return an account's base plan, or else the default plan.
+        """Return the code of an account's base plan, or else of the default plan.
 
-        Of several products, one with the feature comes first.
+        If the account has several, a plan that includes the feature is preferred.
         """
         ledger, found = self._partition.judged.ledger, []
         defaults, subscriptions = ledger.versions.default_plans, ledger.subscriptions
@@ -277,7 +279,7 @@ def accounts_of(rows: Ints) -> Accounts:
 
 
 def _shares(rows: Ints) -> Keys:
-    """Return `share_of` for some rows, with 0 in place of None."""
+    """Return each row's usage as a fraction of its amount; 0 if the amount is 0 or unlimited."""
     amounts = rows[:, AccountRow.AMOUNT]
     found: Keys = np.divide(rows[:, AccountRow.USED], amounts, out=np.zeros(len(rows)), where=amounts > 0)
     return found

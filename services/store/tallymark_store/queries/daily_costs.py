@@ -1,7 +1,7 @@
-"""Reads what an account's events have cost of a feature on each day, from day cells and the feature's rates.
+"""Reads an account's daily cost of a feature, from day cells and the feature's rates.
 
-The days are those of each metric's time zone. Loads count, and voids are subtracted. Cells can't always tell
-the cost: a result says whether it is exact.
+The days are those of each metric's time zone. Loads count, and voids are subtracted. Cells don't always
+determine the exact cost, so a result says whether it is exact.
 """
 
 from __future__ import annotations
@@ -24,32 +24,33 @@ from tallymark_store.ledger.features.versions import OWN_EVENTS, Rate, UsageSlot
 
 _UNDECLARED: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
 _WORD: Final = 2**64 - 1
-_DAY_NS_MAX: Final = DAY_NS + DAY_NS // 12  # where the clocks go back
+_DAY_NS_MAX: Final = DAY_NS + DAY_NS // 12  # a day is longer when daylight saving time ends
 
 Days = dict[int, int]  # costs by the start of a day, in no order
 
 
 class Costs(NamedTuple):
-    """What an account's events have cost."""
+    """The daily costs of an account's events."""
 
-    # By the value of the property that was asked for; "" has the events without it, or all events.
+    # By the value of the requested dimension. The key "" has the events without a value, or all events if no
+    # dimension was requested.
     by_value: dict[str, Days]
-    # False after a negative value, a change of a rate within a day, a day with too many combinations, or a
-    # deletion of days.
+    # False if the range has a negative value, a rate that changed within a day, a day with too many
+    # combinations, or days that retention has deleted.
     is_exact: bool
 
     @property
     def days(self) -> Days:
-        """The costs of all events, if no property was asked for."""
+        """The costs of all events, if no dimension was requested."""
         return self.by_value.get("", {})
 
 
 class _Slot(NamedTuple):
     number: int
     usage: UsageSlot
-    sign: int  # -1 for the copies of voided events
+    sign: int  # -1 for the internal metric of voided events
     rates: Sequence[Rate]
-    priced: list[str]  # the dimensions on which a rate has depended
+    priced: list[str]  # the dimensions on which any of its rates depends
 
 
 class DailyCosts:
@@ -62,7 +63,7 @@ class DailyCosts:
     """
 
     def __init__(self, fold: Fold, ledger: Ledger, schemas: SchemaTable, place: int) -> None:
-        """`schemas` are the judge's, as the ledger knows them."""
+        """`schemas` is the judge's table of metrics, which the ledger uses too."""
         ledger.sync_metrics(schemas)
         self._fold, self._ledger, self._place = fold, ledger, place
         usages = ledger.usage_slots(schemas, place)
@@ -88,7 +89,7 @@ class DailyCosts:
         self.zones: list[ZoneTable] = [schemas.record(one.number).zone for one in self._slots]
 
     def has_dimension(self, key: str) -> bool:
-        """Return whether the cells of all metrics tell the values of a property apart."""
+        """Return whether a property is a dimension of all of the feature's metrics."""
         filters = (self._fold.schemas.record(one.number).schema.filters for one in self._slots)
         return all(any(dimension.key == key for dimension in some) for some in filters)
 
@@ -98,7 +99,7 @@ class DailyCosts:
         return groups_between(self._fold.state.spilled, [one.number for one in self._slots], accounts, [days])
 
     def of(self, account: int, times: Period, per: str | None = None) -> Costs:
-        """Return an account's costs on the days that overlap a range, by the values of a dimension if one is named.
+        """Return an account's costs on the days that overlap a range, split by the dimension `per` if given.
 
         Raises:
             DamagedError: a file of spilled cells is damaged.
@@ -181,7 +182,7 @@ class DailyCosts:
         return not any(day_ns < change_ns and day_ns in merged[:, Merged.DAY] for change_ns, day_ns in days)
 
     def _hides_values(self, slot: _Slot, draw: Draw, values: dict[str, GroupValue], per: str | None) -> bool:
-        """Return whether a cell of undeclared values mixes values that the caller or the rates tell apart."""
+        """Return whether a cell of undeclared values mixes values that `per` or the rates distinguish."""
         if per is not None and values[per].kind == _UNDECLARED:
             return True
         if draw.by is None or values[draw.by].kind != _UNDECLARED:

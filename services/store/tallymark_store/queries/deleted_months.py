@@ -25,7 +25,7 @@ _EDGES: Final = ((BucketPlan.HEAD_START, BucketPlan.HEAD_END), (BucketPlan.TAIL_
 
 
 def periods_kept_ns(fold: Fold, slot: int) -> int:
-    """Return the instant by which the deleted periods of a slot have ended; 0: it has all."""
+    """Return the time by which all of a metric's deleted periods had ended; 0 if none is deleted."""
     return fold.rules.horizons.periods_ns(fold.schemas.record(slot).schema)
 
 
@@ -36,13 +36,13 @@ def check_period(fold: Fold, slot: int, end_ns: int) -> None:
 
 
 def check_plan(fold: Fold, slot: int, plan: IntArray) -> None:
-    """Refuse a `bucket_plan` that needs something deleted. Raises InvalidRequestError."""
+    """Refuse a bucket plan that needs deleted cells or events. Raises InvalidRequestError."""
     if (error := plan_error(fold, slot, plan)) is not None:
         raise error
 
 
 def plan_error(fold: Fold, slot: int, plan: IntArray) -> InvalidRequestError | None:
-    """Return the error for a plan that needs something deleted; None for any other plan."""
+    """Return the error for a bucket plan that needs deleted cells or events, or None."""
     horizons, schemas = fold.rules.horizons, fold.schemas
     if not horizons.daily_month:
         return None
@@ -81,5 +81,5 @@ def naming_horizon(fold: Fold) -> Iterator[None]:
 
 
 def _begins_before(plan: IntArray, start: int, end: int, time_ns: int) -> bool:
-    """Return whether some range in two columns of a plan isn't empty, and begins before an instant."""
+    """Return whether the plan's columns `start` and `end` have a non-empty range that starts before a time."""
     return bool(((plan[:, start] < plan[:, end]) & (plan[:, start] < time_ns)).any())

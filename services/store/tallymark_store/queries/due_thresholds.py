@@ -1,4 +1,4 @@
-"""Determines which totals of a metric over time have reached a threshold, and when the next total will.
+"""Determines which totals of a time-weighted metric have reached a threshold, and when the next will.
 
 Pure.
 """
@@ -14,18 +14,18 @@ from tallymark_protocol.model import AlertThreshold
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.queries.held_accounts import AllChanges
 
-TOTAL_MAX: Final = 2**126 - 1  # that the core compares with thresholds
+TOTAL_MAX: Final = 2**126 - 1  # the largest total that the core compares with thresholds
 
 
 class Due(NamedTuple):
     """The result of checking all accounts in one billing period."""
 
-    totals: dict[int, int]  # by account, of those that have reached a further threshold; rounded down
-    next_ns: int  # no further threshold is reached earlier, unless amounts are changed
+    totals: dict[int, int]  # by account, for those that reached a new threshold; rounded down
+    next_ns: int  # no threshold is reached before this time, unless a level changes
 
 
 def next_value(thresholds: Sequence[AlertThreshold], total: int) -> int:
-    """Return the lowest total above `total` at which a threshold raises an alert; above TOTAL_MAX where there is none."""
+    """Return the lowest total above `total` that raises an alert, or TOTAL_MAX + 1 if there is none."""
     values = [
         (max(total, 0) // one.value + 1) * one.value if one.recurring else one.value
         for one in thresholds
@@ -43,19 +43,19 @@ def due_totals(
     unit_ns: int | None,
     now_ns: int,
 ) -> Due:
-    """Look at the totals of all accounts.
+    """Check the totals of all accounts against a metric's thresholds.
 
     Args:
-        changes: of one billing period.
-        thresholds: of the metric.
-        written: by account the total that the log has already.
-        is_apart: says which accounts get no alerts in this period; None: all accounts get them.
-        unit_ns: the shortest length of the metric's unit of time in the period; None: totals are averages.
-        now_ns: up to which the totals count.
+        changes: the level changes of one billing period.
+        thresholds: the metric's thresholds.
+        written: by account, the total that is already in the log.
+        is_apart: returns whether an account gets no alerts in this period; None: all accounts get them.
+        unit_ns: the shortest length of the metric's time unit in the period; None: totals are averages.
+        now_ns: the time up to which the totals count.
     """
     totals, lowest = {}, next_value(thresholds, 0)
     written_accounts = np.fromiter(written, np.uint64, len(written))
-    # A change that is timed ahead has an effect when its time has come.
+    # A change with a future event time may take effect at any moment, so the next check is due at once.
     next_ns = now_ns if changes.last_ns > now_ns else TIME_END_NS
     for found in changes.by_account():
         dividends, divisor = (
@@ -71,7 +71,7 @@ def due_totals(
             found.amounts[is_watched],
             dividends[is_watched],
         )
-        values = np.full(len(accounts), lowest, object)  # that each account has to reach next
+        values = np.full(len(accounts), lowest, object)  # each account's next threshold value
         for place in np.flatnonzero(
             (dividends >= lowest * divisor) | np.isin(accounts, written_accounts)
         ).tolist():
@@ -79,7 +79,7 @@ def due_totals(
             values[place] = next_value(thresholds, written.get(account, 0))
             if total >= values[place]:
                 totals[account], values[place] = total, next_value(thresholds, total)
-        # By how much a nanosecond brings a total nearer to its next value.
+        # The rate, per nanosecond, at which each total approaches its next threshold value.
         speeds = amounts - values if unit_ns is None else amounts
         rises = speeds > 0
         if rises.any():

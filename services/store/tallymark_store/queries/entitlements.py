@@ -15,7 +15,7 @@ from tallymark_store.queries.estimates import Estimator
 def entitlement_result(
     partition: Partition, account: int, place: int, now_ns: int, estimator: Estimator | None
 ) -> EntitlementResult:
-    """Return an account's entitlement to a feature; with the feature's estimator, also the estimate.
+    """Return an account's entitlement to a feature, including the estimate if an estimator is given.
 
     Raises DamagedError.
     """
@@ -55,10 +55,10 @@ def entitlement_result(
 
 
 def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
-    """Return how often a grant resets, so that clients of every release add up what is in force.
+    """Return a grant's reset interval, encoded so that clients of every release sum the right grants.
 
-    They take a default allowance for replaced wherever there is a grant in force. So beside such grants it is
-    sent as one of them.
+    Clients assume that any grant in force replaces the default allowance. A default allowance that is in
+    force together with grants is therefore sent as an ordinary grant.
     """
     if balance.every == EVERY_ADDED:
         return 0

@@ -1,7 +1,7 @@
-"""Estimates an account's pace, when its grants run out, and where its month ends (ADR 57).
+"""Estimates an account's pace, when its grants run out, and its usage at the end of the month (ADR 57).
 
-The rule is the core's `tm_estimate`. This module gathers its arguments: the recent days' costs from the
-fold's day cells, and the balances from the ledger.
+The core's `tm_estimate` computes the estimate. This module gathers its arguments: the recent days' costs from
+the fold's day cells, and the balances from the ledger.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ from tallymark_store.ledger.storage.arrays import Ints
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.account_slices import Accounts
 
-_REACH_NS: Final = 16 * DAY_NS  # no recent day begins earlier
+_REACH_NS: Final = 16 * DAY_NS  # all days that count for the pace start within this time before now
 _BALANCE: Final = struct.Struct(f"{layouts.Balance.WORDS}q")
 _MONTH: Final = struct.Struct("<16xq16s16s")  # the end, `included` and `over` of a row of `tables.MONTH`
-# An account with more recent cells, as one with thousands of members, has its costs remembered for a while.
+# An account's recent costs are cached if they take more cells than this, as with thousands of dimension
+# values.
 _CELLS_MAX: Final = 512
 _REMEMBERED_NS: Final = 10 * SECOND_NS
-_CELLS_A_TURN: Final = 20_000  # about a millisecond of the loop's time
-_REMEMBERED_MAX: Final = 4_096  # accounts
-_DATES_A_TURN: Final = 16  # that Python works out, where the rows don't tell them
-_DATE_OF_STEADY_PLANS: Final = 1  # as in the core
+_CELLS_A_TURN: Final = 20_000  # about a millisecond on the event loop
+_REMEMBERED_MAX: Final = 4_096  # accounts in the cache
+_DATES_A_TURN: Final = 16  # run-out dates that Python computes in one call of `rows`
+_DATE_OF_STEADY_PLANS: Final = 1  # a value of `AccountRow.DATE_BASIS`, as in the core
 
 
 class Estimator:
-    """Makes the estimates of one feature in one partition, while `is_current` holds.
+    """Computes the estimates of one feature in one partition. It is valid while `is_current` is true.
 
     Attributes:
-        place: of the feature.
-        sources: the rows of `layouts.CostSource`, one for each metric, load and set of voided events that
-            counts.
+        feature_index: the feature's index in the ledger.
+        sources: a `layouts.CostSource` row for each metric, load and set of voided events that counts.
     """
 
     def __init__(self, partition: Partition, place: int) -> None:
@@ -65,7 +65,8 @@ class Estimator:
         self.sources = np.array(rows, np.int64).reshape(-1, layouts.CostSource.WORDS)
         self._sources = self.sources.tobytes(), len(rows)
         self._recent, self._forecast = Found(layouts.RecentCosts.WORDS), Found(layouts.Forecast.WORDS)
-        self._remembered: dict[int, tuple[int, bytes]] = {}  # by account: until when, and its recent costs
+        # By account: the expiry time, and its recent costs.
+        self._remembered: dict[int, tuple[int, bytes]] = {}
 
     @staticmethod
     def _state_of(partition: Partition) -> tuple[object, ...]:
@@ -83,14 +84,14 @@ class Estimator:
         return groups_between(self._partition.fold.state.spilled, slots, accounts, [days])
 
     def day_end(self, now_ns: int) -> int:
-        """Return when the running day of one of the feature's metrics ends, and begins to count for the pace."""
+        """Return when the current day of one of the feature's metrics next ends, which changes the pace."""
         slots = self.sources[:, layouts.CostSource.DRAW].tolist()
         return min(
             (self._partition.fold.schemas.day_of(slot, now_ns)[1] for slot in slots), default=TIME_END_NS
         )
 
     def rows(self, accounts: Accounts, now_ns: int, *, with_pace: bool) -> Ints:
-        """Return a `layouts.AccountRow` for each account; only for the first ones, if these are much work.
+        """Return a `layouts.AccountRow` for each account, or only for a prefix if the work limit is reached.
 
         Raises:
             DamagedError: a file of spilled cells is damaged.
@@ -112,9 +113,9 @@ class Estimator:
         return self._with_dates(rows[:count], now_ns)
 
     def _with_dates(self, rows: Ints, now_ns: int) -> Ints:
-        """Correct the run-out dates that rest on more than the ledger's rows.
+        """Recompute the run-out dates that the core can't determine from grant rows alone.
 
-        Return the rows that are done.
+        Return the prefix of `rows` that is finished within the work limit.
         """
         ledger, bases, done = self._partition.judged.ledger, rows[:, layouts.AccountRow.DATE_BASIS], 0
         for at in np.flatnonzero(bases).tolist():
@@ -129,7 +130,7 @@ class Estimator:
         return rows
 
     def _has_steady_plans(self, account: int, now_ns: int) -> bool:
-        """Return whether each later window of an account's plans has the amount of the running window."""
+        """Return whether all later windows of an account's plans have the same amount as the running one."""
         ledger = self._partition.judged.ledger
         uid, subscriptions = ledger.features[self.place].uid, ledger.subscriptions
         for timeline in subscriptions.of(account).values():
@@ -142,7 +143,7 @@ class Estimator:
         return True
 
     def _forecast_of(self, account: int, balances: list[Balance], now_ns: int, month_end_ns: int) -> None:
-        """Have the core write an account's `layouts.Forecast`."""
+        """Compute an account's `layouts.Forecast` into `self._forecast`."""
         ledger = self._partition.judged.ledger
         plans = {} if self._has_steady_plans(account, now_ns) else ledger.plan_grants(account, self.place)
         default = ledger.features[self.place].default
@@ -165,7 +166,7 @@ class Estimator:
     def estimate(
         self, account: int, balances: list[Balance], in_force: list[Balance], now_ns: int
     ) -> PaceEstimate | None:
-        """Return an account's estimate; None while there is too little to go by. Raises DamagedError."""
+        """Return an account's estimate, or None if it has too little recent usage. Raises DamagedError."""
         if not self._sources[1]:
             return None
         end_ns, included, over = self._month(account, now_ns)
@@ -173,14 +174,15 @@ class Estimator:
         cost, days, runs_out_ns, has_run_out, wanted, allowed, _, _ = self._forecast.words
         if not days:
             return None
-        is_only_metered = over and not in_force  # no take is allowed, so the usage isn't taken
+        # Without a grant no take is allowed, so no limit stops this usage.
+        is_only_metered = over and not in_force
         more = wanted if is_only_metered else allowed
         return PaceEstimate(
             cost, days, runs_out_ns, min(included + over + more, limits.VALUE_MAX), end_ns, bool(has_run_out)
         )
 
     def _recent_costs(self, account: int, now_ns: int) -> int | bytes:
-        """Return an account's `layouts.RecentCosts`, or their address."""
+        """Return an account's `layouts.RecentCosts`, as cached bytes or as the address of a buffer."""
         if account in self._remembered and now_ns < self._remembered[account][0]:
             return self._remembered[account][1]
         fold = self._partition.fold

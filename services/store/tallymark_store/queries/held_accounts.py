@@ -1,7 +1,7 @@
-"""Computes the totals of a metric over time for all accounts (see `held_amounts`).
+"""Computes the totals of a time-weighted metric for all accounts (see `time_weighted_totals`).
 
-Works like `all_accounts.AccountsRead`. The products overflow numpy's integer types. The arrays passed to a
-`Timeline` therefore hold Python integers, for a few thousand accounts at a time.
+Works like `all_accounts.AccountsRead`. Products of levels and times overflow numpy's integer types. The
+arrays passed to a `Timeline` therefore hold Python integers, for a few thousand accounts at a time.
 """
 
 from __future__ import annotations
@@ -36,14 +36,17 @@ from tallymark_store.queries.scan.scanned_metric import GroupKey
 Answer = TypeVar("Answer")
 Objects = npt.NDArray[np.object_]
 
-_ROWS_AT_ONCE: Final = 8_192  # numpy keeps Python's lock while it works on integers of any size
-_MEMBER: Final = ScanRow.UNIQUES  # the column that says whose changes a row has
+_ROWS_AT_ONCE: Final = 8_192  # numpy holds the GIL while it works on arrays of Python integers
+_MEMBER: Final = ScanRow.UNIQUES  # this unused column holds the index of a row's component
 # The fields of `Changes` in a row: each one's first column, and its number of words.
 _SUMS: Final = (ScanRow.COUNT, 1), (ScanRow.LO, 2), (ScanRow.MOMENT, 3)
 
 
 class AccountsTotals(NamedTuple):
-    """The totals of some accounts in one bucket; each array has a place for each account and group, by account."""
+    """The totals of some accounts in one bucket.
+
+    Each array has an entry for each account and group, sorted by account.
+    """
 
     accounts: npt.NDArray[np.uint64]
     groups: IntArray
@@ -56,7 +59,7 @@ class AccountsTotals(NamedTuple):
     divisor: int
 
     def at(self, place: int) -> Total:
-        """Return the total of one place."""
+        """Return the total at an index of the arrays."""
         held = Held(
             self.amounts[place], self.amounts_ns[place], self.length_ns, self.dividends[place], self.divisor
         )
@@ -67,22 +70,22 @@ class Levels(NamedTuple):
     """The level cells of all accounts, as the rows of a scan."""
 
     rows: IntArray
-    groups: Sequence[GroupKey]  # by their numbers in `rows`
+    groups: Sequence[GroupKey]  # indexed by the group numbers in `rows`
 
 
 class AllChanges:
-    """The changes of all accounts, by piece and group.
+    """The level changes of all accounts, by piece of the timeline and by group.
 
     Args:
-        request: the question.
-        timeline: of the request.
-        members: the metric's own changes, then those of its parts.
-        reads: one for each member; all their steps are done.
-        levels: one for each member, if the members are read backward.
-        amounts_end: as the fold has it.
+        request: the whole request.
+        timeline: the request's timeline.
+        components: the metric's own changes, then those of its parts.
+        reads: a finished read for each component.
+        levels: the level cells of each component, if the components are read backward.
+        amounts_end: by account, the time at which its levels end, as the fold records it.
 
     Attributes:
-        groups: by their numbers.
+        groups: the dimension values of each group number.
     """
 
     def __init__(
@@ -110,7 +113,7 @@ class AllChanges:
 
         tables = [wanted(read.rows, number, read.group) for number, read in enumerate(reads)]
         for number, level in enumerate(levels):
-            # The first piece has all changes but those that were read.
+            # The first piece is the level cells minus all changes that were read.
             rows = tables[number]
             first = np.concatenate([wanted(level.rows, number, level.groups.__getitem__), _opposites(rows)])
             first[:, [ScanRow.BUCKET, ScanRow.LAST_TIME]] = 0
@@ -125,12 +128,12 @@ class AllChanges:
         return int(self._rows[:, ScanRow.LAST_TIME].max(initial=0))
 
     def by_account(self) -> Iterator[AccountsTotals]:
-        """Yield the totals with usage in the only bucket, in the order of the accounts' numbers."""
+        """Yield the totals with usage, sorted by account id. The request must have one bucket."""
         rows = self._rows
         rows = rows[np.lexsort((rows[:, ScanRow.GROUP], rows[:, ScanRow.ACCOUNT].view(np.uint64)))]
         accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
         ended = np.array(sorted(self._amounts_end), np.uint64)
-        # An account's rows stay together, and an account whose amounts end is worked out by itself.
+        # Split into batches at account boundaries. An account whose levels end gets a batch of its own.
         starts = accounts.searchsorted(np.concatenate([accounts[::_ROWS_AT_ONCE], ended]))
         cuts = sorted_distinct(starts, accounts.searchsorted(ended, side="right"), [len(rows)])
         for start, end in zip(cuts[:-1].tolist(), cuts[1:].tolist(), strict=True):
@@ -194,15 +197,15 @@ class AllChanges:
 
 
 class HeldAccountsRead(AllAccountsRead[Answer]):
-    """A query over all accounts: call `look`, then `step` until it returns True, then `result`.
+    """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
     Args:
-        fold: the totals.
-        request: the question.
-        timeline: of the request.
-        members: the metric's own changes, then those of its parts.
-        reads: one for each member.
-        answer: makes the answer.
+        fold: the partition's totals.
+        request: the whole request.
+        timeline: the request's timeline.
+        components: the metric's own changes, then those of its parts.
+        reads: a read for each component.
+        answer: builds the result from the changes.
     """
 
     def __init__(
@@ -228,10 +231,10 @@ class HeldAccountsRead(AllAccountsRead[Answer]):
         )
 
     def look(self) -> IntArray:
-        """Take from the cells what they have.
+        """Read the cells, and return the days whose cells are incomplete.
 
-        Return days whose cells are incomplete; then plan the question again. `LEVEL_START` among these days
-        stands for level cells.
+        If there are such days, the caller must plan the query again. `LEVEL_START` among them means that the
+        level cells are incomplete.
         """
         for member in self._members:
             if member.is_backward:
@@ -243,7 +246,7 @@ class HeldAccountsRead(AllAccountsRead[Answer]):
 
 
 def _levels_of(fold: Fold, question: Question, *, keeps_zero: bool) -> Levels | None:
-    """Return the level cells that a question selects; None where they are incomplete."""
+    """Return the level cells that a query selects, or None if they are incomplete."""
     by_combination, dimensions = bool(question.filters or question.group_by), fold.dimensions
     cells = all_levels(fold, question.slot, by_combination=by_combination, keeps_zero=keeps_zero)
     if cells is None:
@@ -265,7 +268,7 @@ def _levels_of(fold: Fold, question: Question, *, keeps_zero: bool) -> Levels | 
 
 
 def _opposites(rows: IntArray) -> IntArray:
-    """Return rows that take away the changes of the given ones."""
+    """Return copies of scan rows with their counts, sums and moments negated."""
     found = rows.copy()
     for first, words in _SUMS:
         carry = np.ones(len(rows), np.bool_)
@@ -284,14 +287,13 @@ def rows_for(request: StoreTotals, changes: AllChanges) -> list[Row]:
     rows, accounts = changes.together().rows(), -1
     if len(request.buckets) == 1 and not request.group_by:
         accounts = sum(len(found.accounts) for found in changes.by_account())
-        rows = rows or (
-            [Row(Stats())] if accounts else []
-        )  # amounts of several accounts may add up to nothing
+        # The levels of several accounts may sum to zero.
+        rows = rows or ([Row(Stats())] if accounts else [])
     return [msgspec.structs.replace(row, total=int128.ZERO, accounts=accounts) for row in rows]
 
 
 def _listed(request: StoreTotals, changes: AllChanges) -> list[Row]:
-    """Return whole accounts, as many as were asked for and as an answer has room for, but one at least."""
+    """Return a page of whole accounts: up to `top` that fit the row limit, but at least one."""
     rows: list[Row] = []
     accounts = 0
     for found in changes.by_account():
@@ -308,7 +310,7 @@ def _ranked(request: StoreTotals, changes: AllChanges) -> list[Row]:
     best: list[tuple[int, int, AccountsTotals, int]] = []
     for found in changes.by_account():
         totals = found.dividends if found.divisor > 1 else found.amounts_ns
-        # Later accounts have higher numbers, and lose a tie.
+        # Later batches have higher account ids, so they lose a tie.
         places = np.flatnonzero(totals > -best[-1][0]) if len(best) == request.top else np.arange(len(totals))
         own = [(-totals[place], int(found.accounts[place]), found, place) for place in places.tolist()]
         best = sorted(best + own)[: request.top]
@@ -328,7 +330,7 @@ def _are_firsts(keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
 
 
 def _summed(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Objects, Objects]]:
-    """Return the different keys of some rows in order, and for each key the fields of `Changes`."""
+    """Group rows by key. Return the sorted distinct keys, and for each the summed fields of `Changes`."""
     order = np.lexsort(keys.T[::-1])
     rows, keys = rows[order], keys[order]
     firsts = np.flatnonzero(_are_firsts(keys))
@@ -337,7 +339,7 @@ def _summed(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Ob
 
 
 def _wide_sums(words: IntArray, firsts: IntArray) -> Objects:
-    """Return the sums of signed numbers of several words, the lowest first; one sum for each run of rows that begins at `firsts`."""
+    """Sum signed multi-word integers, lowest word first, over each run of rows that starts at `firsts`."""
     if len(firsts) == len(words):  # nothing to add up
         found: Objects = words[:, -1].astype(object)
         for column in words.T[-2::-1]:
@@ -345,7 +347,7 @@ def _wide_sums(words: IntArray, firsts: IntArray) -> Objects:
         return found
     found = np.zeros(len(firsts), object)
     for place, column in enumerate(words.T[::-1]):
-        # Halves of words leave room for their sums. Only the highest half has a sign.
+        # Sum 32-bit halves, which can't overflow an int64. Only the highest half is signed.
         for half in (column >> 32 if place == 0 else column >> 32 & 0xFFFFFFFF, column & 0xFFFFFFFF):
             found = (found << 32) + np.add.reduceat(half, firsts).astype(object)
     return found

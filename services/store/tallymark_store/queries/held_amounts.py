@@ -1,12 +1,12 @@
-"""Computes the totals of a metric over time for one account.
+"""Computes the totals of a time-weighted metric for one account. Its events are changes of a level.
 
-The changes in each piece of a `Timeline` are read like the sums of any other buckets: from cells, and from
-raw events for partial days. The first piece, which has all earlier time, is not read: it is the level cell
-less the other pieces and all later time. Only without level cells is earlier time added up.
+A `Timeline` divides time into pieces. The changes in each piece are read like the sums of any other buckets:
+from cells, and from raw events for partial days. The first piece covers all earlier time, and is computed
+**backward**: as the level cell, minus the other pieces and all later time. Earlier time is summed only if
+there are no level cells.
 
-A part's amounts count only within the part's spans,
-regardless of when their changes are timed. A reverted load therefore leaves no amount behind in a later
-period.
+A part's levels count only within the part's spans, regardless of the event times of their changes. A reverted
+load therefore leaves no level behind in a later period.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.stepped_reads import SteppedRead
 from tallymark_store.wal import DamagedError
 
-_YEAR_NS: Final = 367 * DAY_S * SECOND_NS  # no billing period that ends is longer
-_STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX  # pieces times groups, of one answer
+_YEAR_NS: Final = 367 * DAY_S * SECOND_NS  # the longest finite billing period
+_STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX  # limit on pieces times groups in one query
 
 
 class _IncompleteLevelsError(Exception):
@@ -68,27 +68,27 @@ class _IncompleteLevelsError(Exception):
 
 
 class Member(NamedTuple):
-    """The metric's own changes, or those of a part."""
+    """One component of a time-weighted total: the metric's own changes, or those of one part."""
 
-    # For the pieces of the timeline. With `is_backward`, the first one is empty, and the time after the last
-    # one follows.
+    # Has a bucket for each piece of the timeline. With `is_backward`, the first bucket is empty, and further
+    # buckets cover the time after the last piece.
     question: Question
-    spans: Sequence[int]  # in which the amounts count
+    spans: Sequence[int]  # alternating starts and ends of the times in which its levels count
     part: Part | None
-    is_backward: bool  # whether the first piece follows from the level cells
+    is_backward: bool  # whether the first piece is computed from the level cells
 
     @property
     def sign(self) -> int:
-        """1, or -1 for the copies of voided changes."""
+        """1, or -1 for the part that holds voided changes."""
         return -1 if self.part is not None and self.part.subtracts else 1
 
 
 def members_of(
     questions: Questions, fold: Fold, request: StoreTotals, now_ns: int, *, uses_levels: bool
 ) -> tuple[Timeline, list[Member]]:
-    """Return the timeline of a request, and the questions for its pieces. Raises as `Questions.make` does.
+    """Return a request's timeline and its components. Raises the errors of `QueryBinder.bind`.
 
-    Without `uses_levels`, earlier time is added up even where there are level cells.
+    Without `uses_levels`, earlier time is summed even if there are level cells.
     """
     slot = questions.slot(request.metric_code)
     check_buckets(request.buckets)
@@ -115,7 +115,7 @@ def members_of(
         and all(has_levels(fold, own) for own, _ in members)
         and not 0 < request.buckets[0][0] <= fold.changes_from_ns
     )
-    # Day cells are as many as the cells of daily periods, and are read in one look.
+    # With daily periods, day cells are as few as period cells, and can be read in one call.
     by_period = (
         not request.filters and not request.group_by and record.schema.period_type is not PeriodType.DAY
     )
@@ -145,7 +145,7 @@ def members_of(
 def _later_pieces(
     fold: Fold, slot: int, account: int | None, start_ns: int, *, by_period: bool
 ) -> list[tuple[int, int]]:
-    """Return ranges that have all changes from an instant on, cut so that the fewest cells have them."""
+    """Return ranges that cover all changes from `start_ns` on, aligned so that they need the fewest cells."""
     schemas, until_ns, months = fold.schemas, levels_until_ns(fold), NO_BILLINGS
     if account is not None:
         until_ns = level_of(fold, account, slot)[1] + 1
@@ -174,9 +174,9 @@ class GroupTotals(dict[tuple[int, GroupKey], Total]):
         ends_ns: int,
         sign: int,
     ) -> None:
-        """Add what the changes of some groups come to.
+        """Compute the totals of some groups from their changes, and add them.
 
-        Raises InvalidRequestError where there are too many rows.
+        Raises InvalidRequestError if there are too many rows.
         """
         if len(changes) * len(timeline.pieces) > _STEPS_MAX:
             raise too_many_rows(limits.QUERY_ROWS_MAX)
@@ -188,7 +188,7 @@ class GroupTotals(dict[tuple[int, GroupKey], Total]):
                 raise too_many_rows(limits.QUERY_ROWS_MAX)
 
     def rows(self) -> list[Row]:
-        """Return the totals with usage, in the order of an answer."""
+        """Return the totals with usage as result rows, sorted by bucket and group."""
         return [
             Row(stats_of_total(total), bucket, [GroupValue(kind, value) for kind, value in group])
             for (bucket, group), total in in_order(self)
@@ -197,17 +197,17 @@ class GroupTotals(dict[tuple[int, GroupKey], Total]):
 
 
 def has_usage(total: Total) -> bool:
-    """Return whether a range has changes, or an amount has held in it."""
+    """Return whether a total's range has changes, or a level other than zero."""
     return bool(total.events or total.held.amount or total.held.amount_ns or total.held.dividend)
 
 
 def stats_of_total(total: Total, alert_flags: int = 0) -> Stats:
-    """Return a total as an answer has it."""
+    """Convert a time-weighted total to the `Stats` of a result."""
     return Stats(total.events, int128.to_bytes(total.sum), alert_flags=alert_flags, held=total.held.text)
 
 
 class HeldAmounts:
-    """Runs queries for one account's amounts over time."""
+    """Runs queries for one account's time-weighted totals."""
 
     def __init__(self, questions: Questions, fold: Fold, accounts: AccountTotals) -> None:
         self._questions = questions
@@ -218,16 +218,17 @@ class HeldAmounts:
         )
 
     def plan(self, request: StoreTotals, account: int, now_ns: int) -> SteppedRead[TotalsResult]:
-        """Take from cells what they have of the answer, and prepare the scans for the rest.
+        """Read the cells that the request needs, and prepare scans of raw events for the rest.
 
-        Raises as `Reads.plan_totals`.
+        Raises the errors of `Reads.plan_totals`.
         """
         try:
             return self._plan(request, account, now_ns, uses_levels=True)
         except DamagedError:
             raise
         except (_IncompleteLevelsError, InvalidRequestError, UnavailableError):
-            # A later month may need raw events that are gone, and that no earlier month needs.
+            # Reading backward may need deleted raw events of a later month, which a forward read doesn't
+            # need.
             return self._plan(request, account, now_ns, uses_levels=False)
 
     def _plan(
@@ -248,7 +249,7 @@ class HeldAmounts:
                 if member.is_backward:
                     changes = _with_first_piece(timeline, changes, level)
                 alone.add(timeline, changes, member.spans, ends_ns, 1)
-                if part is not None and alone:  # a customer is told nothing of loads with the usage of others
+                if part is not None and alone:  # customers may see only the loads that have their own usage
                     names.add(part.name)
                 if request.by_part:
                     rows += [_of_part(row, part, uid) for row in alone.rows()]
@@ -275,7 +276,7 @@ class HeldAmounts:
         )
 
     def _levels(self, question: Question, account: int) -> dict[GroupKey, Changes]:
-        """Return the sums of all changes that a question selects, by group. Raises _IncompleteLevelsError."""
+        """Return the sums of all changes that a query selects, by group. Raises _IncompleteLevelsError."""
         fold, slot = self._fold, question.slot
         if not question.filters and not question.group_by:
             rows = [Row(period_cell_stats(fold, account, slot, LEVEL_START) or Stats())]
@@ -309,8 +310,9 @@ class HeldAmounts:
     def running(self, account: int, slot: int, now_ns: int) -> tuple[Stats, int, int, list[str]] | None:
         """Return the total of the running billing period, its bounds and its loads, from period cells alone.
 
-        Raises DamagedError. Returns None where the period has several pieces: a change is timed ahead, a part
-        counts for some of the period, the amounts have ended, or the unit of time has changed its length.
+        Return None if the period needs a timeline with several pieces: a change has a future event time, a
+        part counts for only some of the period, the account's levels have ended, or the time unit has changed
+        its length. Raises DamagedError.
         """
         fold, schemas = self._fold, self._fold.schemas
         carries_over, parts = not schemas.record(slot).schema.ends_with_period, schemas.parts_of(slot)
@@ -340,7 +342,10 @@ class HeldAmounts:
         return stats, start_ns, end_ns, sorted(names)
 
     def _run_of(self, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
-        """Return the length of a metric's unit of time at a period's start, 0 for none, and until when it has that length."""
+        """Return the length of a metric's time unit at a period's start, and until when that length holds.
+
+        The length is 0 for a metric without a time unit.
+        """
         record = self._fold.schemas.record(slot)
         unit, end_ns = record.schema.time_unit, min(end_ns, start_ns + _YEAR_NS)
         (_, unit_ns), *later = unit_runs(unit, record.zone, max(start_ns, 0), end_ns)
@@ -351,7 +356,7 @@ class HeldAmounts:
 def _by_group(rows: Iterable[Row]) -> dict[GroupKey, dict[int, Changes]]:
     found: defaultdict[GroupKey, dict[int, Changes]] = defaultdict(dict)
     for row in rows:
-        if isinstance(row.stats, ChangeStats):  # else there is no change
+        if isinstance(row.stats, ChangeStats):  # a plain `Stats` has no changes
             changes = Changes(row.stats.count, int128.from_bytes(row.stats.sum), row.stats.moment)
             found[tuple((value.kind, value.value) for value in row.group)][row.bucket] = changes
     return found
@@ -360,7 +365,7 @@ def _by_group(rows: Iterable[Row]) -> dict[GroupKey, dict[int, Changes]]:
 def _with_first_piece(
     timeline: Timeline, changes: Mapping[GroupKey, Mapping[int, Changes]], levels: Mapping[GroupKey, Changes]
 ) -> dict[GroupKey, dict[int, Changes]]:
-    """Return the changes by piece of the timeline, given those of a backward question, and the level cells."""
+    """Return the changes by piece of the timeline, computing the first piece from the level cells."""
     found = {}
     for group in {**levels, **changes}:
         first, by_piece = levels.get(group, NO_CHANGES), changes.get(group, {})

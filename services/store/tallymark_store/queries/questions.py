@@ -1,4 +1,4 @@
-"""Validates queries for totals, and binds each to a point-in-time view of the partition's fold, log and archive."""
+"""Validates queries for totals, and binds each to a consistent view of the fold, the log and the archive."""
 
 from __future__ import annotations
 
@@ -30,29 +30,30 @@ _ALWAYS: Final = [0, TIME_END_NS]
 
 
 class Question(NamedTuple):
-    """A request for totals, with what a partition's fold, log and archive have for it at one moment."""
+    """A validated request for one metric slot, with a consistent view of the log and the archive."""
 
     request: StoreTotals
     slot: int
     metric: ScanMetric
-    starts: IntArray  # of the buckets
-    ends: IntArray  # of the buckets
-    rows: RecordRows  # of the log
+    starts: IntArray  # the starts of the buckets
+    ends: IntArray  # the ends of the buckets
+    rows: RecordRows  # the log's records that may hold the metric's events
     archived: Archived | None
-    plan: IntArray  # `bucket_plan`, a row for each bucket
+    plan: IntArray  # a `layouts.BucketPlan` row for each bucket
     selection: IntArray
     filters: Sequence[tuple[int, frozenset[str]]]
     group_by: list[int]
 
 
 class Questions:
-    """Builds the queries of one partition. The arguments are those of `answers.Reads`."""
+    """Binds requests to the state of one partition. The arguments are those of `reads.Reads`."""
 
     def __init__(self, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]) -> None:
         self._fold = fold
         self._source = source
         self._archive = archive
-        self._metrics: dict[int, tuple[int, ScanMetric]] = {}  # by slot, each with the schemas' `changes`
+        # A cache by slot, with the schemas' `changes` as its version.
+        self._metrics: dict[int, tuple[int, ScanMetric]] = {}
 
     def slot(self, code: str) -> int:
         """Return the slot of the metric with a code. Raises NotFoundError."""
@@ -66,7 +67,7 @@ class Questions:
         return slot
 
     def metric(self, slot: int) -> ScanMetric:
-        """Return a slot's metric as scans know it."""
+        """Return the description of a metric slot that scans use."""
         schemas = self._fold.schemas
         known = self._metrics.get(slot)
         if known is not None and known[0] == schemas.changes:
@@ -84,12 +85,12 @@ class Questions:
         return metric
 
     def make(self, request: StoreTotals, slot: int, pieces: list[tuple[int, int]] | None = None) -> Question:
-        """Return a request for a slot's totals with what the fold, the log and the archive have for it now.
+        """Validate a request, and bind it to the current state of the fold, the log and the archive.
 
-        `pieces` take the place of the request's buckets, once these are checked.
+        If `pieces` are given, they replace the request's buckets after the validation.
 
         Raises:
-            InvalidRequestError: a dimension isn't declared, or the request makes no sense.
+            InvalidRequestError: a dimension isn't declared, or the request is invalid.
         """
         metric = self.metric(slot)
         starts, ends = check_buckets(request.buckets)
@@ -108,7 +109,7 @@ class Questions:
         if pieces is not None:
             request = msgspec.structs.replace(request, buckets=pieces, top=0)
             starts, ends = _bounds_of(pieces)
-        # These refuse dimensions that aren't declared, or are named twice.
+        # These calls refuse dimensions that aren't declared, or are named twice.
         selection = self._fold.dimensions.selection(
             self._fold.schemas, slot, [(item.key, item.values) for item in request.filters]
         )
@@ -119,8 +120,8 @@ class Questions:
             raise InvalidRequestError("group_by names a dimension twice")
         filters = [(metric.dimension(item.key), frozenset(item.values)) for item in request.filters]
 
-        # All in one turn of the loop, with one view of the archive: so each event is in the archive or in the
-        # log.
+        # The archive and the log are read in the same iteration of the event loop, so no event is missed
+        # while it moves from the log to the archive.
         archived = usable(self._archive(), self._source.log_start)
         rows = rows_between(self._source, *offsets_in_log(metric, archived, self._fold.applied))
         low, high = self._time_bounds(metric, rows, archived)
@@ -141,13 +142,13 @@ class Questions:
         )
 
     def bounds(self, slot: int) -> tuple[int, int]:
-        """Return a half-open range outside of which a slot has no event."""
+        """Return a half-open range that contains all event times of a metric slot."""
         metric, archived = self.metric(slot), usable(self._archive(), self._source.log_start)
         rows = rows_between(self._source, *offsets_in_log(metric, archived, self._fold.applied))
         return self._time_bounds(metric, rows, archived)
 
     def whole_plan(self, request: StoreTotals, slot: int) -> IntArray:
-        """Return the plan of a question whose metric may have events at any time."""
+        """Return a request's bucket plan, without narrowing it to the times at which the metric has events."""
         starts, ends = check_buckets(request.buckets)
         plan = np.zeros((len(starts), BucketPlan.WORDS), np.int64)
         use_period = not request.filters and not request.group_by
@@ -165,10 +166,10 @@ class Questions:
         return plan
 
     def are_in_cells(self, request: StoreTotals, slot: int, parts: tuple[SlotPart, ...]) -> bool:
-        """Return whether cells answer a question for a metric and its parts.
+        """Return whether cells alone can answer a request for a metric and its parts.
 
-        The parts count at all times then, their cells have the days and periods of the metric, and no raw
-        event is needed.
+        That requires that the parts count at all times, that their cells have the same days and periods as
+        the metric's, and that no bucket needs raw events.
         """
         if any(part.spans != _ALWAYS for _, part in parts) or not self._fold.schemas.has_cells_of_parts(slot):
             return False
@@ -181,7 +182,7 @@ class Questions:
     def _time_bounds(
         self, metric: ScanMetric, rows: RecordRows, archived: Archived | None
     ) -> tuple[int, int]:
-        """Return a half-open range outside of which the metric has no event."""
+        """Return a half-open range that contains all event times of the metric."""
         if not is_covered(self._source, archived, metric.first_offset, metric.end_offset):
             return 0, TIME_END_NS
         bounds = []
@@ -189,7 +190,7 @@ class Questions:
             last = min(metric.end_offset, self._fold.applied)
             found = archived.time_bounds(metric.first_offset, last)
             bounds += [] if found is None else [found]
-            # Cells still have dropped events: days before the first event that is left aren't empty.
+            # Cells still include events that the archive has dropped, so the range must cover those too.
             bounds += [
                 (item.start_ns, item.end_ns) for item in archived.dropped if item.metric_uid == metric.uid
             ]
@@ -201,7 +202,7 @@ class Questions:
 
 
 def filters_of_part(schemas: SchemaTable, slot: int, filters: Sequence[Filter]) -> list[Filter]:
-    """Return a metric's filters as those of a part, which may learn of newly declared values a moment later than the metric."""
+    """Adapt a metric's filters to one of its parts, which may get newly declared values a moment later."""
     found = []
     known = dict(
         zip((one.key for one in schemas.record(slot).schema.filters), schemas.declared(slot), strict=True)
@@ -214,13 +215,13 @@ def filters_of_part(schemas: SchemaTable, slot: int, filters: Sequence[Filter]) 
 
 
 def check_account(account: int) -> None:
-    """Refuse what is no account's number. Raises InvalidRequestError."""
+    """Raise InvalidRequestError unless a number is a valid account id."""
     if not 0 <= account <= limits.ACCOUNT_ID_MAX:
         raise InvalidRequestError("an account id is a whole number from 0 to 2^64-1")
 
 
 def check_buckets(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
-    """Return starts and ends of buckets that are sorted and disjoint."""
+    """Validate that buckets are sorted and disjoint, and return their starts and ends."""
     if not 1 <= len(buckets) <= limits.QUERY_BUCKETS_MAX:
         raise InvalidRequestError(f"a query has 1 to {limits.QUERY_BUCKETS_MAX} buckets")
     return _bounds_of(buckets)

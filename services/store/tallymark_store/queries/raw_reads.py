@@ -18,14 +18,14 @@ from tallymark_store.queries.stepped_reads import SteppedRead
 
 _PAGE_EVENTS: Final = 100_000
 _PAGE_VALUES: Final = (
-    60_000  # less than a row group of the archive, whose columns then make a page as they are
+    60_000  # below the size of an archive's row group, so a row group becomes a page without a copy
 )
 _PAGE_BYTES: Final = 64 * 1024 * 1024
 _UNIQUES_MAX: Final = 8 << 20
 
 
 class Window(NamedTuple):
-    """Some events of a metric."""
+    """Selects a metric's events by account, event time and offset."""
 
     account: int | None  # None: of all accounts
     times: tuple[int, int]  # half-open
@@ -33,7 +33,7 @@ class Window(NamedTuple):
 
 
 class RawReads:
-    """Prepares such reads. The arguments are those of `answers.Reads`, plus its `Questions`."""
+    """Prepares reads of raw events. The arguments are those of `reads.Reads`, plus its `QueryBinder`."""
 
     def __init__(
         self, questions: Questions, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]
@@ -44,14 +44,14 @@ class RawReads:
         self._archive = archive
 
     def may_have_events(self, window: Window) -> bool:
-        """Return whether a batch at a window's offsets, which the log still has, reaches into the window's times."""
+        """Return whether the log has a record at a window's offsets whose event times overlap the window."""
         rows, (start_ns, end_ns) = rows_between(self._source, *window.offsets), window.times
         return bool(((rows.max_time_ns >= start_ns) & (rows.min_time_ns < end_ns)).any())
 
     def events(self, slot: int, window: Window, *, is_in_log: bool = False) -> SteppedRead[EventsScan]:
         """Prepare the first page of a window's events.
 
-        `is_in_log`: the log has them, and the archive isn't read.
+        With `is_in_log`, the caller knows that the log has all of them, and the archive isn't read.
         """
         scan = EventsScan(
             self._source,
@@ -89,16 +89,16 @@ class RawReads:
         end_offset: int,
         groups: Sequence[GroupKey] = (),
     ) -> SteppedRead[TotalsScan]:
-        """Prepare to add up the events below an offset, by account and bucket.
+        """Prepare a sum of the events below an offset, by account and bucket.
 
         Args:
-            slot: of the metric.
-            account: None: all accounts.
+            slot: the metric's slot.
+            account: the account, or None for all accounts.
             buckets: sorted and disjoint ranges of time.
-            skipped: ascending offsets of events that don't count.
-            end_offset: exclusive.
-            groups: of all the metric's dimensions, or nothing. The scan's first groups are these, in this
-                order.
+            skipped: sorted offsets of events that don't count.
+            end_offset: the exclusive upper bound of the offsets.
+            groups: if not empty, the scan groups by all of the metric's dimensions, and these groups get the
+                first numbers, in this order.
         """
         metric = self._questions.metric(slot)
         scan = TotalsScan(

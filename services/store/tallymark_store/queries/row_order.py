@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 
 T = TypeVar("T")
-_SORTED: Final = 5_000  # at once: one long sort would hold up all other threads
+_SORTED: Final = 5_000  # items sorted at a time: one long sort would hold the GIL and block other threads
 
 
 def in_order(totals: Mapping[tuple[int, GroupKey], T]) -> Iterator[tuple[tuple[int, GroupKey], T]]:

@@ -18,11 +18,11 @@ from tallymark_store.queries.scan.raw_totals import too_many_rows
 
 IntArray = npt.NDArray[np.int64]
 
-REDUCED: Final = -2  # the last offset of a row from which something was subtracted
+REDUCED: Final = -2  # the `LAST_OFFSET` of a scan row from which events were subtracted
 
 
 def rows_of_cells(cells: IntArray, buckets: IntArray) -> IntArray:
-    """Return period cells as a scan has its rows."""
+    """Convert period cells to scan rows."""
     rows = np.zeros((len(cells), ScanRow.WORDS), np.int64)
     rows[:, ScanRow.BUCKET] = buckets
     rows[:, ScanRow.ACCOUNT] = cells[:, Cell.ACCOUNT]
@@ -37,19 +37,22 @@ def rows_of_cells(cells: IntArray, buckets: IntArray) -> IntArray:
         Cell.LAST_OFFSET,
         Cell.LO,
     ]
-    rows[:, ScanRow.COUNT :] = cells[:, columns]  # of a set, the low word of the sum is the number of members
+    rows[:, ScanRow.COUNT :] = cells[:, columns]  # a set's cell has its number of members in `LO`
     return rows
 
 
 class Sums:
-    """Sums of all accounts' totals, by bucket and the group's number."""
+    """Sums of the totals of all accounts, by bucket and group number."""
 
     def __init__(self, agg_type: AggType) -> None:
         self._agg_type = agg_type
         self.rows: dict[tuple[int, int], Row] = {}
 
     def add(self, rows: IntArray) -> None:
-        """Add a scan's rows (`layouts.ScanRow`), each with the whole total of an account, or of several, in its bucket and group."""
+        """Add scan rows (`layouts.ScanRow`).
+
+        Each row must have the complete total, for its bucket and group, of one account or of several.
+        """
         rows = rows[rows[:, ScanRow.COUNT] > 0]
         if not len(rows):
             return
@@ -85,7 +88,7 @@ class Sums:
     def _totals(
         self, rows: IntArray, firsts: IntArray, counts: list[int], sums: list[int], uniques: list[int]
     ) -> list[int]:
-        """Return what the accounts' totals add up to, one sum for each run of rows that begins at `firsts`."""
+        """Return the sum of the accounts' totals for each run of rows that starts at `firsts`."""
         match self._agg_type:
             case AggType.COUNT:
                 return counts
@@ -100,7 +103,8 @@ class Sums:
             case AggType.MIN:
                 return _values_at(rows[:, ScanRow.MIN], firsts)
             case AggType.AVERAGE | AggType.TIME_SUM | AggType.TIME_AVERAGE:
-                return [0] * len(firsts)  # a quotient of all accounts follows from their statistics
+                # An average over all accounts is computed from the summed statistics.
+                return [0] * len(firsts)
 
 
 def _values_at(values: IntArray, firsts: IntArray) -> list[int]:

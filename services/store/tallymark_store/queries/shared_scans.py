@@ -24,32 +24,35 @@ from tallymark_store.queries.scan.scanned_metric import DimensionTables
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 _NO_ROWS: Final = np.zeros((0, ScanRow.WORDS), np.int64)
-_ROWS_MAX: Final = 4 * limits.QUERY_ROWS_MAX  # of a shared scan
-_BUCKETS: Final = 1 << 32  # more than a query has
+_ROWS_MAX: Final = 4 * limits.QUERY_ROWS_MAX  # row limit of a shared scan
+_BUCKETS: Final = 1 << 32  # more buckets than any query has
 
 
 class ScanPart:
-    """One query's part of a shared scan. A query whose part isn't `done` has to be planned again."""
+    """One query's portion of a shared scan.
+
+    If it isn't `done` afterwards, the query must be planned again.
+    """
 
     reads_files = False
-    tables: DimensionTables  # once it is done
+    tables: DimensionTables  # set when the scan is done
 
     def __init__(self, account: int, intervals: Sequence[Interval], end_offset: int) -> None:
         self.account = account
         self.intervals = intervals
-        self.end_offset = end_offset  # up to which the query's cells have the events
+        self.end_offset = end_offset  # the offset at which the query read its cells
         self.rows = _NO_ROWS
         self.done = False
 
     def step(self, events_max: int) -> bool:  # noqa: ARG002  # of `Scan`
-        """Refuse to read."""
+        """Never called: only the shared scan reads events."""
         raise AssertionError("only the shared scan reads")
 
 
 class SharedScans:
-    """Collects the scans that queries need, then makes them in `read`. The fold may go on meanwhile.
+    """Collects the scans that queries need, and runs them together in `read`.
 
-    The arguments are those of `answers.Reads`.
+    The fold may continue meanwhile. The arguments are those of `reads.Reads`.
     """
 
     def __init__(
@@ -60,13 +63,13 @@ class SharedScans:
         self._archive = archive
         self._uniques_max = uniques_max
         self._skipped, self._erased, self._rules = fold.corrections.excluded, fold.erased, fold.rules
-        self._questions: dict[object, Question] = {}  # by scan, like the next field
+        self._questions: dict[object, Question] = {}  # this and the next field are keyed by scan
         self._parts: defaultdict[object, list[ScanPart]] = defaultdict(list)
-        self._counts: Counter[object] = Counter()  # of each account's equal questions
+        self._counts: Counter[object] = Counter()  # how often an account has made the same query
 
     @property
     def is_current(self) -> bool:
-        """Whether further queries can share the scans: no correction or erasure has come between."""
+        """Whether more queries can join: corrections, erasures and the log's rules haven't changed."""
         fold = self._fold
         return (
             fold.corrections.excluded is self._skipped
@@ -75,7 +78,10 @@ class SharedScans:
         )
 
     def part(self, question: Question, account: int, intervals: Sequence[Interval]) -> ScanPart | None:
-        """Return an account's part of a scan; None where the query needs a scan of its own, or a refusal."""
+        """Add an account's query to a shared scan, and return its portion.
+
+        Return None if the query needs its own scan, which may then refuse it.
+        """
         if (
             not self.is_current
             or self._erased.offset_of(account) >= 0
@@ -83,15 +89,16 @@ class SharedScans:
         ):
             return None
         asked = question.slot, tuple(question.filters), tuple(question.group_by)
-        key = asked, self._counts[asked, account]  # an account's spans in one scan don't overlap
+        # A repeated query goes to another scan, because an account's spans must not overlap.
+        key = asked, self._counts[asked, account]
         self._counts[asked, account] += 1
         self._questions[key] = question
         self._parts[key].append(part := ScanPart(account, intervals, self._fold.applied))
         return part
 
     def read(self) -> SteppedRead[None]:
-        """Return the read that completes all parts. Raises as `TotalsScan`."""
-        # An erasure rewrites the archive, which then no longer fits the cells that the queries have read.
+        """Return the read that runs all shared scans. Raises the errors of `TotalsScan`."""
+        # An erasure rewrites the archive, which then no longer matches the cells that the queries have read.
         keys = list(self._parts) if self._fold.erased is self._erased else []
         scans = [_SharedScan(self._parts[key]) for key in keys]
         made = [self._scan(self._questions[key], one.spans) for key, one in zip(keys, scans, strict=True)]
@@ -122,7 +129,7 @@ class SharedScans:
 
 
 class _SharedScan:
-    """The parts of one scan. The scan's bucket `n * _BUCKETS + b` is bucket b of part n."""
+    """The portions of one shared scan. Its bucket `n * _BUCKETS + b` is bucket b of portion n."""
 
     def __init__(self, parts: Sequence[ScanPart]) -> None:
         self._parts = sorted(parts, key=lambda part: part.account)
@@ -134,7 +141,7 @@ class _SharedScan:
         self.spans = np.ascontiguousarray(columns_of(spans, ScanSpan.WORDS).T)
 
     def distribute(self, scan: TotalsScan) -> None:
-        """Give each part its rows of the finished scan."""
+        """Give each portion its rows of the finished scan."""
         rows = scan.rows[scan.rows[:, ScanRow.BUCKET].argsort()]
         numbers, rows[:, ScanRow.BUCKET] = np.divmod(rows[:, ScanRow.BUCKET], _BUCKETS)
         bounds = numbers.searchsorted(np.arange(len(self._parts) + 1)).tolist()

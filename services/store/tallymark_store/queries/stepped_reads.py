@@ -24,14 +24,14 @@ from tallymark_store.queries.row_order import in_order
 from tallymark_store.queries.scan.raw_totals import RUN_EVENTS, IntArray, too_many_rows
 from tallymark_store.queries.scan.scanned_metric import DimensionTables, GroupKey
 
-STEP_EVENTS: Final = 250_000  # a step of this size stays far below 50 ms
+STEP_EVENTS: Final = 250_000  # a step over this many events takes far less than 50 ms
 
 
 Answer_co = TypeVar("Answer_co", covariant=True)
 
 
 class GrowingTotals(msgspec.Struct):
-    """Statistics to which further ones can be added; the log's rules say which event is the latest."""
+    """Accumulates statistics. The log's rules determine which event is the latest."""
 
     rules: LogRules
     count: int = 0
@@ -43,12 +43,12 @@ class GrowingTotals(msgspec.Struct):
     last_offset: int = -1
     unique: int | None = None
     alert_flags: int = 0
-    moment: int | None = None  # of changes of an amount
+    moment: int | None = None  # only for a time-weighted metric
 
     def add(self, other: Stats) -> None:
-        """Add the statistics of further events.
+        """Add the statistics of more events.
 
-        Sets can't be merged: only one part of the data may give one.
+        Distinct counts can't be added, so all events of a COUNT_UNIQUE total must come in one call.
         """
         if not other.count:
             return
@@ -106,12 +106,12 @@ class TotalsByGroup(dict[tuple[int, GroupKey], GrowingTotals]):
 
 
 def empty_stats(aggregation: Aggregation) -> Stats:
-    """Return the statistics of no events."""
+    """Return the statistics of an empty range."""
     return Stats(unique=0) if aggregation.counts_distinct else Stats()
 
 
 def row_stats(aggregation: Aggregation, row: list[int]) -> Stats:
-    """Return the statistics of a scan's row (`layouts.ScanRow`), as cells give them."""
+    """Convert a scan row (`layouts.ScanRow`) to `Stats`, in the same form as for a cell."""
     if aggregation.counts_distinct:
         return Stats(count=row[ScanRow.COUNT], unique=row[ScanRow.UNIQUES])
     return stats_of(aggregation, row[ScanRow.COUNT : ScanRow.UNIQUES])
@@ -136,7 +136,7 @@ class Scan(Protocol):
 
 
 class RowsScan(Scan, Protocol):
-    """A scan that adds events up, as `TotalsScan` does."""
+    """A scan that sums events into rows, as `TotalsScan` does."""
 
     @property
     def rows(self) -> IntArray:
@@ -150,14 +150,15 @@ class RowsScan(Scan, Protocol):
 
 
 class SteppedRead(Generic[Answer_co]):
-    """A query whose work is done in steps: call `step` until it returns True, then `result`; `run` does both.
+    """A query that runs in steps: call `step` until it returns True, then `result`. `run` does both.
 
-    Cells have given what they have when the query is made. Its scans read the rest, one after the other.
+    The cells are read when the query is created. Its scans then read the raw events, one scan after the
+    other.
 
     Args:
-        scans: over the raw events that the answer needs.
-        answer: makes the answer of what was found.
-        found: returns how many rows or events the answer is made of.
+        scans: the scans over the raw events that the result needs.
+        answer: builds the result once the scans are done.
+        found: returns the number of rows or events from which the result is built.
     """
 
     def __init__(
@@ -174,7 +175,7 @@ class SteppedRead(Generic[Answer_co]):
 
     @property
     def size(self) -> int:
-        """The number of rows or events of which `result` makes the answer."""
+        """The number of rows or events from which `result` builds the result."""
         return self._found()
 
     @property
@@ -183,9 +184,9 @@ class SteppedRead(Generic[Answer_co]):
         return next((scan.reads_files for scan in self.scans if not scan.done), False)
 
     def step(self, events_max: int = STEP_EVENTS) -> bool:
-        """Do a piece of the work, and return whether all of it is done.
+        """Run one step of the first unfinished scan, and return whether all scans are done.
 
-        Raises what the `step` of its scans raises.
+        Raises the errors of that scan's `step`.
         """
         for scan in self.scans:
             if not scan.done:
@@ -210,10 +211,10 @@ class SteppedRead(Generic[Answer_co]):
 
 
 class AccountSums:
-    """What one account's events of one metric add up to, from cells and from a scan.
+    """One account's totals of one metric, from cells and from a scan.
 
     Attributes:
-        scan: over the events that cells don't have; None: cells have all.
+        scan: reads the events that the cells don't cover; None if the cells cover all.
     """
 
     def __init__(
@@ -225,14 +226,14 @@ class AccountSums:
         *,
         is_single: bool = False,
     ) -> None:
-        """Prepare to add up.
+        """Keep the sources of the totals.
 
         Args:
-            aggregation: the metric's.
-            cells: what cells have.
-            scan: as above.
-            alert_flags: by bucket, where that is a billing period without a cell of its own.
-            is_single: whether there is one total, which is reported even if it has no event.
+            aggregation: the metric's aggregation.
+            cells: the totals that were read from cells.
+            scan: see the class.
+            alert_flags: the fired thresholds of buckets that are billing periods without their own cell.
+            is_single: whether the query has one total, which is reported even if it has no events.
         """
         self.scan = scan
         self._aggregation = aggregation
@@ -253,7 +254,7 @@ class AccountSums:
         merged = self._cells
         if self.scan is not None:
             if len(self.scan.rows) > limits.QUERY_ROWS_MAX:
-                raise too_many_rows(limits.QUERY_ROWS_MAX)  # each is one of the answer's
+                raise too_many_rows(limits.QUERY_ROWS_MAX)  # each scan row becomes a result row
             groups: dict[int, GroupKey] = {}
             for row in self.scan.rows.tolist():
                 number = row[ScanRow.GROUP]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-CACHED = "home-"  # the names of cached files begin so: the archive's remote storage has them, too
+CACHED = "home-"  # prefix of the names of local copies of files in remote storage
 SUFFIX = ".parquet"
 
 
@@ -16,24 +16,26 @@ class ArchiveFile(msgspec.Struct, frozen=True):
     end_offset: int  # exclusive
     rows: int
     bytes: int
-    crc32c: int  # of the whole file
+    crc32c: int  # checksum of the whole file
     min_time_ns: int  # lowest and highest event time
     max_time_ns: int
-    tail_bytes: int = 0  # of the indexes and the footer behind the pages; 0: not known
-    tail_crc32c: int = 0  # of these bytes
+    tail_bytes: int = 0  # size of the Parquet indexes and footer at the file's end; 0: unknown
+    tail_crc32c: int = 0  # checksum of those last bytes
     # Whether remote storage has the file. The local disk then has at most a cached copy.
     is_remote: bool = msgspec.field(default=False, name="at_home")
-    rewritten: int = (
-        0  # how often the file was written again without dropped events, or without erased content
-    )
-    # (first uid, last uid, time) for ranges of metrics: no event of these metrics was both timed and appended
-    # before that time. The file has no events of other metrics. Empty: nobody has looked into the file yet.
+    rewritten: int = 0  # how often the file was rewritten to remove dropped events or erased content
+    # Tells retention when to look at the file. Each entry is (first uid, last uid, time) for a range of
+    # metrics: none of their events has both its event time and its append time before that time. The file has
+    # no events of other metrics. Empty: the file hasn't been examined yet.
     due: tuple[tuple[int, int, int], ...] = ()
-    erased_below: int = 0  # the file has nothing that the erasures at lower offsets remove
+    erased_below: int = 0  # all erasures at lower offsets are already applied to the file
 
     @property
     def clean_below(self) -> int:
-        """Return the lowest offset of an erasure that may concern the file: an erasure concerns earlier events only."""
+        """The lowest offset of an erasure that may affect the file.
+
+        An erasure affects only earlier events.
+        """
         return max(self.erased_below, self.start_offset)
 
     @property
@@ -47,22 +49,22 @@ class ArchiveFile(msgspec.Struct, frozen=True):
         return CACHED + self.object_name if self.is_remote else self.name
 
     def has_bytes_of(self, other: ArchiveFile) -> bool:
-        """Whether two entries mean the same bytes under the same name, whatever else they say."""
+        """Whether two entries describe the same file content under the same name."""
         return (self.name, self.bytes, self.crc32c) == (other.name, other.bytes, other.crc32c)
 
 
 class Dropped(msgspec.Struct, frozen=True):
     """Accepted events of one metric that were removed from the archive after their retention time."""
 
-    metric: str  # its code
+    metric: str  # the metric's code
     metric_uid: int
     events: int
     start_ns: int  # event times, half-open
     end_ns: int
-    start_offset: int  # half-open bounds of their offsets; other events in between were not dropped
+    start_offset: int  # half-open bounds of their offsets; the range may also have events that were kept
     end_offset: int
-    before_ns: int  # dropped events were timed and appended before this time
-    is_at_most: bool = False  # `events` is a maximum, because the archive was made of two
+    before_ns: int  # the event time and the append time of each dropped event are before this
+    is_at_most: bool = False  # `events` is an upper bound, because two archives were merged
 
     def plus(self, other: Dropped) -> Dropped:
         """Return the sum of two entries of one metric."""

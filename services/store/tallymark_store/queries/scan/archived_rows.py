@@ -57,30 +57,31 @@ class FileAwayError(UnavailableError):
 
 
 class Columns(NamedTuple):
-    """Archived events as arrays for the core: an entry a row, or a single one for all rows.
+    """Archived events as arrays for the core.
 
-    A column that the query doesn't need is a single 0.
+    A column has an entry for each row, or a single entry that applies to all rows. A column that the query
+    doesn't need is a single 0.
     """
 
     rows: int
-    uid: IntArray  # bits of a uint64
-    account: IntArray  # bits of a uint64
+    uid: IntArray  # a uint64, viewed as int64
+    account: IntArray  # a uint64, viewed as int64
     time_ns: IntArray
     append_ns: IntArray
     offset: IntArray
-    number: IntArray  # 0 where the value is a text
+    number: IntArray  # 0 if the event has a text value
     operation: npt.NDArray[np.int8]
-    kind: npt.NDArray[np.int8]  # 0 for a number, else a tag of `layout`
-    texts: ByteArray  # values that are texts, in the log's form
-    text_bounds: IntArray  # [rows, 2]
-    set_of: npt.NDArray[np.int32]  # which set of dimensions; 0: none
-    sets: ByteArray  # in the log's form
-    set_bounds: IntArray  # [sets, 2]
+    kind: npt.NDArray[np.int8]  # 0 for a numeric value, else the text value's type tag
+    texts: ByteArray  # text values, in the log's binary form
+    text_bounds: IntArray  # the start and the end in `texts` for each row
+    set_of: npt.NDArray[np.int32]  # each row's property set, an index into `set_bounds`; 0: none
+    sets: ByteArray  # property sets, in the log's binary form
+    set_bounds: IntArray  # the start and the end in `sets` of each property set
 
     def native(self, sinces: IntArray) -> Structure:
-        """Return the columns as the core takes them.
+        """Return the columns as the core's struct.
 
-        `sinces`: the offsets at which a declared value began to be one.
+        `sinces` has the sorted offsets at which dimension values were declared.
         """
         return core.structures["archived_events"](
             count=self.rows,
@@ -108,7 +109,7 @@ def _column(values: npt.NDArray[Any]) -> tuple[npt.NDArray[Any], int]:
 
 
 class ArchivedRows(Protocol):
-    """A cursor over rows that may be wanted, one row group at a time, in any order."""
+    """A cursor over the rows that may match a query, one row group at a time, in any order."""
 
     @property
     def columns(self) -> Columns | None:
@@ -130,29 +131,32 @@ class ArchivedRows(Protocol):
 
 
 class ArchivedEvents(Protocol):
-    """A cursor over wanted events, in the order of their offsets."""
+    """A cursor over the events that match a query, in offset order."""
 
     @property
     def found(self) -> Sequence[tuple[int, EventRecord]]:
-        """Return the events that the last `advance` found, each with the bytes of its properties, id and text."""
+        """The events that the last `advance` found, each after the size of its properties, id and text."""
         ...
 
     def advance(self) -> bool:
-        """As `ArchivedRows.advance`."""
+        """Do a bounded piece of work, as `ArchivedRows.advance` does."""
         ...
 
 
 class Archived(Protocol):
-    """An archive as of one moment: it has every accepted event of [start_offset, end_offset), except in gaps and dropped ones."""
+    """A point-in-time view of an archive.
+
+    It has every accepted event in [start_offset, end_offset), except those in `gaps` and `dropped`.
+    """
 
     @property
     def start_offset(self) -> int:
-        """Inclusive."""
+        """The archive's first offset."""
         ...
 
     @property
     def end_offset(self) -> int:
-        """Exclusive."""
+        """The offset after the archive's last event."""
         ...
 
     @property
@@ -166,7 +170,7 @@ class Archived(Protocol):
         ...
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
-        """Return half-open bounds of the event times at offsets of [first, last); None where no file has such offsets."""
+        """Return half-open bounds of the event times at the offsets [first, last), or None if no file has any."""
         ...
 
     def rows(
@@ -185,11 +189,12 @@ class Archived(Protocol):
         appends_from: int,
         last_account: int | None = None,
     ) -> ArchivedRows:
-        """Return a cursor over rows of a metric and account (None: all), timed in sorted intervals, at offsets of [first, last).
+        """Return a cursor over a metric's rows in sorted time intervals and at the offsets [first, last).
 
-        Row groups hold other rows, too: the caller has to check each row. Append times are there for offsets
-        from `appends_from` on. Call it in the turn of the loop that takes the view. With `last_account`, the
-        rows are of the accounts from `account` up to that one.
+        `account` None selects all accounts. With `last_account`, the accounts from `account` up to that one
+        are selected. Row groups hold other rows too, so the caller has to check each row. Append times are
+        available from the offset `appends_from` on. Call this in the iteration of the event loop that took
+        the view.
         """
         ...
 
@@ -205,7 +210,10 @@ class Archived(Protocol):
         count: int,
         event_ids: Sequence[bytes] = (),
     ) -> ArchivedEvents:
-        """Return a cursor over the first `count` wanted events, and no others; None stands for all metrics, and no ids for any."""
+        """Return a cursor over exactly the first `count` matching events.
+
+        `uid` None matches all metrics, and empty `event_ids` match any id.
+        """
         ...
 
 
@@ -217,7 +225,7 @@ def usable(archived: Archived | None, log_start: int) -> Archived | None:
 
 
 def check_covered(source: RecordSource, archived: Archived | None, first: int, last: int) -> None:
-    """See that a usable archive and the log have all events at offsets of [first, last).
+    """Check that a usable archive and the log together have all events at the offsets [first, last).
 
     Raises:
         UnavailableError: the first events are missing.
@@ -247,21 +255,21 @@ def check_not_dropped(
     *,
     else_ask: str,
 ) -> None:
-    """See that no event was dropped that the query may need.
+    """Check that the archive has dropped no event that a query may need.
 
     Args:
         archived: the archive.
-        uids: of the metrics whose events may be wanted; None: all metrics.
-        starts: of sorted, disjoint intervals of event time.
-        ends: of them, exclusive.
-        offsets: half-open bounds of wanted offsets.
-        else_ask: which query would have an answer.
+        uids: the metrics that the query reads; None: all metrics.
+        starts: the starts of sorted, disjoint intervals of event time.
+        ends: their exclusive ends.
+        offsets: half-open bounds of the offsets that the query reads.
+        else_ask: a hint for the error message, saying which query would work.
 
     Raises:
         InvalidRequestError: a needed event may have been dropped.
     """
     dropped = () if archived is None else archived.dropped
-    # The latest first, so that a query from the time that the error names needs no other dropped events.
+    # Report the latest range first, so that a query from the time in the error message succeeds.
     for item in sorted(dropped, key=lambda one: -one.end_ns):
         if uids is not None and item.metric_uid not in uids:
             continue

@@ -1,4 +1,4 @@
-"""Plans how a bucket is computed: from a period cell, from day cells plus raw events at the edges, or from raw events alone.
+"""Plans how a bucket is computed: from a period cell, from day cells plus raw events, or from raw events.
 
 A bucket that begins before the metric's first event, or ends after its last event, uses the whole first or
 last day (or period). "This month until now" therefore needs no raw events.
@@ -28,23 +28,23 @@ def columns_of(rows: Sequence[tuple[int, ...]], width: int) -> Ints:
 
 def are_timed_in(low: Ints, high: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
     """Return which of the inclusive ranges [low, high] meet one of the sorted, disjoint intervals [start, end)."""
-    # More intervals begin up to the range's end than have ended before the range.
+    # A range overlaps an interval if more intervals start by its end than have ended by its start.
     return starts.searchsorted(high, side="right") > ends.searchsorted(low, side="right")
 
 
 def raw_intervals(
     bucket: int, bounds: tuple[int, int], part: list[int], days: Sequence[tuple[int, int]]
 ) -> list[Interval]:
-    """Return the times of a bucket that are counted from raw events: its edges, and days [start, end) without whole cells."""
+    """Return the ranges of a bucket that need raw events: its edges, and the `days` with incomplete cells."""
     edges = [(part[BucketPlan.HEAD_START], part[BucketPlan.HEAD_END])]
-    # A day taken whole may reach beyond the bucket, where there are no events; intervals may not.
+    # A whole day may extend beyond the bucket, if it has no events there. The scan's intervals must not.
     edges += [(max(start, bounds[0]), min(end, bounds[1])) for start, end in days]
     edges.append((part[BucketPlan.TAIL_START], part[BucketPlan.TAIL_END]))
     return [(start, end, bucket) for start, end in edges if start < end]
 
 
 def edges(plan: Ints) -> list[Interval]:
-    """Return the times of all buckets that are counted from raw events, where all whole days have cells."""
+    """Return the ranges of all buckets that need raw events, assuming that all day cells are complete."""
     found = []
     for start, end in (
         (BucketPlan.HEAD_START, BucketPlan.HEAD_END),
@@ -67,9 +67,9 @@ def plan_buckets(
     use_days: bool,
     plan: Ints,
 ) -> None:
-    """Fill `plan` (rows of `BucketPlan`, zeros) for buckets [starts, ends).
+    """Fill `plan`, an array of zeroed `BucketPlan` rows, for the buckets [starts, ends).
 
-    All events lie in [low, high), 0 <= low; `use_period` where neither filters nor groups ask for more than
-    period cells have, `use_days` where the metric has day cells.
+    All event times are in [low, high), and `low` isn't negative. `use_period` allows period cells, which have
+    no dimensions. `use_days` says that the metric has day cells.
     """
     core.plan_buckets(arrays.native, slot, starts, ends, len(starts), low, high, use_period, use_days, plan)

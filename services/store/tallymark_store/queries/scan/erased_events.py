@@ -1,7 +1,7 @@
-"""Handles the events of erased accounts in reads: listings omit them, and queries for totals that need erased text are refused.
+"""Handles the events of erased accounts in reads.
 
-An erased event keeps its time, its value and its declared dimension values, so most totals from raw events
-stay exact.
+Listings omit them, and queries for totals that need erased text are refused. An erased event keeps its time,
+its value and its declared dimension values, so most totals from raw events stay exact.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_store.fold.erased_accounts import Erased, erased_string
 from tallymark_store.queries.scan.archived_rows import Columns, IntArray
 
-_TAG_TEXT: Final = 1  # of a value that is a string
+_TAG_TEXT: Final = 1  # the type tag of a string value
 
 
 def check_listable(erased: Erased, request: StoreEvents) -> None:
     """Refuse to list the events of an erased account. Raises InvalidRequestError.
 
-    A sender's ledger is listed without its erased entries, so that one account doesn't stop the sender's
-    rounds.
+    A sender's report log is an exception: it is listed without its erased entries, so that one erased account
+    doesn't stop the sender.
     """
     if not request.as_members and kind_of(request.metric_code or "") is not MetricKind.SENT:
         check_not_erased(erased, request.account_id)
@@ -41,7 +41,7 @@ def check_not_erased(erased: Erased, account: int | None) -> None:
 
 
 def without_erased(erased: Erased, events: list[EventRecord]) -> list[EventRecord]:
-    """Return the events that aren't erased; the log has erased events until it is dropped."""
+    """Return the events that aren't erased. The log keeps erased events until their segment is dropped."""
     if not erased.end:
         return events
     accounts = np.array([event.account_id for event in events], np.uint64)
@@ -50,7 +50,10 @@ def without_erased(erased: Erased, events: list[EventRecord]) -> list[EventRecor
 
 
 def as_members(events: list[EventRecord]) -> list[EventRecord]:
-    """Return operations on sets in the form in which erased and other accounts have the same members."""
+    """Return COUNT_UNIQUE events as an erasure would leave them: without ids, and with strings replaced.
+
+    The same value then compares equal, whether or not its account was erased.
+    """
     return [
         msgspec.structs.replace(
             event,
@@ -62,11 +65,11 @@ def as_members(events: list[EventRecord]) -> list[EventRecord]:
 
 
 def check_log(erased: Erased, account: int | None, first_offset: int) -> None:
-    """Refuse a scan by a free dimension while its records of the log, from an offset on, may have erased events.
+    """Refuse a scan by a dimension without declared values, if the log from an offset on has erased events.
 
     Raises:
-        UnavailableError: the log has values that the cells have lost, so the two parts of the answer wouldn't
-            fit together.
+        UnavailableError: the log still has dimension values that were erased from the cells, so results from
+            the two wouldn't match.
     """
     if first_offset < (erased.end - 1 if account is None else erased.offset_of(account)):
         raise UnavailableError(
@@ -86,20 +89,20 @@ def check_rows(
     needs_free_values: bool,
     counts_distinct: bool,
 ) -> None:
-    """Refuse a scan that counts an archived event by something that was erased of the event.
+    """Refuse a scan that needs an erased field of an archived event.
 
     Args:
         erased: the erased accounts.
-        rows: of the archive.
-        uid: of the scan's metric.
-        account: of the scan; None: all accounts.
+        rows: rows of the archive.
+        uid: the uid of the scan's metric.
+        account: the scan's account; None: all accounts.
         intervals: the starts and the ends of the scan's sorted intervals.
         needs_free_values: whether the scan filters or groups by a dimension without declared values.
         counts_distinct: whether the metric counts distinct values, whose sets are kept only for whole billing
             periods.
 
     Raises:
-        InvalidRequestError: the scan needs such an event's free value, or its value is a string.
+        InvalidRequestError: the scan needs an erased event's undeclared dimension value, or its string value.
     """
     if not needs_free_values and not (rows.kind == _TAG_TEXT).any():
         return

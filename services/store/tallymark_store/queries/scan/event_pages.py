@@ -44,9 +44,9 @@ from tallymark_store.queries.scan.record_source import (
 )
 from tallymark_store.queries.scan.scanned_metric import ScanMetric
 
-PAGE_BYTES_MAX: Final = 8 * 1024 * 1024  # of properties, ids and texts in a page, and a flat sum per event
-_EVENT_BYTES: Final = 96  # the flat sum
-_HITS: Final = 1_024  # events made in one step
+PAGE_BYTES_MAX: Final = 8 * 1024 * 1024  # counts properties, ids and texts, plus _EVENT_BYTES for each event
+_EVENT_BYTES: Final = 96  # the assumed fixed size of an event
+_HITS: Final = 1_024  # the most events that one step decodes
 _U64 = struct.Struct("<Q")
 
 
@@ -71,24 +71,24 @@ class EventsScan:
         hits: int | None = None,
         reads_archive: bool = True,
     ) -> None:
-        """Prepare to read events timed in [start_ns, end_ns) at offsets [from_offset, applied).
+        """Prepare to read the events in the time [start_ns, end_ns) and at the offsets [from_offset, applied).
 
         Args:
-            source: where the records are.
-            account: whose events; None for all.
-            metric: events of which metric; None for all.
+            source: the log's records.
+            account: the account; None: all accounts.
+            metric: the metric; None: all metrics.
             start_ns: inclusive.
             end_ns: exclusive.
             applied: exclusive.
-            from_offset: where the page begins.
-            limit: events in the page, at least 1.
-            bytes_max: about how large it may become.
-            archived: the archive, which is read below its end offset in place of the log.
-            wanted: the uids of metrics, where the caller chooses theirs from the events of all; None: it
-                wants every event.
-            event_ids: only events with one of these canonical ids, if there are any.
-            hits: how many events of the log one step may find; None: as many as it can make objects of.
-            reads_archive: False: the caller reads the archive at `archived_offsets`.
+            from_offset: the offset at which the page starts.
+            limit: the most events in the page, at least 1.
+            bytes_max: the approximate size limit of the page.
+            archived: the archive, which is read instead of the log below its end offset.
+            wanted: if the caller filters the events of all metrics itself, the uids that it keeps; None: it
+                keeps every event.
+            event_ids: if not empty, only events with one of these canonical ids are read.
+            hits: the most log events that one step may find; None: as many as one step can decode.
+            reads_archive: if False, the caller reads the archive itself, at `archived_offsets`.
         """
         assert limit > 0, "a page has room for an event"
         first, last = from_offset, applied
@@ -155,7 +155,7 @@ class EventsScan:
             pass
 
     def step(self, events_max: int) -> bool:
-        """Scan about `events_max` further events, or make some events of the page; return whether it is done.
+        """Scan about `events_max` more events, or decode some matches. Return whether the page is done.
 
         Raises:
             DamagedError: a record is damaged.
@@ -198,7 +198,7 @@ class EventsScan:
         return self.done
 
     def _is_full(self, size: int, event: EventRecord) -> bool:
-        """Add an event to the page, or begin the next page with it."""
+        """Add an event to the page and return False. If it doesn't fit, start the next page there."""
         if self.events and (len(self.events) == self._limit or self._bytes_left < size):
             self.next_offset = event.offset
             return True
@@ -207,16 +207,17 @@ class EventsScan:
         return False
 
     def _take_hits(self, data: ByteArray, records: IntArray, hits: IntArray) -> bool:
-        """Make events of hits; return True when the next page's first hit is known, or the end is reached."""
+        """Decode matches into the page. Return True if the page is full, or the end offset is reached."""
         described = self._described[: len(hits)]
         core.describe_events(data, len(data), records, hits, len(hits), described)
-        is_below = described[:, EventParts.OFFSET] < self._end_offset  # a record may reach beyond the end
+        # A record may extend past the end offset.
+        is_below = described[:, EventParts.OFFSET] < self._end_offset
         is_wanted = is_below & have_id(self._event_ids, data, described)
         is_full = self._take_described(data, described if is_wanted.all() else described[is_wanted])
         return is_full or not is_below.all()
 
     def _take_described(self, data: ByteArray, described: IntArray) -> bool:
-        """Add events to the page; return True if one of them begins the next page."""
+        """Add events to the page. Return True if one of them doesn't fit, and starts the next page."""
         for fields in described.tolist():
             size = (
                 _EVENT_BYTES
@@ -243,7 +244,7 @@ def have_id(event_ids: Sequence[bytes], data: ByteArray, described: IntArray) ->
 
 
 def event_at(data: ByteArray, fields: list[int], partition: int) -> EventRecord:
-    """Return the event whose `EventParts` point into some bytes of the log."""
+    """Decode an event from its `EventParts` row, which points into `data`."""
     (
         offset,
         append_ns,
@@ -277,7 +278,7 @@ def event_at(data: ByteArray, fields: list[int], partition: int) -> EventRecord:
 
 
 def text_value(encoded: bytes) -> int | str:
-    """Return the value that a text stands for (`layout`)."""
+    """Decode a tagged text value: a string, or an integer of at least 2^63."""
     if encoded[0] == _TAG_U64 and len(encoded) == 1 + _U64.size:
         return int(_U64.unpack_from(encoded, 1)[0])
     return encoded[1:].decode("utf-8", "replace")

@@ -31,18 +31,18 @@ from tallymark_store.queries.scan.record_source import (
     rows_between,
 )
 
-_WINDOW: Final = 2_048  # offsets
-_HIDDEN_MAX: Final = 20_000  # events that are made and not shown, after which the scan gives up
+_WINDOW: Final = 2_048  # offsets read in one step
+_HIDDEN_MAX: Final = 20_000  # the scan gives up after decoding this many events that aren't listed
 
 
 class LatestScan:
-    """Collects the newest events, the newest first.
+    """Collects the newest events, newest first.
 
     Args:
-        source: where the records are.
-        request: says which events, and how many.
+        source: the log's records.
+        request: selects the events, and limits their number.
         applied: the end of the committed log.
-        shown: returns an event as it is listed; None where it isn't.
+        shown: returns an event in the form in which it is listed, or None to omit it.
     """
 
     reads_files = False
@@ -58,7 +58,7 @@ class LatestScan:
         self._request = request
         self._shown = shown
         self._first = max(applied - limits.LATEST_REACH, 0)
-        self._end = applied  # of the offsets that are still to be read
+        self._end = applied  # the offsets below this are still unread
         self._hidden = 0
         self._code = np.frombuffer((request.metric_code or "").encode(), np.uint8)
         self._match = np.zeros(METRIC_INDEXES, np.uint8)
@@ -83,7 +83,7 @@ class LatestScan:
     def _newest_of(
         self, data: ByteArray, records: IntArray, first: int, room: int, segment: int
     ) -> list[EventRecord]:
-        """Return the newest events of some records within the window, as many as there is room for."""
+        """Return up to `count` of the newest events that some records have within the window."""
         account = self._request.account_id
         choice = core.structures["event_filter"](
             account=account or 0,
@@ -131,7 +131,7 @@ class LatestScan:
 
 
 def _readable(data: ByteArray, fields: list[int]) -> list[int]:
-    """Return the `EventParts` of an event without those that are malformed, as a refused event's may be."""
+    """Return an event's `EventParts` with malformed fields cleared. A refused event may have such fields."""
     if fields[EventParts.VERDICT] == Reason.ACCEPTED:
         return fields
     for start, end, read in (

@@ -58,15 +58,15 @@ from tallymark_store.queries.scan.scanned_metric import DimensionTables, ScanMet
 
 IntArray = npt.NDArray[np.int64]
 
-RUN_EVENTS: Final = 1_000_000  # scanned by one call of `run`
+RUN_EVENTS: Final = 1_000_000  # events for each step of `run`
 UNIQUES_MAX: Final = 3 << 20  # values in memory at a time; 48 bytes each
-ROWS_MAX: Final = 16 << 20  # of a scan over all accounts; 96 bytes each
-# Estimates that bound a step over the archive, in events of the log. They need not be close.
+ROWS_MAX: Final = 16 << 20  # row limit of a scan over all accounts; 96 bytes each
+# Rough costs of reading the archive, in units of one log event. They limit the work of a step.
 _ADVANCE_EVENTS: Final = 20_000  # for opening a file, or setting up a row group
 _DECODING_COST: Final = 4  # for each archived event
 _PASSES_MAX: Final = 4_096
 _NO_SPANS: Final = np.zeros((0, ScanSpan.WORDS), np.int64)
-METRIC_INDEXES: Final = 65_536  # that a metric column can name
+METRIC_INDEXES: Final = 65_536  # the number of values that a payload's 16-bit metric column can have
 
 
 def rows_of_intervals(rows: RecordRows, starts: IntArray, ends: IntArray) -> RecordRows:
@@ -107,26 +107,26 @@ class TotalsScan:
         erased: Erased = NOBODY,
         spans: IntArray = _NO_SPANS,
     ) -> None:
-        """Prepare to scan the events below offset `applied`.
+        """Prepare to scan the events below the offset `applied`.
 
         Args:
-            source: where the records are.
-            metric: whose events count.
-            account: whose events count; None: every account's.
-            keeps_accounts: whether each of all accounts has rows of its own.
+            source: the log's records.
+            metric: the metric to scan.
+            account: the account; None: all accounts.
+            keeps_accounts: in a scan of all accounts, whether each account gets its own rows.
             intervals: sorted and disjoint; a bucket may have several.
-            applied: the offset of the state that the result is merged with.
-            rows: the log's records for this scan, if the caller has them already.
-            filters: (place of a dimension, allowed values), one per dimension.
-            group_by: places of dimensions.
-            uniques_max: values of COUNT_UNIQUE in memory at a time.
-            rows_max: the scan refuses to make more rows.
-            archived: the archive, which is read below its end offset in place of the log.
-            rules: of the log, as of `applied`.
-            skipped: ascending offsets of events that don't count.
+            applied: the offset of the fold's state that the result is merged with.
+            rows: the log's records for this scan, if the caller already has them.
+            filters: (dimension index, allowed values), at most one for each dimension.
+            group_by: dimension indexes.
+            uniques_max: the most COUNT_UNIQUE values in memory at a time.
+            rows_max: the scan fails if it needs more rows.
+            archived: the archive, which is read instead of the log below its end offset.
+            rules: the log's rules, as of `applied`.
+            skipped: sorted offsets of events that don't count.
             erased: the erased accounts, as of `applied`.
-            spans: `layouts.ScanSpan`, for a scan over all accounts. With spans, only their events count;
-                `intervals` have to cover them.
+            spans: `layouts.ScanSpan` rows, for a scan over all accounts. If given, only events in these spans
+                count, and `intervals` have to cover them.
         """
         self._starts, self._ends, self._buckets = columns_of(intervals, 3)
         assert (self._ends[:-1] <= self._starts[1:]).all(), "intervals are sorted and disjoint"
@@ -188,11 +188,11 @@ class TotalsScan:
             (1024 if metric.aggregation.counts_distinct else 1, ScanUnique.WORDS), np.int64
         )
         self._run: tuple[npt.NDArray[np.uint8], IntArray] | None = None
-        self._stepped: Structure | None = None  # the tables for the core, until one of them grows
+        self._stepped: Structure | None = None  # the core's struct, cached until a table grows
         self._first = metric.first_offset
         self._last = last if archived is None else min(last, archived.end_offset)
         self._archived: ArchivedRows | None = None
-        self._is_archived = False  # this pass has read the archive
+        self._is_archived = False  # whether the current pass has finished reading the archive
         since = self._tables.values[: self._tables.values_used, ScanValue.SINCE]
         self._sinces: IntArray = np.array(sorted(set(since.tolist()) - {0}), np.int64)
         if archived is not None and intervals and self._first < self._last:
@@ -228,7 +228,7 @@ class TotalsScan:
 
     @property
     def uniques(self) -> IntArray:
-        """Return the entries of all sets (`layouts.ScanUnique`), among free ones.
+        """Return the hash table of all set entries (`layouts.ScanUnique`), including its empty slots.
 
         Raises:
             InvalidRequestError: the sets are too large to be in memory at once.
@@ -240,9 +240,9 @@ class TotalsScan:
         return self._uniques
 
     def extend(self, end_offset: int) -> None:
-        """Have a scan that is done go on with the log's records up to a later offset.
+        """Resume a finished scan, to include the log's records up to a later offset.
 
-        The log has to have them.
+        The log must still have these records.
         """
         assert self.done, "a scan reads one range of offsets at a time"
         rows = rows_of_intervals(
@@ -297,14 +297,17 @@ class TotalsScan:
         )
 
     def _step_archived(self, archived: ArchivedRows, events_max: int) -> None:
-        """Advance the archive's cursor for as long as `events_max` events take, at least once: each step is a way to a thread and back."""
+        """Advance the archive's cursor at least once, and until the work equals `events_max` log events.
+
+        Each step is a round trip to a thread, so it should do more than one small advance.
+        """
         spent = 0
         while spent < max(events_max, 1):
             try:
                 self._is_archived = not archived.advance()
             except FileAwayError:
                 if spent:
-                    return  # only a step that has done nothing asks for a file
+                    return  # only a step that has made no progress asks for a remote file
                 raise
             if self._is_archived:
                 if self._cursor.is_done:
@@ -342,7 +345,7 @@ class TotalsScan:
         )
 
     def _with_tables(self, call: Callable[[Structure], int]) -> int:
-        """Let the core add events to the tables, and take over how far they are used.
+        """Call the core with the scan's tables, and copy back their used lengths.
 
         Return the scan's status.
         """
@@ -394,7 +397,7 @@ class TotalsScan:
         )
 
     def _make_room(self, status: int) -> bool:
-        """Grow the table that the core found full; return False if the scan began again instead."""
+        """Grow the table that the core found full. Return False if the scan restarted instead."""
         self._stepped = None
         if status == k.NEED_ROWS:
             self.reserve_rows(len(self._rows) + 1)
@@ -422,12 +425,11 @@ class TotalsScan:
         """Add day cells to a scan over all accounts, before its first step.
 
         Args:
-            state: the cells, read at the offset that the scan goes up to.
+            state: the cells, as of the offset up to which the scan reads.
             ranges: the days, as the core's `tm_day_ranges`.
-            signs: by metric 1 to add its cells, -1 to subtract them, 0 to leave them out.
-            groups: by combination of dimension values the number of its group, from `tables`; -1 to leave it
-                out.
-            lacking: gets the days whose cells are incomplete; see `tm_add_days_to_rows`.
+            signs: by metric slot, 1 to add its cells, -1 to subtract them, 0 to skip them.
+            groups: by combination of dimension values, its group number in `tables`; -1 skips it.
+            incomplete_days: gets the days whose cells are incomplete; see `tm_add_days_to_rows`.
         """
         assert self._request[ScanRequest.AGGREGATION] != k.A_UNIQUE, "sets can't be merged"
         at = 0
@@ -444,9 +446,9 @@ class TotalsScan:
 
         Args:
             state: the cells.
-            signs: by metric 1 to add its cells, -1 to subtract them, 0 to leave them out.
-            starts: of the periods, sorted.
-            buckets: those that the periods count for.
+            signs: by metric slot, 1 to add its cells, -1 to subtract them, 0 to skip them.
+            starts: the sorted starts of the periods.
+            buckets: the bucket of each period.
         """
         at = 0
         while True:
@@ -458,7 +460,7 @@ class TotalsScan:
             self.reserve_rows(len(self._rows) + 1)
 
     def reserve_rows(self, total: int) -> None:
-        """Make room for `total` rows in all. Callers do so before the first step."""
+        """Grow the table of rows to at least `total` rows."""
         if total > self._rows_max:
             raise too_many_rows(self._rows_max)
         while len(self._rows) < total:
@@ -498,7 +500,7 @@ class TotalsScan:
 
 
 def offsets_in_log(metric: ScanMetric, archived: Archived | None, applied: int) -> tuple[int, int]:
-    """Return the offsets [first, last) of a metric's events that a scan reads from the log, beside a usable archive."""
+    """Return the offsets [first, last) of a metric that a scan reads from the log, not from the archive."""
     first = metric.first_offset
     if archived is not None:
         first = max(first, min(archived.end_offset, applied))
@@ -506,7 +508,7 @@ def offsets_in_log(metric: ScanMetric, archived: Archived | None, applied: int) 
 
 
 def _scanned(aggregation: Aggregation) -> int:
-    """Return what a scan reads of each event."""
+    """Return the core's SCAN_ value for the statistics that an aggregation needs."""
     if aggregation.counts_distinct:
         return k.A_UNIQUE
     if aggregation.is_over_time:
@@ -524,5 +526,5 @@ def too_many_rows(rows_max: int) -> InvalidRequestError:
 
 
 def bits_of(account: int) -> int:
-    """Return an unsigned 64-bit number's bits as a signed one."""
+    """Reinterpret an unsigned 64-bit number as a signed one."""
     return account - 2**64 if account >= 2**63 else account

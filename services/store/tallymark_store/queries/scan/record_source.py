@@ -28,20 +28,21 @@ from tallymark_store.wal.pages import Pages
 ByteArray = npt.NDArray[np.uint8]
 IntArray = npt.NDArray[np.int64]
 
-TAIL_SEGMENT = 2**62  # stands for records that weren't in their segment's file yet
+TAIL_SEGMENT = 2**62  # a pseudo-segment, for records that aren't written to their file yet
 RUN_BYTES_MAX = 64 * 1024 * 1024  # verified and scanned at a time
 
 
 class RecordRows(NamedTuple):
-    """Event batches in offset order, as columns (int64, one entry per record)."""
+    """The index entries of event records, in offset order, as int64 columns."""
 
     base_offset: IntArray
     event_count: IntArray
     append_ns: IntArray
     segment: IntArray
     body: IntArray  # position of the body (see `wal.format`) in its segment
-    length: IntArray  # of the body
-    min_time_ns: IntArray  # event times of its events, inclusive; absent ones count as `append_ns`
+    length: IntArray  # length of the body
+    # This and the next column bound its event times, inclusive; a missing time counts as `append_ns`.
+    min_time_ns: IntArray
     max_time_ns: IntArray
 
     def take(self, wanted: npt.NDArray[np.bool_]) -> RecordRows:
@@ -62,7 +63,7 @@ class Pinned(NamedTuple):
 
 
 class RecordSource(Protocol):
-    """A partition's committed event batches."""
+    """A partition's committed event records."""
 
     @property
     def partition(self) -> int:
@@ -75,11 +76,11 @@ class RecordSource(Protocol):
         ...
 
     def rows(self, start_offset: int, end_offset: int) -> RecordRows:
-        """Return the batches that hold offsets of [start_offset, end_offset), in copies of the columns."""
+        """Return a copy of the index entries of the records that overlap [start_offset, end_offset)."""
         ...
 
     def pin(self, rows: RecordRows) -> Pinned:
-        """Make rows of `rows` readable at any later time. Call it in the same turn of the loop."""
+        """Keep a result of `rows` readable at any later time. Call it in the same event loop iteration."""
         ...
 
     def segment(self, number: int) -> ByteArray:
@@ -87,12 +88,12 @@ class RecordSource(Protocol):
         ...
 
     def check(self, number: int, data: ByteArray, bodies: list[int], lengths: list[int]) -> None:
-        """Raise DamagedError unless the checksum of each body holds."""
+        """Verify the checksum of each record body. Raises DamagedError."""
         ...
 
 
 def rows_between(source: RecordSource, first: int, last: int) -> RecordRows:
-    """Return the batches that hold offsets of [first, last); none where that range is empty."""
+    """Return the index entries of the records that overlap the offsets [first, last), which may be empty."""
     return source.rows(first, last) if first < last else _NO_ROWS
 
 
@@ -102,8 +103,8 @@ class RecordCursor:
     def __init__(self, source: RecordSource, rows: RecordRows) -> None:
         rows, tail = source.pin(rows)
         self._source = source
-        self._next = 0  # row
-        self.segment = -1  # of the last run
+        self._next = 0  # index of the next record to return
+        self.segment = -1  # the segment of the last run
         self._segments: list[int] = rows.segment.tolist()
         self._bodies: list[int] = rows.body.tolist()
         self._lengths: list[int] = rows.length.tolist()
@@ -112,8 +113,8 @@ class RecordCursor:
         self._records = np.array(
             (rows.base_offset, rows.event_count, rows.append_ns, rows.body, rows.length)
         ).T.copy()
-        # All segments are mapped now: a segment may be recycled before its turn comes, but a mapping keeps
-        # its bytes.
+        # Map all segments now. A segment may be recycled before the scan reaches it, but a mapping keeps its
+        # bytes.
         self._views = {
             number: tail if number == TAIL_SEGMENT else source.segment(number)
             for number in sorted(set(self._segments))
@@ -163,7 +164,7 @@ class RecordCursor:
         last = max(last, first + 1)
         data = self._views[number]
         if not self._is_loaded(first, last):
-            # The checksums would wait for the disk with the interpreter's lock.
+            # Load the pages first: computing the checksums holds the GIL, and must not wait for the disk.
             pages, bodies = Pages(), np.array(self._bodies[first:last])
             pages.add(data, bodies - RECORD_HEADER_BYTES, bodies + self._lengths[first:last])
             pages.load()
@@ -193,7 +194,7 @@ class WalSource:
         return 0 if index is None else index.log_start
 
     def rows(self, start_offset: int, end_offset: int) -> RecordRows:
-        """Return the batches that hold offsets of [start_offset, end_offset), in copies of the columns."""
+        """Return a copy of the index entries of the records that overlap [start_offset, end_offset)."""
         index = self._wal.partitions.get(self.partition)
         first, last = (0, 0) if index is None else index.rows_of(start_offset, end_offset)
         if index is None or first == last:
@@ -213,7 +214,7 @@ class WalSource:
             return (rows.segment.item(number), position) >= (synced.segment, synced.position)
 
         count = len(rows.body)
-        if not count or not is_waiting(count - 1):  # records lie in the log in the order of their offsets
+        if not count or not is_waiting(count - 1):  # records are written in offset order
             return Pinned(rows, _NO_BYTES)
         parts: list[ByteArray] = []
         at = 0
@@ -225,7 +226,7 @@ class WalSource:
             parts.append(found[1])
             at += len(found[1])
         tail = np.concatenate(parts)
-        tail.setflags(write=False)  # as segments are
+        tail.setflags(write=False)  # read-only, like a mapped segment
         return Pinned(rows._replace(segment=segments, body=bodies), tail)
 
     def segment(self, number: int) -> ByteArray:
@@ -236,8 +237,8 @@ class WalSource:
             raise damaged(self.partition, number, 0, "its file is missing") from error
 
     def check(self, number: int, data: ByteArray, bodies: list[int], lengths: list[int]) -> None:
-        """Raise DamagedError unless the checksum of each body holds."""
-        # The salt comes from the file's own header. Where that is damaged, all checksums fail.
+        """Verify the checksum of each record body. Raises DamagedError."""
+        # The salt comes from the segment's header. If that is damaged, all checksums fail.
         salt = salt_of(data[_LOG_ID].tobytes(), number)
         size = len(data)
         view = data.data
@@ -249,13 +250,14 @@ class WalSource:
                 raise damaged(self.partition, number, body)
 
 
-_LOG_ID = slice(24, 40)  # in a segment's header, see `wal.format`
+_LOG_ID = slice(24, 40)  # position of the log id in a segment's header; see `wal.format`
 _PAYLOAD_CRC = struct.Struct("<I")
-_CRC_BEFORE_BODY = 8  # see `wal.format`: payload checksum and header checksum end the record's header
+# A record's header ends with the payload checksum and the header checksum; see `wal.format`.
+_CRC_BEFORE_BODY = 8
 
 
 class MemorySource:
-    """Records in memory: the in-memory twin of the log's reader."""
+    """An in-memory `RecordSource`, for tests."""
 
     def __init__(self, partition: int, *, segment_bytes: int = 64 * 1024) -> None:
         self.partition = partition
@@ -269,7 +271,7 @@ class MemorySource:
     def append(
         self, body: bytes, *, base_offset: int, count: int, append_ns: int, min_time_ns: int, max_time_ns: int
     ) -> None:
-        """Add an event batch; control records just leave a gap between offsets."""
+        """Add an event record. Control records are represented only by gaps between offsets."""
         if self._segments[-1] and len(self._segments[-1]) + len(body) > self._segment_bytes:
             self._segments.append(bytearray())
         number = len(self._segments) - 1
@@ -282,13 +284,13 @@ class MemorySource:
         )
 
     def rows(self, start_offset: int, end_offset: int) -> RecordRows:
-        """Return the batches that hold offsets of [start_offset, end_offset)."""
+        """Return the index entries of the records that overlap [start_offset, end_offset)."""
         kept = [row for row in self._rows if row[0] < end_offset and row[0] + row[1] > start_offset]
         table = np.array(kept, np.int64).reshape(len(kept), len(RecordRows._fields))
         return RecordRows(*(np.ascontiguousarray(table[:, k]) for k in range(table.shape[1])))
 
     def pin(self, rows: RecordRows) -> Pinned:
-        """Return the rows: memory stays."""
+        """Return the rows unchanged: records in memory are always readable."""
         return Pinned(rows, _NO_BYTES)
 
     def segment(self, number: int) -> ByteArray:
@@ -298,13 +300,13 @@ class MemorySource:
         return self._arrays[number]
 
     def check(self, number: int, data: ByteArray, bodies: list[int], lengths: list[int]) -> None:
-        """Raise DamagedError unless the checksum of each body holds."""
+        """Verify the checksum of each record body. Raises DamagedError."""
         for body, length in zip(bodies, lengths, strict=True):
             if google_crc32c.value(data[body : body + length]) != self._crcs[number, body]:
                 raise damaged(self.partition, number, body)
 
     def drop(self, offset: int) -> None:
-        """Forget the batches that lie below an offset."""
+        """Forget the records that end at or below an offset."""
         self._rows = [row for row in self._rows if row[0] + row[1] > offset]
         self.log_start = self._rows[0][0] if self._rows and self._rows[0][0] < offset else offset
 

@@ -32,11 +32,11 @@ class RefusedScan:
     def __init__(
         self, source: RecordSource, *, account: int, code: str, start_ns: int, end_ns: int, applied: int
     ) -> None:
-        """Prepare to count in the log below `applied`. The code stands for every metric that ever had it."""
-        # The time bounds of a record are those of its accepted events, so no record can be skipped by them.
+        """Prepare to count the log's events below `applied`. `code` matches every metric that ever had it."""
+        # A record's time bounds cover only its accepted events, so they can't be used to skip records.
         self._cursor = RecordCursor(source, rows_between(source, source.log_start, applied))
         self._source = source
-        # No event is timed beyond 64 bits, but a caller may ask for such a range.
+        # Event times fit in 64 bits, but a requested range may not.
         start_ns, end_ns = (min(max(bound, -TIME_END_NS), TIME_END_NS) for bound in (start_ns, end_ns))
         self._choice = core.structures["event_filter"](account=account, start=start_ns, end=end_ns)
         self._code = np.frombuffer(code.encode(), np.uint8)

@@ -14,17 +14,17 @@ NEED_ROWS = 1
 NEED_GROUPS = 2
 NEED_VALUES = 3
 NEED_UNIQUES = 4
-FULL = 5  # no room for a further hit
-MALFORMED = 6  # of the record that `state` points at
+FULL = 5  # the array of matches is full
+MALFORMED = 6  # the scan's state has the index of the malformed record
 
-# What a scan reads of each event.
-A_COUNT = 0  # the value is ignored
+# Which statistics a scan computes.
+A_COUNT = 0  # ignores values
 A_VALUES = 1
 A_UNIQUE = 2
-A_CHANGES = 3  # the value, and its product with the time
+A_CHANGES = 3  # also sums value times event time, for a time-weighted metric
 
 CODE_MISSING = 0
 CODE_OTHER = 1
 CODE_VALUES = 2
 
-UNRESOLVED = -2  # stands in place of a set's group
+UNRESOLVED = -2  # in a memo: the property set's group isn't known yet

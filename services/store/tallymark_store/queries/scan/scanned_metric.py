@@ -1,4 +1,4 @@
-"""Describes a metric for scans: its code, the offsets at which the code referred to this metric, and its dimensions.
+"""Describes a metric for scans: its code, the offsets at which it had that code, and its dimensions.
 
 Dimension values follow the same rule as in cells: an event's value counts as declared only if it was declared
 when the event was stored. A value declared at offset X therefore remains `other` for events below X.
@@ -24,7 +24,7 @@ from tallymark_store.queries.scan import scan_fields as k
 IntArray = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
 
-# A scan makes progress if there is room for the new values of one property set.
+# Free space for the new dimension values of one property set, which a scan needs to make progress.
 _SPARE_BYTES: Final = limits.DIMENSIONS_MAX * limits.PROPERTY_VALUE_BYTES_MAX
 
 
@@ -32,27 +32,27 @@ class ScanDimension(NamedTuple):
     """A declared dimension."""
 
     key: str
-    any_value: bool  # declared without values
+    any_value: bool  # whether it accepts any value, because it declares none
     since: dict[str, int]  # declared value -> first offset at which it is declared
 
 
 class ScanMetric(NamedTuple):
-    """A metric of one uid."""
+    """The description of one metric, as identified by its uid, that a scan needs."""
 
     code: str
     uid: int
     agg_type: AggType
-    first_offset: int  # events of the code in [first_offset, end_offset) are this metric's
+    first_offset: int  # events with the code belong to this metric in [first_offset, end_offset)
     end_offset: int
     dimensions: tuple[ScanDimension, ...] = ()
 
     @property
     def aggregation(self) -> Aggregation:
-        """What tells the metric's aggregation from the others."""
+        """The properties of the metric's aggregation."""
         return aggregation_of(self.agg_type)
 
     def dimension(self, key: str) -> int:
-        """Return a dimension's place.
+        """Return the index of a dimension.
 
         Raises:
             InvalidRequestError: the metric doesn't declare the key.
@@ -148,12 +148,12 @@ class DimensionTables:
         )
 
     def add_groups(self, groups: Sequence[GroupKey]) -> list[int]:
-        """Return the numbers of groups, which get one where they are new.
+        """Return the number of each group, adding the groups that are new.
 
         Call it before the scan's first step.
         """
-        # The loop waits meanwhile, and there may be tens of thousands of groups: so each array is written
-        # once.
+        # This blocks the event loop, and there may be tens of thousands of groups, so each array is written
+        # only once.
         columns = [self._codes(place, values) for place, values in enumerate(zip(*groups, strict=True))]
         numbers = []
         new: list[tuple[int, ...]] = []
@@ -173,7 +173,7 @@ class DimensionTables:
         return numbers
 
     def _codes(self, place: int, values: Sequence[tuple[int, str]]) -> list[int]:
-        """Return the codes of the groups' values at one place. New values join the table of values."""
+        """Return the codes of values of the `position`-th group-by dimension, adding new values."""
         d = self.dims[:, layouts.ScanDimension.GROUP].tolist().index(place)
         codes = []
         new: list[bytes] = []
@@ -206,7 +206,7 @@ class DimensionTables:
         self.values_used, self.pool_used = used, end
 
     def grow_values(self) -> None:
-        """Make room for more values, or for their text where that is what lacks (`values_used` and `pool_used` say how much there is)."""
+        """Double the table of values if it is full, and otherwise the pool of their text."""
         if self.values_used == len(self.values):
             self.values = doubled(self.values)
             self._index_values()
@@ -214,12 +214,12 @@ class DimensionTables:
             self.pool = np.concatenate((self.pool, np.zeros(len(self.pool), np.uint8)))
 
     def grow_groups(self) -> None:
-        """Make room for more groups."""
+        """Double the table of groups."""
         self.groups = doubled(self.groups)
         self._index_groups()
 
     def group(self, number: int) -> GroupKey:
-        """Return a group that a scan has made."""
+        """Return the dimension values of a group number."""
         if not self.width:
             return ()
         return tuple(self._value(code) for code in self.groups[number].tolist())
@@ -240,7 +240,7 @@ def table_size(entries: int) -> int:
 
 
 def doubled(array: IntArray) -> IntArray:
-    """Return a table of twice the rows that begins with those of `array`; the rest is zero."""
+    """Return a copy of a table with twice as many rows; the new rows are zero."""
     grown = np.zeros((2 * len(array), array.shape[1]), np.int64)
     grown[: len(array)] = array
     return grown

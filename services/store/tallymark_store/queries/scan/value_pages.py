@@ -24,24 +24,26 @@ _FIELDS: Final = [
     EventParts.VALUE,
     EventParts.TIME,
 ]
-_HITS: Final = 16_384  # events of the log that one step takes
+_HITS: Final = 16_384  # the most log events that one step reads
 
 
 class Values(NamedTuple):
-    """Events of a metric with numbers."""
+    """Numeric events of one metric, as columns."""
 
     offsets: IntArray
     stored_ns: IntArray
-    accounts: IntArray  # as signed words
+    accounts: IntArray  # uint64 account ids, viewed as int64
     values: IntArray
     times_ns: IntArray
     choices: (
-        IntArray  # a row for each key that was asked for: the position of the event's value, plus one; else 0
+        # A row for each requested dimension: the index of the event's value among the requested values, plus
+        # one; 0 for any other value.
+        IntArray
     )
 
 
 class _Choice:
-    """A key of properties, and the values of it that are told apart."""
+    """A dimension, and the values of it that the caller distinguishes."""
 
     def __init__(self, key: str, values: Sequence[str]) -> None:
         encoded = [value.encode() for value in values]
@@ -53,7 +55,7 @@ class _Choice:
         self._positions = np.array([0, *(place + 1 for place in order)], np.int64)
 
     def of(self, data: ByteArray, sets: IntArray) -> IntArray:
-        """Return `Values.choices` for some sets of properties, given their starts and ends."""
+        """Return the row of `Values.choices` for some property sets, given their byte ranges in `data`."""
         found = np.empty(len(sets), np.int64)
         core.choose_values(
             data, np.ascontiguousarray(sets), len(sets), self._key, len(self._key), self._texts, self._bounds,
@@ -77,10 +79,10 @@ class _LoggedEvents(EventsScan):
 
 
 class ValuesScan:
-    """Reads the events of a metric in steps: `step` until it is `done`, take `values`, and go on until it `is_over`.
+    """Reads the events of a metric in pages: `step` until `done`, call `values`, and repeat until `is_over`.
 
-    The arguments are those of `EventsScan`, with `limit` for about how many events a page has. `choices` has
-    by key the values of properties that `Values.choices` tells apart; the keys are dimensions.
+    The arguments are those of `EventsScan`, but `limit` is only the approximate size of a page. `choices`
+    lists, by dimension, the values that `Values.choices` distinguishes.
     """
 
     def __init__(
@@ -98,7 +100,7 @@ class ValuesScan:
         self._account, self._uid, self._times, self._limit = account, metric.uid, times, limit
         self._choices = [_Choice(key, values) for key, values in choices.items()]
         self._pieces: list[Values] = []
-        self._count = 0  # of their events
+        self._count = 0  # number of events in the pieces
         self._log = _LoggedEvents(
             self._take_logged,
             source,
