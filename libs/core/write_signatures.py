@@ -12,8 +12,8 @@ from tallymark_core.layouts import LAYOUTS
 HERE = Path(__file__).parent / "tallymark_core"
 TARGET = HERE / "signatures.pyi"
 _TYPES = {"int64_t": "int", "uint64_t": "int", "bool": "bool", "void": "None"}
-_HEAD = """# `make signatures` writes this file from the headers in `native/api`, which document each function.
-
+_NOTICE = "# `make signatures` writes this file from the headers in `native/api`, which have the comments.\n"
+_HEAD = f"""{_NOTICE}
 import ctypes
 from typing import Any
 
@@ -48,8 +48,7 @@ def signatures() -> str:
 
 def layouts() -> str:
     """Return the types of `tallymark_core.layouts`."""
-    text = "# `make signatures` writes this file from the headers in `native/api`, which document each field.\n\n"
-    text += "LAYOUTS: dict[str, dict[str, int]]\n"
+    text = _NOTICE + "\nLAYOUTS: dict[str, dict[str, int]]\n"
     for name, offsets in LAYOUTS.items():
         text += f"\nclass {name}:\n" + "".join(f"    {field}: int\n" for field in offsets)
     return text

@@ -149,7 +149,7 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     return join(digest, archive(data, size, &record, &columns, accepted));
 }
 
-/* Repair a record's prefix, so that the payload is found. */
+/* Repair the payload's length and the record's event count, which most mutations break. */
 static void repair(uint8_t *data, int64_t size) {
     if (size < BATCH_PREFIX_BYTES) return;
     int64_t verdicts = get_u32(data + 8);

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
+from tallymark_core.layouts import Cutoff
 from tallymark_core.library import core
 from tallymark_ingest.ingestion.split import split
 from tallymark_protocol.chunks.events import encode_columns, encode_events
@@ -29,7 +30,7 @@ from tallymark_protocol.model import (
     UniqueType,
 )
 from tallymark_store.fold import Fold, cold_groups
-from tallymark_store.fold.files.cell_files import SpillBatch, SpilledFile, pack_in_memory
+from tallymark_store.fold.files.cell_files import SpillBatch, SpilledFile, encode
 from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.wal.format import pack_batch_prefix
@@ -39,20 +40,21 @@ DAY = 86_400 * 10**9
 BASE = 19_800 * DAY
 HIGHEST = 2**63 - 1
 
+_THRESHOLDS = [AlertThreshold(code="a", value=2), AlertThreshold(code="b", value=3, recurring=True)]
 # The metrics of totals.c, in the same order.
 _SCHEMAS = [
-    MetricSchema(code="calls", thresholds=[AlertThreshold(code="a", value=2), AlertThreshold(code="b", value=3, recurring=True)]),
+    MetricSchema(code="calls", thresholds=_THRESHOLDS),
     MetricSchema(
         code="bytes",
         agg_type=AggType.SUM,
         filters=[DimensionFilter(key="region"), DimensionFilter(key="size", values=["large"])],
-        thresholds=[AlertThreshold(code="a", value=2), AlertThreshold(code="b", value=3, recurring=True)],
+        thresholds=_THRESHOLDS,
     ),
     MetricSchema(code="peak", agg_type=AggType.MAX, filters=[DimensionFilter(key="region")]),
     MetricSchema(code="seats", agg_type=AggType.LATEST, thresholds=[AlertThreshold(code="a", value=2)]),
     MetricSchema(code="users", agg_type=AggType.COUNT_UNIQUE, thresholds=[AlertThreshold(code="a", value=2)]),
     MetricSchema(code="names", agg_type=AggType.COUNT_UNIQUE, unique_type=UniqueType.STRING),
-]  # fmt: skip
+]
 
 
 def _events() -> list[Event]:
@@ -149,11 +151,14 @@ def _snapshot(fold: Fold) -> bytes:
 def _cell_file(fold: Fold) -> bytes:
     """Spill all cells to a file, and return the file's blocks."""
     *_, sizes = cold_groups.set_sizes(fold)
-    piece = SpillBatch(np.array([HIGHEST] * 3), fold.state.cell_rows)
+    piece = SpillBatch(np.array([HIGHEST] * 3 + [0] * (Cutoff.WORDS - 3)), fold.state.cell_rows)
     assert cold_groups.collect(fold, piece, 0, fold.state.cell_rows, sizes) == fold.state.cell_rows
     for _ in cold_groups.collect_sets(fold, piece):
         pass
-    data = pack_in_memory(0, piece.sorted_records(), piece.record_count, piece.group_count)
+    parts = list(encode(0, piece.sorted_records(), piece.record_count, piece.group_count))
+    data = np.zeros(max(at + len(part) for at, part in parts), np.uint8)
+    for at, part in parts:
+        data[at : at + len(part)] = part
     blocks = -(-SpilledFile("f", data, 0).records // 42)
     return bytes(data[BLOCK_BYTES : BLOCK_BYTES * (1 + blocks)])
 

@@ -1,4 +1,4 @@
-# `make signatures` writes this file from the headers in `native/api`, which document each field.
+# `make signatures` writes this file from the headers in `native/api`, which have the comments.
 
 LAYOUTS: dict[str, dict[str, int]]
 

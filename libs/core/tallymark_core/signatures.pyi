@@ -1,4 +1,4 @@
-# `make signatures` writes this file from the headers in `native/api`, which document each function.
+# `make signatures` writes this file from the headers in `native/api`, which have the comments.
 
 import ctypes
 from typing import Any

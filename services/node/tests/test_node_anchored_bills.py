@@ -33,7 +33,7 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.queries.account_totals import AccountTotals
-from tallymark_store.queries.shared_scans import ScanPart
+from tallymark_store.queries.shared_scans import ScanPortion
 
 from .test_node_move import Site, command, verified
 
@@ -299,7 +299,7 @@ async def test_the_bills_of_many_anchors_share_their_scans(tmp_path, monkeypatch
             expected = {
                 key: total for key, total in expected.items() if key[1] == 0
             }  # a closed set has no groups
-        assert {type(one) for one in scans} == {ScanPart}
+        assert {type(one) for one in scans} == {ScanPortion}
 
 
 @pytest.mark.long

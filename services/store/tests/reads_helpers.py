@@ -32,7 +32,7 @@ from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.archive.view import ArchiveView
 from tallymark_store.fold import Fold
 from tallymark_store.fold.rules import RaiseVersion
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import MemorySource
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats

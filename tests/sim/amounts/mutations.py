@@ -13,7 +13,7 @@ from tallymark_store.calls import threshold_watch
 from tallymark_store.fold import snapshots
 from tallymark_store.partition import sealed_changes
 from tallymark_store.partition.judged_state import JudgedState
-from tallymark_store.queries.held_amounts import Member
+from tallymark_store.queries.time_weighted_totals import Component
 
 from ..calls.simulation import Options
 from ..mutation import Mutation, Patch
@@ -38,7 +38,7 @@ def _count_late_changes_from_their_arrival() -> list[Patch]:
 
 
 def _add_voided_changes() -> list[Patch]:
-    return [(Member, "sign", 1)]
+    return [(Component, "sign", 1)]
 
 
 def _wait_for_an_event() -> list[Patch]:

@@ -13,8 +13,8 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.engine import control_records
 from tallymark_store.fold import snapshots
 from tallymark_store.fold.metrics import parts as fold_parts
-from tallymark_store.queries import account_totals, answers
-from tallymark_store.queries.counted_parts import CountedTotals
+from tallymark_store.queries import account_totals, reads
+from tallymark_store.queries.totals_with_parts import CountedTotals
 
 from ..mutation import Mutation, Patch
 from .simulation import Options
@@ -49,12 +49,12 @@ def _forget_ended_parts() -> list[Patch]:
 
 
 def _add_what_is_subtracted() -> list[Patch]:
-    original = CountedTotals.take
+    original = CountedTotals.add
 
-    def take(self: CountedTotals, stats: Any, *, subtracts: bool) -> None:
+    def add(self: CountedTotals, stats: Any, *, subtracts: bool) -> None:
         original(self, stats, subtracts=False)
 
-    return [(CountedTotals, "take", take)]
+    return [(CountedTotals, "add", add)]
 
 
 def _lose_parts_in_checkpoints() -> list[Patch]:
@@ -68,7 +68,7 @@ def _count_parts_at_all_times() -> list[Patch]:
     def clipped(buckets: list[tuple[int, int]], _: list[int]) -> tuple[list[tuple[int, int]], list[int]]:
         return list(buckets), list(range(len(buckets)))
 
-    return [(module, "clipped", clipped) for module in (account_totals, answers)]
+    return [(module, "clipped", clipped) for module in (account_totals, reads)]
 
 
 ALL = [

@@ -29,7 +29,7 @@ from tallymark_protocol.metric_kinds import MetricKind
 from tallymark_protocol.model import AggType, MetricSchema, PeriodType
 from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import Put
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.record_source import WalSource
 
 from ..world.clock import EPOCH_NS

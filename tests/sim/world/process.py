@@ -44,7 +44,7 @@ _SLOW: Final = (
     "tallymark_store.corrections.recounts",
     "tallymark_store.corrections.work",
     "tallymark_store.fold.",
-    "tallymark_store.queries.answers",
+    "tallymark_store.queries.reads",
     "tallymark_store.queries.stepped_reads",
     "tallymark_store.wal.pages",
 )  # the modules whose work takes long

@@ -1,6 +1,6 @@
 """Computes the total of a metric with parts, from a response that has one row per part.
 
-The store adds up parts in the same way (`tallymark_store.queries.counted_parts`). A voided event may have
+The store adds up parts in the same way (`tallymark_store.queries.totals_with_parts`). A voided event may have
 been the minimum, the maximum or the latest value, so a total with subtracted events reports none of the
 three.
 """

@@ -72,8 +72,8 @@ class CustomerLists:
                 await estimates.wait_readable(partition, place, accounts.tolist())
             now_ns = self._now_ns(partition, epoch)
             rows = estimates.of(partition, place).rows(accounts, now_ns, with_pace=selection.needs_pace)
-            accounts, unknown = accounts[len(rows) :], selection.unknown(rows, now_ns)
-            while unknown := selection.still_unknown(rows, unknown):
+            accounts, unknown = accounts[len(rows) :], selection.incomplete_rows(rows, now_ns)
+            while unknown := selection.fill_from_cache(rows, unknown):
                 await self._give_way()
                 some, unknown = unknown[:_COMPLETED_A_TURN], unknown[_COMPLETED_A_TURN:]
                 await self._store.ledger_keeper.wait_exact(partition, [(one.account, place) for one in some])

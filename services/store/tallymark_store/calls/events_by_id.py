@@ -16,7 +16,7 @@ from tallymark_protocol.values.identifiers import decode_event_id
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.remembered_ids import RememberedIds
-from tallymark_store.queries.questions import check_account
+from tallymark_store.queries.bound_queries import check_account
 
 _IDS_MAX: Final = 4  # of a question: one of each kind
 

@@ -46,7 +46,7 @@ from tallymark_store.fold.reads.active_accounts import Accounts, active_accounts
 from tallymark_store.partition.named_records import with_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import NO_DAYS, AllAccountsRead, IntArray
-from tallymark_store.queries.answers import Reads, looked
+from tallymark_store.queries.reads import Reads, with_cells_read
 from tallymark_store.queries.scan.archived_rows import Archived, ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.queries.stepped_reads import STEP_EVENTS, SteppedRead, empty_stats
@@ -298,11 +298,11 @@ class PartitionReads:
             while True:
                 # The plan is of the offset at which the thread looks, as nothing comes in between.
                 read = begin(lacking)
-                more = await run(read.look)
+                more = await run(read.read_cells)
                 if not len(more):
                     break
                 lacking = sorted_distinct(lacking, more)
-        return await self.run(partition, lambda: looked(begin), read)
+        return await self.run(partition, lambda: with_cells_read(begin), read)
 
     async def run(
         self,

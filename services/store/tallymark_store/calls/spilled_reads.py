@@ -11,7 +11,7 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.reads.cell_stats import aggregation
-from tallymark_store.queries.answers import FILED_ALERTS_SCANNED_MAX
+from tallymark_store.queries.reads import FILED_ALERTS_SCANNED_MAX
 from tallymark_store.wal.pages import PageCheck
 
 

@@ -36,7 +36,7 @@ from tallymark_store.corrections.plans import CorrectionPlan, Standing
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.fold.metrics.schemas import SlotPart
 from tallymark_store.fold.reads.cell_stats import moment_of
-from tallymark_store.queries.held_amounts import stats_of_total
+from tallymark_store.queries.time_weighted_totals import stats_of_total
 
 Bounds = tuple[int, int]
 Key = tuple[int, Bounds]  # an account and a billing period

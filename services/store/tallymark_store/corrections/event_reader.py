@@ -19,8 +19,8 @@ from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.raw_reads import RawReads, Window
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.erased_events import without_erased
 from tallymark_store.queries.stepped_reads import SteppedRead
 

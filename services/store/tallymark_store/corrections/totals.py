@@ -17,8 +17,8 @@ from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.corrections.plans import CorrectionPlan, Standing
 from tallymark_store.fold.billing.correction_steps import SealedValue
 from tallymark_store.fold.rules import LogRules
-from tallymark_store.queries.counted_parts import CountedTotals
 from tallymark_store.queries.stepped_reads import row_stats
+from tallymark_store.queries.totals_with_parts import CountedTotals
 
 Bounds = tuple[int, int]
 Totals = dict[tuple[int, Bounds], Stats]  # by account and period
@@ -114,7 +114,7 @@ async def counted_totals(
                 for row in rows:
                     total = totals.get((row[ScanRow.ACCOUNT], bounds[row[ScanRow.BUCKET]]))
                     if total is not None:
-                        total.take(row_stats(metrics.aggregation(slot), row), subtracts=subtracts)
+                        total.add(row_stats(metrics.aggregation(slot), row), subtracts=subtracts)
 
             await reader.offload(take)
     await reader.offload(_add_values, metrics, slot, standing, totals)
@@ -134,7 +134,7 @@ def _add_values(
         for bounds in by_account.get(account, ()):
             if bounds[0] <= time_ns < bounds[1] and metrics.owner_at(own, account, time_ns) == slot:
                 stats = Stats(1, int128.to_bytes(value), value, value, value, order_ns, offset)
-                totals[account, bounds].take(stats, subtracts=False)
+                totals[account, bounds].add(stats, subtracts=False)
 
 
 def _differences(

@@ -37,7 +37,7 @@ def _shown(agg_type: AggType, row: list[int]) -> Stats:
     return Stats(stats.count, stats.sum) if row[ScanRow.LAST_OFFSET] == REDUCED else stats
 
 
-def is_behind(request: StoreTotals, rows: IntArray) -> npt.NDArray[np.bool_]:
+def is_after_cursor(request: StoreTotals, rows: IntArray) -> npt.NDArray[np.bool_]:
     """Return a mask of the rows whose accounts come after the request's pagination cursor."""
     after = request.after
     assert after is not None, "accounts are listed"
@@ -58,7 +58,7 @@ def without(request: StoreTotals, rows: IntArray) -> IntArray:
 
 def listed(request: StoreTotals, agg_type: AggType, rows: IntArray, group_of: GroupOf) -> list[Row]:
     """Return the next page of a list of accounts, sorted by account id."""
-    rows = rows[is_behind(request, rows) & (rows[:, ScanRow.COUNT] > 0)]
+    rows = rows[is_after_cursor(request, rows) & (rows[:, ScanRow.COUNT] > 0)]
     rows = rows[np.argsort(rows[:, ScanRow.ACCOUNT].view(np.uint64), kind="stable")]
     _, firsts = np.unique(rows[:, ScanRow.ACCOUNT].view(np.uint64), return_index=True)
     # Cut at an account boundary: up to `top` accounts that fit the row limit, but at least one account.
@@ -102,7 +102,7 @@ def summed(sums: Sums, group_of: GroupOf, *, counts_accounts: bool) -> list[Row]
 # ---------------------------------------------------------------------------------------------------
 
 
-def subtracted(rows: IntArray) -> IntArray:
+def negated(rows: IntArray) -> IntArray:
     """Return negated copies of scan rows, so that merging them subtracts their counts and sums."""
     found: IntArray = rows.copy()
     found[:, ScanRow.COUNT] = -rows[:, ScanRow.COUNT]

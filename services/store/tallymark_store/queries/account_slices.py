@@ -19,12 +19,12 @@ _ACCOUNTS_MAX: Final = 256  # in one slice: about a millisecond on the event loo
 _ROWS_MAX: Final = 16_384  # grant rows searched for one slice
 
 
-def accounts_from(partition: Partition, place: int, cursor: int) -> tuple[Accounts, int]:
+def accounts_from(partition: Partition, feature_index: int, cursor: int) -> tuple[Accounts, int]:
     """Return the next slice of accounts that aren't erased, and the next cursor, which is -1 at the end."""
     tables, accounts = partition.judged.ledger.tables, np.empty(_ACCOUNTS_MAX, np.uint64)
     row = np.array([cursor], np.int64)
     accounts = accounts[
-        : core.list_accounts(tables.native, place, row, cursor + _ROWS_MAX, accounts, len(accounts))
+        : core.list_accounts(tables.native, feature_index, row, cursor + _ROWS_MAX, accounts, len(accounts))
     ]
     if partition.judged.erased.end:
         accounts = accounts[partition.judged.erased.offsets_of(accounts) < 0]

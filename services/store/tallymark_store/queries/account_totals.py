@@ -17,14 +17,14 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.schemas import DAY_NS, SlotPart
 from tallymark_store.fold.reads.account_totals import day_rows, month_stats, period_stats
 from tallymark_store.fold.rules import NEVER
-from tallymark_store.queries.counted_parts import CountedPart, joined_rows, rows_by_part
+from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, filters_of_part
 from tallymark_store.queries.deleted_months import check_plan, periods_kept_ns, plan_error
-from tallymark_store.queries.questions import Question, Questions, filters_of_part
-from tallymark_store.queries.scan import bucket_plan as p
+from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.shared_scans import SharedScans
 from tallymark_store.queries.stepped_reads import AccountSums, RowsScan, SteppedRead, TotalsByGroup
+from tallymark_store.queries.totals_with_parts import CountedPart, joined_rows, rows_by_part
 
 IntArray = npt.NDArray[np.int64]
 
@@ -40,14 +40,14 @@ class AccountTotals:
 
     def __init__(
         self,
-        questions: Questions,
+        binder: QueryBinder,
         fold: Fold,
         source: RecordSource,
         uniques_max: int,
         shared: SharedScans | None = None,
     ) -> None:
         self._shared = shared
-        self._questions = questions
+        self._binder = binder
         self._fold = fold
         self._source = source
         self._uniques_max = uniques_max
@@ -57,9 +57,9 @@ class AccountTotals:
 
         Raises the errors of `Reads.plan_totals`.
         """
-        fold, questions = self._fold, self._questions
-        slot = questions.slot(request.metric_code)
-        own = self.plan_slot(questions.make(request, slot), account)
+        fold, binder = self._fold, self._binder
+        slot = binder.slot(request.metric_code)
+        own = self.plan_slot(binder.bind(request, slot), account)
         counted = fold.schemas.parts_for(slot, fold.billings.months_of(account))
         parts = self._plan_parts(request, account, slot, counted)
         sums = [own, *(part.sums for part in parts)]
@@ -95,10 +95,10 @@ class AccountTotals:
     ) -> list[CountedPart]:
         parts = []
         plan = (
-            self._questions.whole_plan(request, slot)
+            self._binder.whole_plan(request, slot)
             if counted
             and not self._fold.billings.rows_of(account)
-            and self._questions.are_in_cells(request, slot, counted)
+            and self._binder.are_in_cells(request, slot, counted)
             else None
         )
         for part_slot, part in counted:
@@ -109,7 +109,7 @@ class AccountTotals:
             if plan is not None:
                 cells = self._cells_of(asked, account, part_slot, plan)
                 if cells is not None:
-                    aggregation = self._questions.metric(part_slot).aggregation
+                    aggregation = self._binder.metric(part_slot).aggregation
                     everything = range(len(request.buckets))
                     parts.append(CountedPart(AccountSums(aggregation, cells), everything, part))
                     continue
@@ -117,9 +117,7 @@ class AccountTotals:
             if pieces:
                 asked = msgspec.structs.replace(asked, buckets=pieces)
                 parts.append(
-                    CountedPart(
-                        self.plan_slot(self._questions.make(asked, part_slot), account), numbers, part
-                    )
+                    CountedPart(self.plan_slot(self._binder.bind(asked, part_slot), account), numbers, part)
                 )
         return parts
 
@@ -141,12 +139,14 @@ class AccountTotals:
         series = self._day_series(cells, account, slot, plan, selection, group_by)
         if series:
             return None
-        for bucket, part in enumerate(plan.tolist()):
-            if part[BucketPlan.IS_PERIOD]:
+        for bucket, plan_row in enumerate(plan.tolist()):
+            if plan_row[BucketPlan.IS_PERIOD]:
                 self._add_period(
-                    cells, bucket, account, slot, part[BucketPlan.PERIOD_START], request.buckets[bucket]
+                    cells, bucket, account, slot, plan_row[BucketPlan.PERIOD_START], request.buckets[bucket]
                 )
-            elif series is None and self._add_days(cells, bucket, account, slot, part, selection, group_by):
+            elif series is None and self._add_days(
+                cells, bucket, account, slot, plan_row, selection, group_by
+            ):
                 return None
         return cells
 
@@ -158,7 +158,7 @@ class AccountTotals:
         days = plan[:, [BucketPlan.DAYS_START, BucketPlan.DAYS_END]]
         if (days[:, 1] // DAY_NS - days[:, 0] // DAY_NS).max() <= _LONG_DAYS:
             return plan
-        low, high = self._questions.bounds(slot)
+        low, high = self._binder.bounds(slot)
         start = end = 0
         if low < high:
             start, end = self._fold.schemas.day_of(slot, low)[0], self._fold.schemas.day_of(slot, high - 1)[1]
@@ -166,69 +166,69 @@ class AccountTotals:
         plan[:, [BucketPlan.DAYS_START, BucketPlan.DAYS_END]] = days.clip(start, end)
         return plan
 
-    def plan_slot(self, question: Question, account: int) -> AccountSums:
+    def plan_slot(self, query: BoundQuery, account: int) -> AccountSums:
         """Do what `plan` does, for one metric slot without its parts."""
-        request, slot = question.request, question.slot
-        metric, plan = question.metric, question.plan
-        selection, group_by = question.selection, question.group_by
+        request, slot = query.request, query.slot
+        metric, plan = query.metric, query.plan
+        selection, group_by = query.selection, query.group_by
         cells = TotalsByGroup(self._fold.rules)
-        if self._fold.billings.count and not question.filters and not group_by:
-            plan = self._add_months(cells, question, account)
+        if self._fold.billings.count and not query.filters and not group_by:
+            plan = self._add_months(cells, query, account)
         check_plan(self._fold, slot, plan)
         intervals, in_cells = _without_cells(plan) if len(plan) >= _SERIES_MIN else ([], range(len(plan)))
         series = self._day_series(cells, account, slot, plan, selection, group_by)
         for bucket in in_cells:
-            part = plan[bucket].tolist()
-            if part[BucketPlan.IS_PERIOD]:
+            plan_row = plan[bucket].tolist()
+            if plan_row[BucketPlan.IS_PERIOD]:
                 exact = request.buckets[bucket]
-                self._add_period(cells, bucket, account, slot, part[BucketPlan.PERIOD_START], exact)
+                self._add_period(cells, bucket, account, slot, plan_row[BucketPlan.PERIOD_START], exact)
                 continue
             if series is None:
-                days = self._add_days(cells, bucket, account, slot, part, selection, group_by)
+                days = self._add_days(cells, bucket, account, slot, plan_row, selection, group_by)
             else:
                 days = series.get(bucket, [])
             whole = [(day, self._fold.schemas.day_of(slot, max(day, 0))[1]) for day in days]
-            intervals += p.raw_intervals(bucket, request.buckets[bucket], part, whole)
-        scan = self._scan(question, account, sorted(intervals)) if intervals else None
+            intervals += bucket_plan.raw_intervals(bucket, request.buckets[bucket], plan_row, whole)
+        scan = self._scan(query, account, sorted(intervals)) if intervals else None
         flags = None
-        if self._fold.schemas.has_moved(slot) and not question.filters and not group_by:
-            flags = self._moved_flags(account, slot, question.starts, question.ends)
+        if self._fold.schemas.has_moved(slot) and not query.filters and not group_by:
+            flags = self._moved_flags(account, slot, query.starts, query.ends)
         return AccountSums(metric.aggregation, cells, scan, flags, is_single=_is_single(request))
 
-    def _add_months(self, cells: TotalsByGroup, question: Question, account: int) -> IntArray:
+    def _add_months(self, cells: TotalsByGroup, query: BoundQuery, account: int) -> IntArray:
         """Read the cells of the buckets that are billing months of the account.
 
         Return the plan for the remaining buckets.
         """
-        fold, plan = self._fold, question.plan
+        fold, plan = self._fold, query.plan
         months = fold.billings.months_of(account)
-        if not months.billings or not fold.schemas.counts_months(question.slot):
+        if not months.billings or not fold.schemas.counts_months(query.slot):
             return plan
-        plan, kept_ns = plan.copy(), periods_kept_ns(fold, question.slot)
-        lengths = question.ends - question.starts
-        is_first = np.isin(question.starts, [billing.from_ns for billing in months.billings])
+        plan, kept_ns = plan.copy(), periods_kept_ns(fold, query.slot)
+        lengths = query.ends - query.starts
+        is_first = np.isin(query.starts, [billing.from_ns for billing in months.billings])
         for bucket in np.flatnonzero(is_first | (lengths > _MONTH_NS_MIN)).tolist():
-            start_ns, end_ns = question.request.buckets[bucket]
+            start_ns, end_ns = query.request.buckets[bucket]
             if 0 <= start_ns < end_ns and end_ns > kept_ns and months.has_whole_cell(start_ns, end_ns):
                 plan[bucket] = 0
-                if (stats := month_stats(fold, account, question.slot, start_ns)) is not None and stats.count:
+                if (stats := month_stats(fold, account, query.slot, start_ns)) is not None and stats.count:
                     cells.add(bucket, (), stats)
         return plan
 
-    def _scan(self, question: Question, account: int, intervals: list[p.Interval]) -> RowsScan:
-        if self._shared is not None and (part := self._shared.part(question, account, intervals)) is not None:
+    def _scan(self, query: BoundQuery, account: int, intervals: list[bucket_plan.Interval]) -> RowsScan:
+        if self._shared is not None and (part := self._shared.part(query, account, intervals)) is not None:
             return part
         return TotalsScan(
             self._source,
-            question.metric,
+            query.metric,
             account=account,
             intervals=intervals,
             applied=self._fold.applied,
-            rows=question.rows,
-            filters=question.filters,
-            group_by=question.group_by,
+            rows=query.rows,
+            filters=query.filters,
+            group_by=query.group_by,
             uniques_max=self._uniques_max,
-            archived=question.archived,
+            archived=query.archived,
             rules=self._fold.rules,
             skipped=self._fold.corrections.excluded,
             erased=self._fold.erased,
@@ -311,12 +311,12 @@ class AccountTotals:
         bucket: int,
         account: int,
         slot: int,
-        part: list[int],
+        plan_row: list[int],
         selection: IntArray,
         group_by: list[int],
     ) -> list[int]:
         """Add the cells of a bucket's whole days, and return the days whose cells are incomplete."""
-        start, end = part[BucketPlan.DAYS_START], part[BucketPlan.DAYS_END]
+        start, end = plan_row[BucketPlan.DAYS_START], plan_row[BucketPlan.DAYS_END]
         if start == end:
             return []
         found = day_rows(self._fold, account, slot, start, end, selection, group_by)
@@ -327,7 +327,7 @@ class AccountTotals:
         return found.overflowed
 
 
-def _without_cells(plan: IntArray) -> tuple[list[p.Interval], Sequence[int]]:
+def _without_cells(plan: IntArray) -> tuple[list[bucket_plan.Interval], Sequence[int]]:
     """Return the intervals of the buckets that use no cells, and the indexes of the other buckets.
 
     This is vectorized, because a series of hours may have very many buckets.

@@ -29,11 +29,11 @@ from tallymark_store.fold.reads.day_cells import NO_SELECTION, memory_and_spille
 from tallymark_store.fold.reads.rankings import top_period
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.tables.state_arrays import StateArrays
-from tallymark_store.queries.account_rows import is_behind, joined, listed, ranked, summed, without
+from tallymark_store.queries.account_rows import is_after_cursor, joined, listed, ranked, summed, without
+from tallymark_store.queries.bound_queries import BoundQuery, filters_of_part
 from tallymark_store.queries.deleted_months import check_plan
-from tallymark_store.queries.questions import Question, filters_of_part
 from tallymark_store.queries.row_sums import Sums, rows_of_cells
-from tallymark_store.queries.scan import bucket_plan as p
+from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.scanned_metric import GroupKey
@@ -43,7 +43,7 @@ IntArray = npt.NDArray[np.int64]
 
 NO_DAYS: Final[IntArray] = np.zeros(0, np.int64)
 _MANY_COMBINATIONS: Final = 2_000  # above this, only the combinations of the queried days are resolved
-_PIECE: Final = 65_536  # cells processed at a time
+_BATCH_CELLS: Final = 65_536  # cells processed at a time
 _SHORTEST_DAY_NS: Final = 20 * 3_600 * 10**9  # no time zone transition shortens a day by more
 
 
@@ -59,7 +59,7 @@ class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
     """A read that begins with a scan of the cells of all accounts."""
 
     @abc.abstractmethod
-    def look(self) -> IntArray:
+    def read_cells(self) -> IntArray:
         """Read the cells, and return the days whose cells are incomplete.
 
         If there are such days, the caller must plan the query again.
@@ -85,41 +85,41 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         self,
         fold: Fold,
         source: RecordSource,
-        question: Question,
+        query: BoundQuery,
         *,
         uniques_max: int,
-        lacking: IntArray = NO_DAYS,
+        incomplete_days: IntArray = NO_DAYS,
         joins: bool = False,
-        beside: Sequence[SlotPart] = (),
+        cell_parts: Sequence[SlotPart] = (),
     ) -> None:
-        check_plan(fold, question.slot, question.plan)
+        check_plan(fold, query.slot, query.plan)
         self._fold = fold
-        self._question = question
-        self._beside = beside
-        self._keeps_rows = joins or question.request.after is not None
-        self._lacking = lacking
+        self._query = query
+        self._cell_parts = cell_parts
+        self._keeps_rows = joins or query.request.after is not None
+        self._incomplete_days = incomplete_days
         self._as_of = fold.applied
-        request, agg_type = question.request, question.metric.agg_type
+        request, agg_type = query.request, query.metric.agg_type
         self._is_single = len(request.buckets) == 1 and not request.group_by
-        is_in_period = bool(question.plan[0, BucketPlan.IS_PERIOD]) if len(question.plan) else False
-        self._ranks_cells = is_in_period and request.top > 0 and not self._keeps_rows and not beside
+        is_in_period = bool(query.plan[0, BucketPlan.IS_PERIOD]) if len(query.plan) else False
+        self._ranks_cells = is_in_period and request.top > 0 and not self._keeps_rows and not cell_parts
         self._events: TotalsScan | None = None
         if not self._ranks_cells:
             keeps_accounts = needs_accounts(request, agg_type)
             self._events = TotalsScan(
                 source,
-                question.metric,
+                query.metric,
                 account=None,
                 keeps_accounts=keeps_accounts,
                 # Without a row for each account, every scan row becomes a result row.
                 rows_max=None if keeps_accounts else limits.QUERY_ROWS_MAX,
                 intervals=self._intervals(),
                 applied=fold.applied,
-                rows=question.rows,
-                filters=question.filters,
-                group_by=question.group_by,
+                rows=query.rows,
+                filters=query.filters,
+                group_by=query.group_by,
                 uniques_max=uniques_max,
-                archived=question.archived,
+                archived=query.archived,
                 rules=fold.rules,
                 skipped=fold.corrections.excluded,
                 erased=fold.erased,
@@ -134,41 +134,41 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         assert self._events is not None, "a ranking by period cells needs no scan"
         return self._events
 
-    def _intervals(self) -> list[p.Interval]:
+    def _intervals(self) -> list[bucket_plan.Interval]:
         """Return the time ranges that are computed from raw events, each with its bucket."""
-        if not len(self._lacking):
-            return p.edges(self._question.plan)
-        request, found = self._question.request, []
+        if not len(self._incomplete_days):
+            return bucket_plan.edges(self._query.plan)
+        request, found = self._query.request, []
         schemas = self._fold.schemas
-        for bucket, part in enumerate(self._question.plan.tolist()):
-            if part[BucketPlan.IS_PERIOD]:
+        for bucket, plan_row in enumerate(self._query.plan.tolist()):
+            if plan_row[BucketPlan.IS_PERIOD]:
                 continue
-            low, high = self._lacking.searchsorted(
-                [part[BucketPlan.DAYS_START], part[BucketPlan.DAYS_END]]
+            low, high = self._incomplete_days.searchsorted(
+                [plan_row[BucketPlan.DAYS_START], plan_row[BucketPlan.DAYS_END]]
             ).tolist()
             days = [
-                (day, schemas.day_of(self._question.slot, max(day, 0))[1])
-                for day in self._lacking[low:high].tolist()
+                (day, schemas.day_of(self._query.slot, max(day, 0))[1])
+                for day in self._incomplete_days[low:high].tolist()
             ]
-            found += p.raw_intervals(bucket, request.buckets[bucket], part, days)
+            found += bucket_plan.raw_intervals(bucket, request.buckets[bucket], plan_row, days)
         return found
 
     # ------------------------------------------------------------ cells
 
-    def look(self) -> IntArray:
+    def read_cells(self) -> IntArray:
         """Read the cells, and return the days whose cells are incomplete.
 
         If there are such days, the caller must plan the query again.
         """
-        plan = self._question.plan
+        plan = self._query.plan
         periods = np.flatnonzero(plan[:, BucketPlan.IS_PERIOD])
         days = np.flatnonzero(plan[:, BucketPlan.DAYS_START] != plan[:, BucketPlan.DAYS_END])
-        if self._beside:
+        if self._cell_parts:
             self._add_periods_with_parts(periods, plan[periods, BucketPlan.PERIOD_START])
-            slot, question = self._question.slot, self._question
-            slots = [_Slot(slot, question.selection)]
-            for part_slot, part in self._beside:
-                filters = filters_of_part(self._fold.schemas, part_slot, question.request.filters)
+            slot, query = self._query.slot, self._query
+            slots = [_Slot(slot, query.selection)]
+            for part_slot, part in self._cell_parts:
+                filters = filters_of_part(self._fold.schemas, part_slot, query.request.filters)
                 named = [(item.key, item.values) for item in filters]
                 selection = self._fold.dimensions.selection(self._fold.schemas, part_slot, named)
                 slots.append(_Slot(part_slot, selection, -1 if part.subtracts else 1))
@@ -177,10 +177,10 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             self._rank_period(int(plan[0, BucketPlan.PERIOD_START]))
             return NO_DAYS
         self._add_periods(periods, plan[periods, BucketPlan.PERIOD_START])
-        return self._add_days(days, [_Slot(self._question.slot, self._question.selection)])
+        return self._add_days(days, [_Slot(self._query.slot, self._query.selection)])
 
     def _rank_period(self, start: int) -> None:
-        request, slot = self._question.request, self._question.slot
+        request, slot = self._query.request, self._query.slot
         is_exact = tuple(request.buckets[0]) == self._fold.schemas.period_of(slot, max(start, 0))
         self._ranked = []
         for account, stats in top_period(self._fold, slot, start, request.top):
@@ -196,27 +196,25 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         """
         if not len(buckets):
             return
-        for cells, found in period_cells(
-            self._fold, self._question.slot, int(starts[0]), int(starts[-1]) + 1
-        ):
-            for at in range(0, len(found), _PIECE):
-                piece = cells[found[at : at + _PIECE]]
-                place = starts.searchsorted(piece[:, Cell.START])
-                is_asked = starts[np.minimum(place, len(starts) - 1)] == piece[:, Cell.START]
-                rows = rows_of_cells(piece[is_asked], buckets[place[is_asked]])
+        for cells, found in period_cells(self._fold, self._query.slot, int(starts[0]), int(starts[-1]) + 1):
+            for at in range(0, len(found), _BATCH_CELLS):
+                piece = cells[found[at : at + _BATCH_CELLS]]
+                index = starts.searchsorted(piece[:, Cell.START])
+                is_asked = starts[np.minimum(index, len(starts) - 1)] == piece[:, Cell.START]
+                rows = rows_of_cells(piece[is_asked], buckets[index[is_asked]])
                 if self._is_list:
-                    self._kept.append(rows[is_behind(self._question.request, rows)])
+                    self._kept.append(rows[is_after_cursor(self._query.request, rows)])
                 elif self._keeps_rows:
                     self._keep(rows)
                 else:
-                    self._periods.add(without(self._question.request, rows))
+                    self._periods.add(without(self._query.request, rows))
 
     def _add_periods_with_parts(self, buckets: IntArray, starts: IntArray) -> None:
-        """Add each account's period cells of the metric and its parts, and subtract those of voided events."""
+        """Add each account's period cells of the metric and its parts; subtract those of voided events."""
         if not len(buckets):
             return
-        slots = {self._question.slot: 1}
-        slots |= {slot: -1 if part.subtracts else 1 for slot, part in self._beside}
+        slots = {self._query.slot: 1}
+        slots |= {slot: -1 if part.subtracts else 1 for slot, part in self._cell_parts}
         for state, signs in self._cells_by_sign(slots, 1, int(starts[0]), int(starts[-1]) + 1):
             self._scan.add_periods(state, signs, starts, buckets)
 
@@ -245,7 +243,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
                     yield copy, alone
 
     def _keep(self, rows: IntArray) -> None:
-        if not needs_accounts(self._question.request, self._question.metric.agg_type):
+        if not needs_accounts(self._query.request, self._query.metric.agg_type):
             rows[:, ScanRow.ACCOUNT] = 0
             rows = joined([rows], self._fold.rules)
         self._kept.append(rows)
@@ -254,18 +252,18 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         """Add the day cells of the metric and its parts, and return the days whose cells are incomplete."""
         if not len(buckets):
             return NO_DAYS
-        question, fold = self._question, self._fold
+        query, fold = self._query, self._fold
         starts, ends = (
-            question.plan[buckets, BucketPlan.DAYS_START],
-            question.plan[buckets, BucketPlan.DAYS_END],
+            query.plan[buckets, BucketPlan.DAYS_START],
+            query.plan[buckets, BucketPlan.DAYS_END],
         )
         ranges = core.structures["day_ranges"](
             starts=starts,
             ends=ends,
             buckets=buckets,
             count=len(buckets),
-            skipped=self._lacking,
-            skipped_count=len(self._lacking),
+            skipped=self._incomplete_days,
+            skipped_count=len(self._incomplete_days),
         )
         # By combination; metrics without dimensions all use the same one.
         groups = np.zeros(fold.dimensions.combo_count, np.int64)
@@ -273,11 +271,11 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             self._set_groups(groups, slot, int(starts[0]), int(ends[-1]))
         # Divide each bound separately: the length of an unbounded range may overflow an int64.
         days = ends // _SHORTEST_DAY_NS - starts // _SHORTEST_DAY_NS + 1
-        lacking = np.zeros(int(days.sum()) * len(slots) + 1, np.int64)
+        incomplete_days = np.zeros(int(days.sum()) * len(slots) + 1, np.int64)
         by_sign = {slot.number: slot.sign for slot in slots}
         for state, signs in self._cells_by_sign(by_sign, 0, int(starts[0]), int(ends[-1])):
-            self._scan.add_days(state, ranges, signs, groups, lacking)
-        return sorted_distinct(lacking[1 : 1 + lacking[0]])
+            self._scan.add_days(state, ranges, signs, groups, incomplete_days)
+        return sorted_distinct(incomplete_days[1 : 1 + incomplete_days[0]])
 
     def _set_groups(self, groups: IntArray, slot: _Slot, first: int, end: int) -> None:
         """Map each of a slot's combinations of dimension values to a scan group, or to -1 if it is filtered.
@@ -292,19 +290,19 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
             is_selected = dimensions.mask(slot.selection)
             groups[own & ~is_selected] = -1
             own &= is_selected
-        if not self._question.group_by:
+        if not self._query.group_by:
             return
         # Skip filtered combinations: adding their values to the scan's tables would let them pass the filter.
-        places = np.flatnonzero(own)
+        indexes = np.flatnonzero(own)
         # Resolving the combinations of all time would pause the fold too long.
-        if len(places) > _MANY_COMBINATIONS:
-            places = np.intersect1d(places, self._combinations(slot.number, first, end))
-        columns = [C_CODES + dimension for dimension in self._question.group_by]
-        codes, place = np.unique(combos[places][:, columns], axis=0, return_inverse=True)
+        if len(indexes) > _MANY_COMBINATIONS:
+            indexes = np.intersect1d(indexes, self._combinations(slot.number, first, end))
+        columns = [C_CODES + dimension for dimension in self._query.group_by]
+        codes, index = np.unique(combos[indexes][:, columns], axis=0, return_inverse=True)
         if len(codes) > limits.QUERY_ROWS_MAX:
             raise too_many_rows(limits.QUERY_ROWS_MAX)
         found = [tuple((v.kind, v.value) for v in map(dimensions.group_value, row)) for row in codes.tolist()]
-        groups[places] = np.array(self._scan.tables.add_groups(found), np.int64)[place.reshape(-1)]
+        groups[indexes] = np.array(self._scan.tables.add_groups(found), np.int64)[index.reshape(-1)]
 
     def _combinations(self, slot: int, first: int, end: int) -> IntArray:
         """Return the combinations of dimension values in a slot's cells for the days in [first, end)."""
@@ -322,14 +320,14 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         return sum(map(len, self._kept)) + len(self._events.rows) + len(self._periods.rows)
 
     def _answer(self) -> TotalsResult:
-        request, agg_type = self._question.request, self._question.metric.agg_type
+        request, agg_type = self._query.request, self._query.metric.agg_type
         if self._events is None:
             rows = self._ranked
         elif self._is_list:
             rows = listed(request, agg_type, self.rows, self._scan.tables.group)
         elif request.top:
             found = self._scan.rows
-            if any(part.subtracts for _, part in self._beside):
+            if any(part.subtracts for _, part in self._cell_parts):
                 found = found[found[:, ScanRow.COUNT] > 0]
             rows = ranked(request, agg_type, found)
         else:
@@ -340,15 +338,15 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         return TotalsResult(
             rows=rows,
             as_of=self._as_of,
-            partition=self._question.request.partition,
-            metric_uid=self._question.metric.uid,
+            partition=self._query.request.partition,
+            metric_uid=self._query.metric.uid,
             is_listed=self._is_list,
-            loads=sorted({part.name for _, part in self._beside if part.name}),
+            loads=sorted({part.name for _, part in self._cell_parts if part.name}),
         )
 
     @property
     def _is_list(self) -> bool:
-        return self._question.request.after is not None
+        return self._query.request.after is not None
 
     @property
     def rows(self) -> IntArray:

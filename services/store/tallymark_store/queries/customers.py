@@ -44,7 +44,7 @@ _FIGURES: Final = [  # the columns that `complete` fills from an entitlement
 ]
 
 
-class Unknown(NamedTuple):
+class IncompleteRow(NamedTuple):
     """A row that the core couldn't fill, for example after a window has ended. It needs an entitlement."""
 
     at: int
@@ -63,9 +63,13 @@ class CustomerSelection:
     """
 
     def __init__(
-        self, partition: Partition, place: int, asked: StoreCustomers, refused: Mapping[int, RefusalCount]
+        self,
+        partition: Partition,
+        feature_index: int,
+        asked: StoreCustomers,
+        refused: Mapping[int, RefusalCount],
     ) -> None:
-        self._partition, self._place, self._refused = partition, place, refused
+        self._partition, self._feature_index, self._refused = partition, feature_index, refused
         self._call, self._where, self._order = (
             asked.call,
             asked.call.where,
@@ -97,45 +101,49 @@ class CustomerSelection:
             found = [one for one in found if self._plan_of(one, now_ns) == where.plan]
         return accounts if len(found) == len(accounts) else np.array(found, np.uint64)
 
-    def unknown(self, rows: Ints, now_ns: int) -> list[Unknown]:
+    def incomplete_rows(self, rows: Ints, now_ns: int) -> list[IncompleteRow]:
         """Return the rows that lack a figure which the call needs. The caller passes each to `complete`."""
         where, order, ledger = self._where, self._order, self._partition.judged.ledger
         known = rows[:, AccountRow.KNOWN]
         is_active = (rows[:, AccountRow.USED] > 0) | (rows[:, AccountRow.HAS_PACE] != 0)
-        needs_room = order == "left" or where.is_allowed is not None
-        needs_all = np.full(len(rows), needs_room or order == "amount")
+        needs_balance = order == "left" or where.is_allowed is not None
+        needs_all = np.full(len(rows), needs_balance or order == "amount")
         if order == "share" or where.min_share is not None or self.needs_pace:
             needs_all |= is_active
-        is_special = np.zeros(len(rows), np.bool_)  # has caps or reservations, which the core's rows ignore
+        is_adjusted = np.zeros(len(rows), np.bool_)  # has caps or reservations, which the core's rows ignore
         if (
             where.is_allowed is not None
             and ledger.caps is not None
-            and self._place in ledger.caps.feature_indexes
+            and self._feature_index in ledger.caps.feature_indexes
         ):
-            is_special[:] = True
-        elif needs_room and ledger.reservations:
-            held = (ledger.reservations.total(one, self._place, now_ns) for one in accounts_of(rows).tolist())
-            is_special = np.fromiter(map(bool, held), np.bool_, len(rows))
-        lacks = is_special | (known < np.where(needs_all, _KNOWN_ALL, _KNOWN_USAGE))
+            is_adjusted[:] = True
+        elif needs_balance and ledger.reservations:
+            held = (
+                ledger.reservations.total(one, self._feature_index, now_ns)
+                for one in accounts_of(rows).tolist()
+            )
+            is_adjusted = np.fromiter(map(bool, held), np.bool_, len(rows))
+        lacks = is_adjusted | (known < np.where(needs_all, _KNOWN_ALL, _KNOWN_USAGE))
         is_idle = (
-            (known == _KNOWN_USAGE) & ~(is_special | is_active) & (rows[:, AccountRow.HAS_OWN_GRANTS] == 0)
+            (known == _KNOWN_USAGE) & ~(is_adjusted | is_active) & (rows[:, AccountRow.HAS_OWN_GRANTS] == 0)
         )
         found = zip(np.flatnonzero(lacks).tolist(), accounts_of(rows)[lacks].tolist(), strict=True)
         return [
-            Unknown(at, one, self._plain_terms(one, now_ns) if is_idle[at] else None) for at, one in found
+            IncompleteRow(at, one, self._idle_terms(one, now_ns) if is_idle[at] else None)
+            for at, one in found
         ]
 
-    def still_unknown(self, rows: Ints, unknown: list[Unknown]) -> list[Unknown]:
+    def fill_from_cache(self, rows: Ints, incomplete: list[IncompleteRow]) -> list[IncompleteRow]:
         """Fill rows with the cached figures of an idle account on the same terms. Return the other rows."""
-        for one in unknown:
+        for one in incomplete:
             if one.terms in self._idle_figures:
                 rows[one.at, _FIGURES] = self._idle_figures[one.terms]
-        return [one for one in unknown if one.terms not in self._idle_figures]
+        return [one for one in incomplete if one.terms not in self._idle_figures]
 
-    def _plain_terms(self, account: int, now_ns: int) -> Terms | None:
-        """Return an account's subscriptions if they alone determine its amount while it is idle, else None."""
+    def _idle_terms(self, account: int, now_ns: int) -> Terms | None:
+        """Return an idle account's subscriptions if they alone determine its amount, else None."""
         subscriptions = self._partition.judged.ledger.subscriptions
-        uid, found = self._partition.judged.ledger.features[self._place].uid, []
+        uid, found = self._partition.judged.ledger.features[self._feature_index].uid, []
         for timeline in subscriptions.of(account).values():
             for phase in timeline:
                 allowance = (
@@ -147,16 +155,16 @@ class CustomerSelection:
                 found.append((running.plan, running.version, running.quantity))
         return tuple(found)
 
-    def complete(self, rows: Ints, unknown: Unknown, found: EntitlementResult) -> None:
+    def complete(self, rows: Ints, row: IncompleteRow, found: EntitlementResult) -> None:
         """Write the figures of an account's entitlement into its row."""
         sums, runs_out_ns = sums_of(found), 0 if found.estimate is None else found.estimate.runs_out_ns
         amounts = sums.amount, sums.left, sums.used + sums.overage, sums.overage, sums.is_allowed
         has_run_out = found.estimate is not None and found.estimate.has_run_out
         figures = [UNLIMITED if one is None else min(one, limits.VALUE_MAX) for one in amounts]
         figures += runs_out_ns, has_run_out
-        rows[unknown.at, _FIGURES] = figures
-        if unknown.terms is not None and not (sums.used or sums.overage or found.held):
-            self._idle_figures[unknown.terms] = figures
+        rows[row.at, _FIGURES] = figures
+        if row.terms is not None and not (sums.used or sums.overage or found.held):
+            self._idle_figures[row.terms] = figures
 
     def add(self, rows: Ints, now_ns: int) -> None:
         """Count the rows that match the filter, and keep those that may be on the page."""
@@ -200,7 +208,7 @@ class CustomerSelection:
     def _meets_filter(self, rows: Ints, now_ns: int) -> Mask:
         where, found = self._where, np.ones(len(rows), np.bool_)
         if where.min_share is not None:
-            found &= _shares(rows) >= where.min_share
+            found &= _used_fractions(rows) >= where.min_share
         if where.has_overage is not None:
             found &= (rows[:, AccountRow.OVERAGE] > 0) == where.has_overage
         if where.runs_out_before_ns is not None:
@@ -229,7 +237,7 @@ class CustomerSelection:
                 plans = (self._plan_of(one, now_ns) for one in accounts_of(rows).tolist())
                 keys = np.array([self._ranks.get(plan, np.nan) for plan in plans], np.float64)
             case "share":
-                keys = _shares(rows)
+                keys = _used_fractions(rows)
             case "used":
                 keys = rows[:, AccountRow.USED]
             case "amount":
@@ -259,7 +267,7 @@ class CustomerSelection:
         """
         ledger, found = self._partition.judged.ledger, []
         defaults, subscriptions = ledger.versions.default_plans, ledger.subscriptions
-        record, default = ledger.features[self._place], defaults[-1][1] if defaults else None
+        record, default = ledger.features[self._feature_index], defaults[-1][1] if defaults else None
         for group, timeline in subscriptions.of(account).items():
             phase = phase_at(timeline, now_ns)
             if phase is not None and phase.plan:
@@ -278,7 +286,7 @@ def accounts_of(rows: Ints) -> Accounts:
     return rows[:, AccountRow.ACCOUNT].view(np.uint64)
 
 
-def _shares(rows: Ints) -> Keys:
+def _used_fractions(rows: Ints) -> Keys:
     """Return each row's usage as a fraction of its amount; 0 if the amount is 0 or unlimited."""
     amounts = rows[:, AccountRow.AMOUNT]
     found: Keys = np.divide(rows[:, AccountRow.USED], amounts, out=np.zeros(len(rows)), where=amounts > 0)

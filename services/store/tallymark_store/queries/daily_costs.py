@@ -50,7 +50,7 @@ class _Slot(NamedTuple):
     usage: UsageSlot
     sign: int  # -1 for the internal metric of voided events
     rates: Sequence[Rate]
-    priced: list[str]  # the dimensions on which any of its rates depends
+    rate_dimensions: list[str]  # the dimensions on which any of its rates depends
 
 
 class DailyCosts:
@@ -62,11 +62,11 @@ class DailyCosts:
         zones: the time zones of the feature's metrics.
     """
 
-    def __init__(self, fold: Fold, ledger: Ledger, schemas: SchemaTable, place: int) -> None:
+    def __init__(self, fold: Fold, ledger: Ledger, schemas: SchemaTable, feature_index: int) -> None:
         """`schemas` is the judge's table of metrics, which the ledger uses too."""
         ledger.sync_metrics(schemas)
-        self._fold, self._ledger, self._place = fold, ledger, place
-        usages = ledger.usage_slots(schemas, place)
+        self._fold, self._ledger, self._feature_index = fold, ledger, feature_index
+        usages = ledger.usage_slots(schemas, feature_index)
         signed = [(slot, usage, 1) for slot, usage in usages.items()]
         signed += [
             (one.slot, usage, -1)
@@ -94,7 +94,7 @@ class DailyCosts:
         return all(any(dimension.key == key for dimension in some) for some in filters)
 
     def wanted_groups(self, accounts: Sequence[int], times: Period) -> WantedGroups:
-        """Return the spilled cells that `of` reads for some accounts, so that a thread can load them first."""
+        """Return the spilled cells that `of` reads for some accounts, for a thread to load in advance."""
         days = 0, times.start_ns - _DAY_NS_MAX, times.end_ns
         return groups_between(self._fold.state.spilled, [one.number for one in self._slots], accounts, [days])
 
@@ -114,7 +114,7 @@ class DailyCosts:
                 )
                 if not spans:
                     continue
-            keys = list(dict.fromkeys([*slot.priced, *filter(None, [per])]))
+            keys = list(dict.fromkeys([*slot.rate_dimensions, *filter(None, [per])]))
             dimensions = [fold.dimensions.dimension(fold.schemas, slot.number, key) for key in keys]
             starts = fold.schemas.day_of(slot.number, times.start_ns)[0], times.end_ns
             merged = merged_days(fold, account, slot.number, starts, None, dimensions, per_day=True)
@@ -123,7 +123,7 @@ class DailyCosts:
             if (
                 not (keys or spans or by_value)
                 and last.since_ns <= starts[0]
-                and last.feature_index == self._place
+                and last.feature_index == self._feature_index
             ):
                 rate = slot.sign * (last.draw.rate if last.draw else 0)  # most metrics have one rate
                 by_value[""] = {day_ns: rate * amount for _, day_ns, amount in rows}
@@ -165,7 +165,7 @@ class DailyCosts:
         rate = slot.rates[-1]
         if day_ns < rate.since_ns:
             rate = self._ledger.versions.rate_at(slot.usage.metric_uid, day_ns)
-        return rate.draw if rate.feature_index == self._place else None
+        return rate.draw if rate.feature_index == self._feature_index else None
 
     def _has_all_costs(self, slot: _Slot, merged: Ints, first_ns: int) -> bool:
         floors = self._fold.state.floors

@@ -81,5 +81,5 @@ def naming_horizon(fold: Fold) -> Iterator[None]:
 
 
 def _begins_before(plan: IntArray, start: int, end: int, time_ns: int) -> bool:
-    """Return whether the plan's columns `start` and `end` have a non-empty range that starts before a time."""
+    """Return whether any non-empty range in the plan's columns `start` and `end` starts before a time."""
     return bool(((plan[:, start] < plan[:, end]) & (plan[:, start] < time_ns)).any())

@@ -12,7 +12,7 @@ import numpy as np
 
 from tallymark_protocol.model import AlertThreshold
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.queries.held_accounts import AllChanges
+from tallymark_store.queries.time_weighted_accounts import AllChanges
 
 TOTAL_MAX: Final = 2**126 - 1  # the largest total that the core compares with thresholds
 
@@ -72,13 +72,13 @@ def due_totals(
             dividends[is_watched],
         )
         values = np.full(len(accounts), lowest, object)  # each account's next threshold value
-        for place in np.flatnonzero(
+        for index in np.flatnonzero(
             (dividends >= lowest * divisor) | np.isin(accounts, written_accounts)
         ).tolist():
-            account, total = int(accounts[place]), min(dividends[place] // divisor, TOTAL_MAX)
-            values[place] = next_value(thresholds, written.get(account, 0))
-            if total >= values[place]:
-                totals[account], values[place] = total, next_value(thresholds, total)
+            account, total = int(accounts[index]), min(dividends[index] // divisor, TOTAL_MAX)
+            values[index] = next_value(thresholds, written.get(account, 0))
+            if total >= values[index]:
+                totals[account], values[index] = total, next_value(thresholds, total)
         # The rate, per nanosecond, at which each total approaches its next threshold value.
         speeds = amounts - values if unit_ns is None else amounts
         rises = speeds > 0

@@ -13,17 +13,17 @@ from tallymark_store.queries.estimates import Estimator
 
 
 def entitlement_result(
-    partition: Partition, account: int, place: int, now_ns: int, estimator: Estimator | None
+    partition: Partition, account: int, feature_index: int, now_ns: int, estimator: Estimator | None
 ) -> EntitlementResult:
     """Return an account's entitlement to a feature, including the estimate if an estimator is given.
 
     Raises DamagedError.
     """
     ledger = partition.judged.ledger
-    feature = ledger.features[place].feature
-    reserved = ledger.reservations.total(account, place, now_ns)
-    outlasting = ledger.spanning_reservations.of(account, place, now_ns).covered if reserved else 0
-    balances = ledger.grant_balances(account, place, now_ns)
+    feature = ledger.features[feature_index].feature
+    reserved = ledger.reservations.total(account, feature_index, now_ns)
+    spanning = ledger.spanning_reservations.of(account, feature_index, now_ns).covered if reserved else 0
+    balances = ledger.grant_balances(account, feature_index, now_ns)
     in_force = balances_in_force(balances, now_ns)
     return EntitlementResult(
         [
@@ -35,7 +35,7 @@ def entitlement_result(
                 one.expires_ns,
                 one.window.start_ns,
                 one.window.end_ns,
-                _every_for_clients(one, in_force, ledger.features[place].default),
+                _every_for_clients(one, in_force, ledger.features[feature_index].default),
                 one.offset,
                 one.overage_max,
                 bool(one.every & EVERY_PLAN),
@@ -45,9 +45,9 @@ def entitlement_result(
         ],
         now_ns,
         partition.partition,
-        reserved - outlasting,
-        full_caps(ledger, account, place, now_ns),
-        outlasting,
+        reserved - spanning,
+        full_caps(ledger, account, feature_index, now_ns),
+        spanning,
         None if estimator is None else estimator.estimate(account, balances, in_force, now_ns),
         feature.name,
         not feature.draws,

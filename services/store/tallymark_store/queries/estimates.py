@@ -35,10 +35,10 @@ _MONTH: Final = struct.Struct("<16xq16s16s")  # the end, `included` and `over` o
 # An account's recent costs are cached if they take more cells than this, as with thousands of dimension
 # values.
 _CELLS_MAX: Final = 512
-_REMEMBERED_NS: Final = 10 * SECOND_NS
-_CELLS_A_TURN: Final = 20_000  # about a millisecond on the event loop
-_REMEMBERED_MAX: Final = 4_096  # accounts in the cache
-_DATES_A_TURN: Final = 16  # run-out dates that Python computes in one call of `rows`
+_CACHED_NS: Final = 10 * SECOND_NS
+_CELLS_PER_CALL: Final = 20_000  # about a millisecond on the event loop
+_CACHED_MAX: Final = 4_096  # accounts in the cache
+_DATES_PER_CALL: Final = 16  # run-out dates that Python computes in one call of `rows`
 _DATE_OF_STEADY_PLANS: Final = 1  # a value of `AccountRow.DATE_BASIS`, as in the core
 
 
@@ -50,14 +50,17 @@ class Estimator:
         sources: a `layouts.CostSource` row for each metric, load and set of voided events that counts.
     """
 
-    def __init__(self, partition: Partition, place: int) -> None:
-        self._partition, self.place = partition, place
+    def __init__(self, partition: Partition, feature_index: int) -> None:
+        self._partition, self.feature_index = partition, feature_index
         self._state = self._state_of(partition)
         ledger, schemas = partition.judged.ledger, partition.judged.schemas
         ledger.sync_metrics(schemas)
         rows = []
         for slot, drawing in ledger.metrics.drawing.items():
-            if drawing.feature_index == place and ledger.features[place].tracking_uids is not None:
+            if (
+                drawing.feature_index == feature_index
+                and ledger.features[feature_index].tracking_uids is not None
+            ):
                 rows.append((slot, slot, 1))
                 parts = (one for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS])
                 rows += [(one.slot, slot, -1 if one.part.subtracts else 1) for one in parts]
@@ -66,7 +69,7 @@ class Estimator:
         self._sources = self.sources.tobytes(), len(rows)
         self._recent, self._forecast = Found(layouts.RecentCosts.WORDS), Found(layouts.Forecast.WORDS)
         # By account: the expiry time, and its recent costs.
-        self._remembered: dict[int, tuple[int, bytes]] = {}
+        self._cached: dict[int, tuple[int, bytes]] = {}
 
     @staticmethod
     def _state_of(partition: Partition) -> tuple[object, ...]:
@@ -101,12 +104,21 @@ class Estimator:
         rows = np.empty((len(accounts), layouts.AccountRow.WORDS), np.int64)
         rows[:, layouts.AccountRow.ACCOUNT] = accounts.view(np.int64)
         if with_pace:
-            refused_ns = map(self._partition.refusals.last_short_ns, accounts.tolist(), repeat(self.place))
+            refused_ns = map(
+                self._partition.refusals.last_short_ns, accounts.tolist(), repeat(self.feature_index)
+            )
             rows[:, layouts.AccountRow.REFUSED_NS] = list(refused_ns)
         arrays = fold.state.arrays.native, fold.schemas.arrays.native, fold.dimensions.arrays.native
         sources = self.sources, len(self.sources) if with_pace else 0
         count = core.read_accounts(
-            ledger.tables.native, *arrays, *sources, self.place, now_ns, rows, len(rows), _CELLS_A_TURN
+            ledger.tables.native,
+            *arrays,
+            *sources,
+            self.feature_index,
+            now_ns,
+            rows,
+            len(rows),
+            _CELLS_PER_CALL,
         )
         if count < 0:
             raise fold.state.spilled.damaged(-1)
@@ -122,9 +134,9 @@ class Estimator:
             account = int(rows[at, layouts.AccountRow.ACCOUNT]) & limits.ACCOUNT_ID_MAX
             if bases[at] == _DATE_OF_STEADY_PLANS and self._has_steady_plans(account, now_ns):
                 continue
-            if done == _DATES_A_TURN:
+            if done == _DATES_PER_CALL:
                 return rows[:at]
-            self._forecast_of(account, ledger.grant_balances(account, self.place, now_ns), now_ns, 0)
+            self._forecast_of(account, ledger.grant_balances(account, self.feature_index, now_ns), now_ns, 0)
             rows[at, layouts.AccountRow.RUNS_OUT_NS] = self._forecast.words[layouts.Forecast.RUNS_OUT_NS]
             done += 1
         return rows
@@ -132,7 +144,7 @@ class Estimator:
     def _has_steady_plans(self, account: int, now_ns: int) -> bool:
         """Return whether all later windows of an account's plans have the same amount as the running one."""
         ledger = self._partition.judged.ledger
-        uid, subscriptions = ledger.features[self.place].uid, ledger.subscriptions
+        uid, subscriptions = ledger.features[self.feature_index].uid, ledger.subscriptions
         for timeline in subscriptions.of(account).values():
             for phase in timeline:
                 included = included_by(phase, subscriptions.plans, uid)
@@ -145,8 +157,10 @@ class Estimator:
     def _forecast_of(self, account: int, balances: list[Balance], now_ns: int, month_end_ns: int) -> None:
         """Compute an account's `layouts.Forecast` into `self._forecast`."""
         ledger = self._partition.judged.ledger
-        plans = {} if self._has_steady_plans(account, now_ns) else ledger.plan_grants(account, self.place)
-        default = ledger.features[self.place].default
+        plans = (
+            {} if self._has_steady_plans(account, now_ns) else ledger.plan_grants(account, self.feature_index)
+        )
+        default = ledger.features[self.feature_index].default
         default_every = EVERY.index(default.every) + 1 if default and default.every else 0
         packed = [
             _packed(one, plans.get(one.offset), default_every)
@@ -157,7 +171,7 @@ class Estimator:
             self._recent_costs(account, now_ns),
             ctypes.addressof(changed := ctypes.create_string_buffer(b"".join(packed))),
             len(changed) // _BALANCE.size,
-            self._partition.refusals.last_short_ns(account, self.place),
+            self._partition.refusals.last_short_ns(account, self.feature_index),
             now_ns,
             month_end_ns,
             self._forecast.address,
@@ -183,8 +197,8 @@ class Estimator:
 
     def _recent_costs(self, account: int, now_ns: int) -> int | bytes:
         """Return an account's `layouts.RecentCosts`, as cached bytes or as the address of a buffer."""
-        if account in self._remembered and now_ns < self._remembered[account][0]:
-            return self._remembered[account][1]
+        if account in self._cached and now_ns < self._cached[account][0]:
+            return self._cached[account][1]
         fold = self._partition.fold
         cells = core.read_recent_costs(
             self._partition.judged.ledger.tables.native.address,
@@ -199,18 +213,18 @@ class Estimator:
         if cells < 0:
             raise fold.state.spilled.damaged(-1)
         if cells > _CELLS_MAX:
-            if len(self._remembered) >= _REMEMBERED_MAX:
-                self._remembered.clear()
-            self._remembered[account] = now_ns + _REMEMBERED_NS, self._recent.array.tobytes()
+            if len(self._cached) >= _CACHED_MAX:
+                self._cached.clear()
+            self._cached[account] = now_ns + _CACHED_NS, self._recent.array.tobytes()
         return self._recent.address
 
     def _month(self, account: int, now_ns: int) -> tuple[int, int, int]:
         """Return the end of an account's running month, and the month's included usage and overage."""
         ledger = self._partition.judged.ledger
-        first = core.first_grant(ledger.tables.native, account, self.place)
+        first = core.first_grant(ledger.tables.native, account, self.feature_index)
         row = -1 if first < 0 else core.find_month(ledger.tables.native, first, now_ns)
         if row < 0:
-            return ledger.month_of(account, self.place, now_ns).end_ns, 0, 0
+            return ledger.month_of(account, self.feature_index, now_ns).end_ns, 0, 0
         end_ns, included, over = _MONTH.unpack_from(ledger.tables.months[row].data)
         return end_ns, int128.from_bytes(included), int128.from_bytes(over)
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.correction_steps import Ints
-from tallymark_store.queries.questions import Questions
+from tallymark_store.queries.bound_queries import QueryBinder
 from tallymark_store.queries.scan.archived_rows import Archived
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import ROWS_MAX, TotalsScan
@@ -36,9 +36,9 @@ class RawReads:
     """Prepares reads of raw events. The arguments are those of `reads.Reads`, plus its `QueryBinder`."""
 
     def __init__(
-        self, questions: Questions, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]
+        self, binder: QueryBinder, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]
     ) -> None:
-        self._questions = questions
+        self._binder = binder
         self._fold = fold
         self._source = source
         self._archive = archive
@@ -56,7 +56,7 @@ class RawReads:
         scan = EventsScan(
             self._source,
             account=window.account,
-            metric=self._questions.metric(slot),
+            metric=self._binder.metric(slot),
             start_ns=window.times[0],
             end_ns=window.times[1],
             from_offset=window.offsets[0],
@@ -72,7 +72,7 @@ class RawReads:
         return ValuesScan(
             self._source,
             account=window.account,
-            metric=self._questions.metric(slot),
+            metric=self._binder.metric(slot),
             times=window.times,
             offsets=window.offsets,
             limit=_PAGE_VALUES,
@@ -100,7 +100,7 @@ class RawReads:
             groups: if not empty, the scan groups by all of the metric's dimensions, and these groups get the
                 first numbers, in this order.
         """
-        metric = self._questions.metric(slot)
+        metric = self._binder.metric(slot)
         scan = TotalsScan(
             self._source,
             metric,

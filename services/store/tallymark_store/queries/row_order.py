@@ -13,13 +13,13 @@ from typing import Any, Final, TypeVar
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 
 T = TypeVar("T")
-_SORTED: Final = 5_000  # items sorted at a time: one long sort would hold the GIL and block other threads
+_SORT_BATCH: Final = 5_000  # items sorted at a time: one long sort would hold the GIL and block other threads
 
 
 def in_order(totals: Mapping[tuple[int, GroupKey], T]) -> Iterator[tuple[tuple[int, GroupKey], T]]:
     """Yield totals by bucket and combination of dimension values, in the order of an answer's rows."""
     items = list(totals.items())
-    pieces = [sorted(items[at : at + _SORTED], key=_key) for at in range(0, len(items), _SORTED)]
+    pieces = [sorted(items[at : at + _SORT_BATCH], key=_key) for at in range(0, len(items), _SORT_BATCH)]
     return heapq.merge(*pieces, key=_key)
 
 

@@ -15,7 +15,7 @@ import numpy as np
 from tallymark_core.layouts import ScanRow, ScanSpan
 from tallymark_protocol import limits
 from tallymark_store.fold import Fold
-from tallymark_store.queries.questions import Question
+from tallymark_store.queries.bound_queries import BoundQuery
 from tallymark_store.queries.scan.archived_rows import Archived
 from tallymark_store.queries.scan.bucket_plan import Interval, columns_of
 from tallymark_store.queries.scan.raw_totals import IntArray, TotalsScan, bits_of
@@ -28,7 +28,7 @@ _ROWS_MAX: Final = 4 * limits.QUERY_ROWS_MAX  # row limit of a shared scan
 _BUCKETS: Final = 1 << 32  # more buckets than any query has
 
 
-class ScanPart:
+class ScanPortion:
     """One query's portion of a shared scan.
 
     If it isn't `done` afterwards, the query must be planned again.
@@ -63,8 +63,8 @@ class SharedScans:
         self._archive = archive
         self._uniques_max = uniques_max
         self._skipped, self._erased, self._rules = fold.corrections.excluded, fold.erased, fold.rules
-        self._questions: dict[object, Question] = {}  # this and the next field are keyed by scan
-        self._parts: defaultdict[object, list[ScanPart]] = defaultdict(list)
+        self._binder: dict[object, BoundQuery] = {}  # this and the next field are keyed by scan
+        self._parts: defaultdict[object, list[ScanPortion]] = defaultdict(list)
         self._counts: Counter[object] = Counter()  # how often an account has made the same query
 
     @property
@@ -77,23 +77,19 @@ class SharedScans:
             and fold.rules is self._rules
         )
 
-    def part(self, question: Question, account: int, intervals: Sequence[Interval]) -> ScanPart | None:
+    def part(self, query: BoundQuery, account: int, intervals: Sequence[Interval]) -> ScanPortion | None:
         """Add an account's query to a shared scan, and return its portion.
 
         Return None if the query needs its own scan, which may then refuse it.
         """
-        if (
-            not self.is_current
-            or self._erased.offset_of(account) >= 0
-            or _may_be_dropped(question, intervals)
-        ):
+        if not self.is_current or self._erased.offset_of(account) >= 0 or _may_be_dropped(query, intervals):
             return None
-        asked = question.slot, tuple(question.filters), tuple(question.group_by)
+        asked = query.slot, tuple(query.filters), tuple(query.group_by)
         # A repeated query goes to another scan, because an account's spans must not overlap.
         key = asked, self._counts[asked, account]
         self._counts[asked, account] += 1
-        self._questions[key] = question
-        self._parts[key].append(part := ScanPart(account, intervals, self._fold.applied))
+        self._binder[key] = query
+        self._parts[key].append(part := ScanPortion(account, intervals, self._fold.applied))
         return part
 
     def read(self) -> SteppedRead[None]:
@@ -101,7 +97,7 @@ class SharedScans:
         # An erasure rewrites the archive, which then no longer matches the cells that the queries have read.
         keys = list(self._parts) if self._fold.erased is self._erased else []
         scans = [_SharedScan(self._parts[key]) for key in keys]
-        made = [self._scan(self._questions[key], one.spans) for key, one in zip(keys, scans, strict=True)]
+        made = [self._scan(self._binder[key], one.spans) for key, one in zip(keys, scans, strict=True)]
 
         def distribute() -> None:
             for one, scan in zip(scans, made, strict=True):
@@ -109,16 +105,16 @@ class SharedScans:
 
         return SteppedRead(made, distribute, lambda: sum(len(scan.rows) for scan in made))
 
-    def _scan(self, question: Question, spans: IntArray) -> TotalsScan:
+    def _scan(self, query: BoundQuery, spans: IntArray) -> TotalsScan:
         return TotalsScan(
             self._source,
-            question.metric,
+            query.metric,
             account=None,
             keeps_accounts=False,
             intervals=_covering(spans),
             applied=int(spans[:, ScanSpan.END_OFFSET].max()),
-            filters=question.filters,
-            group_by=question.group_by,
+            filters=query.filters,
+            group_by=query.group_by,
             uniques_max=self._uniques_max,
             rows_max=_ROWS_MAX,
             archived=self._archive(),
@@ -131,7 +127,7 @@ class SharedScans:
 class _SharedScan:
     """The portions of one shared scan. Its bucket `n * _BUCKETS + b` is bucket b of portion n."""
 
-    def __init__(self, parts: Sequence[ScanPart]) -> None:
+    def __init__(self, parts: Sequence[ScanPortion]) -> None:
         self._parts = sorted(parts, key=lambda part: part.account)
         spans = [
             (bits_of(part.account), start, end, part.end_offset, number * _BUCKETS + bucket)
@@ -149,10 +145,10 @@ class _SharedScan:
             part.rows, part.tables, part.done = rows[first:end], scan.tables, True
 
 
-def _may_be_dropped(question: Question, intervals: Sequence[Interval]) -> bool:
-    return question.archived is not None and any(
-        item.metric_uid == question.metric.uid and start < item.end_ns and item.start_ns < end
-        for item in question.archived.dropped
+def _may_be_dropped(query: BoundQuery, intervals: Sequence[Interval]) -> bool:
+    return query.archived is not None and any(
+        item.metric_uid == query.metric.uid and start < item.end_ns and item.start_ns < end
+        for item in query.archived.dropped
         for start, end, _ in intervals
     )
 

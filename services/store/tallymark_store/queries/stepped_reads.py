@@ -1,6 +1,6 @@
 """Queries that run in bounded steps.
 
-`answers.Reads` creates them, and immediately reads what the cells hold. The steps then read raw events below
+`reads.Reads` creates them, and immediately reads what the cells hold. The steps then read raw events below
 the same offset, so both parts reflect one state. The steps touch neither the fold nor the log's index, so
 they can run on the event loop, interleaved with other work, or in a thread.
 """
@@ -54,7 +54,7 @@ class GrowingTotals(msgspec.Struct):
             return
         self.alert_flags |= other.alert_flags
         if other.unique is not None:
-            assert self.count == 0, "a set comes from one place"
+            assert self.count == 0, "distinct counts cannot be added"
             self.count, self.unique = other.count, other.unique
             return
         self.count += other.count

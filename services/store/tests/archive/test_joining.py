@@ -22,7 +22,7 @@ from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.checkpoints import checkpoint, recovery
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.queries.scan.record_source import WalSource

@@ -25,7 +25,7 @@ from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.partition_archive import PartitionArchive
 from tallymark_store.archive.remote_storage import RemoteStorage
 from tallymark_store.archive.uploader import Uploader
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.wal import WalConfig

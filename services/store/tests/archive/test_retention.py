@@ -29,7 +29,7 @@ from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.archive.retention import Rule, coarsened, cutoff_ns, is_due, sweep
 from tallymark_store.fold.metrics.schemas import DAY_NS
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.archived_files import Dropped
 from tallymark_store.queries.scan.archived_rows import check_not_dropped
 from tallymark_store.queries.scan.record_source import WalSource
@@ -443,7 +443,7 @@ async def test_queries_that_need_dropped_events_are_refused() -> None:
     )
     world.driver.schema(0, counting, world.clock.wall_ns)
     world.driver.sync()
-    assert world.reads()._fold.schemas.parts_of(world.reads()._questions.slot("sum"))
+    assert world.reads()._fold.schemas.parts_of(world.reads()._binder.slot("sum"))
     assert len(listed("sum", 0, TIME_END_NS)) == 3 * 8
 
 

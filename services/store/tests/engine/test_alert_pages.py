@@ -14,8 +14,8 @@ from tallymark_protocol.messages import AlertRecord, StoreAlerts
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema
 from tallymark_store.fold import Fold
 from tallymark_store.fold.alerts.alert_records import AlertRecords
-from tallymark_store.queries import answers as reads_module
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries import reads as reads_module
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.scan.record_source import MemorySource
 
 from ..fold_reference import alerts_of

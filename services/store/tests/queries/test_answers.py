@@ -25,7 +25,7 @@ from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, Per
 from tallymark_protocol.periods.boundaries import day_of, period_of
 from tallymark_store.fold.reads.account_totals import day_rows
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.stepped_reads import empty_stats
 
 from ..fold_reference import alerts_of

@@ -1,6 +1,6 @@
 """Reads one account's usage line straight from its cells, for the lines that need no raw event.
 
-A query (`queries.answers`) gives the same line. It plans for any range, and costs about ten times as much.
+A query (`queries.reads`) gives the same line. It plans for any range, and costs about ten times as much.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from tallymark_store.fold.level_cells import has_levels, levels_until_ns
 from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.reads.account_totals import group_rows, level_of, period_cell_stats
 from tallymark_store.fold.reads.cell_stats import ChangeStats
-from tallymark_store.queries.counted_parts import CountedTotals
-from tallymark_store.queries.held_amounts import has_usage, stats_of_total
+from tallymark_store.queries.time_weighted_totals import has_usage, stats_of_total
+from tallymark_store.queries.totals_with_parts import CountedTotals
 
 Slots = Sequence[tuple[int, bool]]  # of a metric and then of its parts, each with whether it is subtracted
 
@@ -86,7 +86,7 @@ def _sum_of(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
     """Return the sum of some statistics, each after whether it is subtracted."""
     total = CountedTotals(fold.rules)
     for subtracts, stats in parts:
-        total.take(stats, subtracts=subtracts)
+        total.add(stats, subtracts=subtracts)
     return total.stats()
 
 

@@ -21,7 +21,7 @@ from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # after which a page takes no further account

@@ -22,7 +22,7 @@ from tallymark_store.calls.single_changes.voids import Void
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.questions import check_account
+from tallymark_store.queries.bound_queries import check_account
 
 
 class SingleChanges:

@@ -26,7 +26,7 @@ _AGGREGATIONS = {int(agg): aggregation_of(agg) for agg in AggType}
 class ChangeStats(Stats, frozen=True, gc=False):
     """The statistics of the changes to an amount over time.
 
-    They are never sent to a client: `queries.held_amounts` computes totals from them.
+    They are never sent to a client: `queries.time_weighted_totals` computes totals from them.
     """
 
     moment: int = 0  # the sum of value times event time

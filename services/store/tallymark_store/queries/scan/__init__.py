@@ -10,8 +10,9 @@
     equal_bytes       vectorised comparison of byte strings
     raw_totals        `TotalsScan`: sums by interval, group and account
     event_pages       `EventsScan`: pages of raw events
+    value_pages       `ValuesScan`: the numbers of raw events, as columns
     latest_events     `LatestScan`: the newest events of the log
     refused_events    refused events, counted by reason
 
-The rest of the store uses `queries.answers`.
+The rest of the store uses `queries.reads`.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-CACHED = "home-"  # prefix of the names of local copies of files in remote storage
+CACHED = "home-"  # prefix of the names of local copies of remote files; stored on disk
 SUFFIX = ".parquet"
 
 

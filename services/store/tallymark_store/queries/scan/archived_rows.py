@@ -170,7 +170,7 @@ class Archived(Protocol):
         ...
 
     def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
-        """Return half-open bounds of the event times at the offsets [first, last), or None if no file has any."""
+        """Return half-open bounds of the event times at the offsets [first, last); None without files."""
         ...
 
     def rows(

@@ -27,19 +27,19 @@ def columns_of(rows: Sequence[tuple[int, ...]], width: int) -> Ints:
 
 
 def are_timed_in(low: Ints, high: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
-    """Return which of the inclusive ranges [low, high] meet one of the sorted, disjoint intervals [start, end)."""
+    """Return which inclusive ranges [low, high] overlap any sorted, disjoint interval [start, end)."""
     # A range overlaps an interval if more intervals start by its end than have ended by its start.
     return starts.searchsorted(high, side="right") > ends.searchsorted(low, side="right")
 
 
 def raw_intervals(
-    bucket: int, bounds: tuple[int, int], part: list[int], days: Sequence[tuple[int, int]]
+    bucket: int, bounds: tuple[int, int], plan_row: list[int], days: Sequence[tuple[int, int]]
 ) -> list[Interval]:
     """Return the ranges of a bucket that need raw events: its edges, and the `days` with incomplete cells."""
-    edges = [(part[BucketPlan.HEAD_START], part[BucketPlan.HEAD_END])]
+    edges = [(plan_row[BucketPlan.HEAD_START], plan_row[BucketPlan.HEAD_END])]
     # A whole day may extend beyond the bucket, if it has no events there. The scan's intervals must not.
     edges += [(max(start, bounds[0]), min(end, bounds[1])) for start, end in days]
-    edges.append((part[BucketPlan.TAIL_START], part[BucketPlan.TAIL_END]))
+    edges.append((plan_row[BucketPlan.TAIL_START], plan_row[BucketPlan.TAIL_END]))
     return [(start, end, bucket) for start, end in edges if start < end]
 
 
@@ -61,15 +61,16 @@ def plan_buckets(
     slot: int,
     starts: Ints,
     ends: Ints,
-    low: int,
-    high: int,
+    times: tuple[int, int],
+    *,
     use_period: bool,
     use_days: bool,
-    plan: Ints,
-) -> None:
-    """Fill `plan`, an array of zeroed `BucketPlan` rows, for the buckets [starts, ends).
+) -> Ints:
+    """Return a `BucketPlan` row for each of the buckets [starts, ends).
 
-    All event times are in [low, high), and `low` isn't negative. `use_period` allows period cells, which have
-    no dimensions. `use_days` says that the metric has day cells.
+    `times` is a half-open range, from 0 or later, that contains all event times. `use_period` allows period
+    cells, which have no dimensions. `use_days` says that the metric has day cells.
     """
-    core.plan_buckets(arrays.native, slot, starts, ends, len(starts), low, high, use_period, use_days, plan)
+    plan = np.zeros((len(starts), BucketPlan.WORDS), np.int64)
+    core.plan_buckets(arrays.native, slot, starts, ends, len(starts), *times, use_period, use_days, plan)
+    return plan

@@ -107,8 +107,8 @@ def check_rows(
     if not needs_free_values and not (rows.kind == _TAG_TEXT).any():
         return
     accounts, (starts, ends) = rows.account.view(np.uint64), intervals
-    place = ends.searchsorted(rows.time_ns, side="right")
-    is_needed = (place < len(ends)) & (starts.take(place, mode="clip") <= rows.time_ns)
+    index = ends.searchsorted(rows.time_ns, side="right")
+    is_needed = (index < len(ends)) & (starts.take(index, mode="clip") <= rows.time_ns)
     is_needed &= erased.covers(accounts, rows.offset) & (rows.uid.view(np.uint64) == np.uint64(uid))
     if account is not None:
         is_needed &= accounts == np.uint64(account)

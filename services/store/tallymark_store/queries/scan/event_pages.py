@@ -24,7 +24,7 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.messages import EventRecord
-from tallymark_store.queries.scan import scan_fields as k
+from tallymark_store.queries.scan import scan_fields
 from tallymark_store.queries.scan.archived_rows import (
     Archived,
     ArchivedEvents,
@@ -71,7 +71,7 @@ class EventsScan:
         hits: int | None = None,
         reads_archive: bool = True,
     ) -> None:
-        """Prepare to read the events in the time [start_ns, end_ns) and at the offsets [from_offset, applied).
+        """Prepare to read the events with times in [start_ns, end_ns) at offsets [from_offset, applied).
 
         Args:
             source: the log's records.
@@ -90,7 +90,7 @@ class EventsScan:
             hits: the most log events that one step may find; None: as many as one step can decode.
             reads_archive: if False, the caller reads the archive itself, at `archived_offsets`.
         """
-        assert limit > 0, "a page has room for an event"
+        assert limit > 0, "a page holds at least one event"
         first, last = from_offset, applied
         if metric is not None:
             first = max(first, metric.first_offset)
@@ -173,14 +173,14 @@ class EventsScan:
         data, records = self._run
         self._state[ScanState.HITS] = 0
         status = core.select_events(
-            data, len(data), records, len(records), self._choice, self._code, len(self._code), self._match, self._hits,
-            len(self._hits), self._state,
+            data, len(data), records, len(records), self._choice, self._code, len(self._code),
+            self._match, self._hits, len(self._hits), self._state,
         )  # fmt: skip
-        if status == k.MALFORMED:
+        if status == scan_fields.MALFORMED:
             body = int(records[self._state[ScanState.RECORD], Record.BODY])
             raise damaged(self._source.partition, self._cursor.segment, body, "it is malformed")
-        self.done = self._take_hits(data, records, self._hits[: self._state[ScanState.HITS]])
-        if status == k.DONE:
+        self.done = self._add_hits(data, records, self._hits[: self._state[ScanState.HITS]])
+        if status == scan_fields.DONE:
             self._run = None
         return self.done
 
@@ -191,32 +191,34 @@ class EventsScan:
 
     def _step_archived(self, archived: ArchivedEvents) -> bool:
         if archived.advance():
-            self.done = any(self._is_full(_EVENT_BYTES + size, event) for size, event in archived.found)
+            self.done = not all(
+                self._add_if_it_fits(_EVENT_BYTES + size, event) for size, event in archived.found
+            )
         else:
             self._archived = None
             self.done = not len(self._cursor)
         return self.done
 
-    def _is_full(self, size: int, event: EventRecord) -> bool:
-        """Add an event to the page and return False. If it doesn't fit, start the next page there."""
+    def _add_if_it_fits(self, size: int, event: EventRecord) -> bool:
+        """Add an event to the page. If it doesn't fit, start the next page there and return False."""
         if self.events and (len(self.events) == self._limit or self._bytes_left < size):
             self.next_offset = event.offset
-            return True
+            return False
         self._bytes_left -= size
         self.events.append(event)
-        return False
+        return True
 
-    def _take_hits(self, data: ByteArray, records: IntArray, hits: IntArray) -> bool:
+    def _add_hits(self, data: ByteArray, records: IntArray, hits: IntArray) -> bool:
         """Decode matches into the page. Return True if the page is full, or the end offset is reached."""
         described = self._described[: len(hits)]
         core.describe_events(data, len(data), records, hits, len(hits), described)
         # A record may extend past the end offset.
         is_below = described[:, EventParts.OFFSET] < self._end_offset
         is_wanted = is_below & have_id(self._event_ids, data, described)
-        is_full = self._take_described(data, described if is_wanted.all() else described[is_wanted])
+        is_full = self._add_described(data, described if is_wanted.all() else described[is_wanted])
         return is_full or not is_below.all()
 
-    def _take_described(self, data: ByteArray, described: IntArray) -> bool:
+    def _add_described(self, data: ByteArray, described: IntArray) -> bool:
         """Add events to the page. Return True if one of them doesn't fit, and starts the next page."""
         for fields in described.tolist():
             size = (

@@ -19,7 +19,7 @@ from tallymark_protocol.errors import Reason, TallymarkError
 from tallymark_protocol.messages import EventRecord, StoreEvents
 from tallymark_protocol.model import OperationType
 from tallymark_protocol.values.identifiers import decode_event_id
-from tallymark_store.queries.scan import scan_fields as k
+from tallymark_store.queries.scan import scan_fields
 from tallymark_store.queries.scan.event_pages import event_at, have_id
 from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS
 from tallymark_store.queries.scan.record_source import (
@@ -70,18 +70,18 @@ class LatestScan:
         if self.done:
             return True
         lowest = max(self._first, self._source.log_start)
-        first, room = max(self._end - _WINDOW, lowest), self._request.limit - len(self.events)
+        first, count = max(self._end - _WINDOW, lowest), self._request.limit - len(self.events)
         cursor = RecordCursor(self._source, rows_between(self._source, first, self._end))
         found: list[EventRecord] = []
         while (run := cursor.next_run(RUN_EVENTS)) is not None:
-            found = self._newest_of(*run, first, room, cursor.segment) + found
-        self.events += found[:room]
+            found = self._newest_of(*run, first, count, cursor.segment) + found
+        self.events += found[:count]
         self._end = first
-        self.done = first <= lowest or len(found) >= room or self._hidden > _HIDDEN_MAX
+        self.done = first <= lowest or len(found) >= count or self._hidden > _HIDDEN_MAX
         return self.done
 
     def _newest_of(
-        self, data: ByteArray, records: IntArray, first: int, room: int, segment: int
+        self, data: ByteArray, records: IntArray, first: int, count: int, segment: int
     ) -> list[EventRecord]:
         """Return up to `count` of the newest events that some records have within the window."""
         account = self._request.account_id
@@ -108,7 +108,7 @@ class LatestScan:
             len(hits),
             state,
         )
-        if status == k.MALFORMED:
+        if status == scan_fields.MALFORMED:
             raise damaged(
                 self._source.partition,
                 segment,
@@ -125,7 +125,7 @@ class LatestScan:
                 self._hidden += 1
                 continue
             found.append(event)
-            if len(found) == room:
+            if len(found) == count:
                 break
         return found
 

@@ -35,8 +35,7 @@ from tallymark_store.fold.billing.corrections import NO_OFFSETS
 from tallymark_store.fold.erased_accounts import NOBODY, Erased
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.fold.tables.state_arrays import StateArrays
-from tallymark_store.queries.scan import erased_events
-from tallymark_store.queries.scan import scan_fields as k
+from tallymark_store.queries.scan import erased_events, scan_fields
 from tallymark_store.queries.scan.archived_rows import (
     Archived,
     ArchivedRows,
@@ -154,7 +153,7 @@ class TotalsScan:
         self._rows_max = rows_max or (ROWS_MAX if account is None else limits.QUERY_ROWS_MAX)
         self._check_erased: Callable[[Columns], None] | None = None
         if erased.end:
-            is_free = any(metric.dimensions[place].any_value for place in (*dict(filters), *group_by))
+            is_free = any(metric.dimensions[index].any_value for index in (*dict(filters), *group_by))
             if is_free and len(rows.base_offset):
                 erased_events.check_log(erased, account, int(rows.base_offset[0]))
             self._check_erased = lambda found: erased_events.check_rows(
@@ -188,11 +187,11 @@ class TotalsScan:
             (1024 if metric.aggregation.counts_distinct else 1, ScanUnique.WORDS), np.int64
         )
         self._run: tuple[npt.NDArray[np.uint8], IntArray] | None = None
-        self._stepped: Structure | None = None  # the core's struct, cached until a table grows
+        self._native_scan: Structure | None = None  # the core's struct, cached until a table grows
         self._first = metric.first_offset
         self._last = last if archived is None else min(last, archived.end_offset)
         self._archived: ArchivedRows | None = None
-        self._is_archived = False  # whether the current pass has finished reading the archive
+        self._has_read_archive = False  # whether the current pass has finished reading the archive
         since = self._tables.values[: self._tables.values_used, ScanValue.SINCE]
         self._sinces: IntArray = np.array(sorted(set(since.tolist()) - {0}), np.int64)
         if archived is not None and intervals and self._first < self._last:
@@ -267,7 +266,7 @@ class TotalsScan:
         """
         if self.done:
             return True
-        if self._archived is not None and not self._is_archived:
+        if self._archived is not None and not self._has_read_archive:
             self._step_archived(self._archived, events_max)
             return self.done
         if self._run is None:
@@ -278,11 +277,11 @@ class TotalsScan:
             self._run = run
             self._state[ScanState.RECORD] = self._state[ScanState.EVENT] = 0
         data, records = self._run
-        while (status := self._scan(data, records)) != k.DONE:
-            if status == k.MALFORMED:
+        while (status := self._scan(data, records)) != scan_fields.DONE:
+            if status == scan_fields.MALFORMED:
                 body = int(records[self._state[ScanState.RECORD], Record.BODY])
                 raise damaged(self._source.partition, self._cursor.segment, body, "it is malformed")
-            if not self._make_room(status):
+            if not self._grow(status):
                 return False
         self._run = None
         if self._cursor.is_done:
@@ -293,7 +292,7 @@ class TotalsScan:
     def reads_files(self) -> bool:
         """Whether the next step may wait for the disk: run it in a thread."""
         return not self.done and (
-            (self._archived is not None and not self._is_archived) or self._cursor.may_wait
+            (self._archived is not None and not self._has_read_archive) or self._cursor.may_wait
         )
 
     def _step_archived(self, archived: ArchivedRows, events_max: int) -> None:
@@ -304,12 +303,12 @@ class TotalsScan:
         spent = 0
         while spent < max(events_max, 1):
             try:
-                self._is_archived = not archived.advance()
+                self._has_read_archive = not archived.advance()
             except FileAwayError:
                 if spent:
                     return  # only a step that has made no progress asks for a remote file
                 raise
-            if self._is_archived:
+            if self._has_read_archive:
                 if self._cursor.is_done:
                     self._next_pass()
                 return
@@ -323,13 +322,13 @@ class TotalsScan:
             self._check_erased(columns)
         memo = self._memo_of(columns)
         self._state[ScanState.EVENT] = 0
-        while (status := self._scan_columns(columns, memo)) != k.DONE:
-            if not self._make_room(status):
+        while (status := self._scan_columns(columns, memo)) != scan_fields.DONE:
+            if not self._grow(status):
                 return
 
     def _memo_of(self, columns: Columns) -> IntArray:
         sets = len(columns.set_bounds) if len(self._tables.dims) else 0
-        return np.full(sets * (len(self._sinces) + 1), k.UNRESOLVED, np.int64)
+        return np.full(sets * (len(self._sinces) + 1), scan_fields.UNRESOLVED, np.int64)
 
     def _scan_columns(self, columns: Columns, memo: IntArray) -> int:
         return self._with_tables(
@@ -353,9 +352,9 @@ class TotalsScan:
         state[ScanState.GROUPS] = tables.groups_used
         state[ScanState.VALUES] = tables.values_used
         state[ScanState.POOL] = tables.pool_used
-        if self._stepped is None:
-            self._stepped = self._native()
-        status = call(self._stepped)
+        if self._native_scan is None:
+            self._native_scan = self._native()
+        status = call(self._native_scan)
         tables.groups_used = int(state[ScanState.GROUPS])
         tables.values_used = int(state[ScanState.VALUES])
         tables.pool_used = int(state[ScanState.POOL])
@@ -396,21 +395,21 @@ class TotalsScan:
             state=self._state,
         )
 
-    def _make_room(self, status: int) -> bool:
+    def _grow(self, status: int) -> bool:
         """Grow the table that the core found full. Return False if the scan restarted instead."""
-        self._stepped = None
-        if status == k.NEED_ROWS:
+        self._native_scan = None
+        if status == scan_fields.NEED_ROWS:
             self.reserve_rows(len(self._rows) + 1)
-        elif status == k.NEED_GROUPS:
+        elif status == scan_fields.NEED_GROUPS:
             if self._tables.groups_used >= self._rows_max:
                 raise too_many_rows(self._rows_max)
             self._tables.grow_groups()
-        elif status == k.NEED_VALUES:
+        elif status == scan_fields.NEED_VALUES:
             if self._tables.values_used >= limits.DIMENSIONS_MAX * self._rows_max:
                 raise too_many_rows(self._rows_max)
             self._tables.grow_values()
         else:
-            assert status == k.NEED_UNIQUES, "a status of scan_totals"
+            assert status == scan_fields.NEED_UNIQUES, "a status of scan_totals"
             if len(self._uniques) >= self._uniques_max:
                 self._more_passes()
                 return False
@@ -420,7 +419,12 @@ class TotalsScan:
         return True
 
     def add_days(
-        self, state: StateArrays, ranges: Structure, signs: IntArray, groups: IntArray, lacking: IntArray
+        self,
+        state: StateArrays,
+        ranges: Structure,
+        signs: IntArray,
+        groups: IntArray,
+        incomplete_days: IntArray,
     ) -> None:
         """Add day cells to a scan over all accounts, before its first step.
 
@@ -431,11 +435,11 @@ class TotalsScan:
             groups: by combination of dimension values, its group number in `tables`; -1 skips it.
             incomplete_days: gets the days whose cells are incomplete; see `tm_add_days_to_rows`.
         """
-        assert self._request[ScanRequest.AGGREGATION] != k.A_UNIQUE, "sets can't be merged"
+        assert self._request[ScanRequest.AGGREGATION] != scan_fields.SCAN_UNIQUES, "sets can't be merged"
         at = 0
         while True:
             at = core.add_days_to_rows(
-                self._native(), state.native, ranges, signs, len(signs), groups, at, lacking
+                self._native(), state.native, ranges, signs, len(signs), groups, at, incomplete_days
             )
             if at == int(state.counters[Counters.CELLS]):
                 return
@@ -496,7 +500,7 @@ class TotalsScan:
         self._cursor.rewind()
         if self._archived is not None:
             self._archived.rewind()
-            self._is_archived = False
+            self._has_read_archive = False
 
 
 def offsets_in_log(metric: ScanMetric, archived: Archived | None, applied: int) -> tuple[int, int]:
@@ -510,10 +514,10 @@ def offsets_in_log(metric: ScanMetric, archived: Archived | None, applied: int) 
 def _scanned(aggregation: Aggregation) -> int:
     """Return the core's SCAN_ value for the statistics that an aggregation needs."""
     if aggregation.counts_distinct:
-        return k.A_UNIQUE
+        return scan_fields.SCAN_UNIQUES
     if aggregation.is_over_time:
-        return k.A_CHANGES
-    return k.A_VALUES if aggregation.has_values else k.A_COUNT
+        return scan_fields.SCAN_CHANGES
+    return scan_fields.SCAN_VALUES if aggregation.has_values else scan_fields.SCAN_COUNT
 
 
 def too_many_rows(rows_max: int) -> InvalidRequestError:

@@ -1,4 +1,4 @@
-"""Supplies a partition's records to scans: a slice of the log's index, the records' bytes, and their checksums.
+"""Supplies a partition's records to scans: a slice of the log's index, their bytes and their checksums.
 
 A scan keeps the index slice that it started with (`RecordRows`), and reads only committed records. Committed
 records never change, and are retained while a scan may read them. A stepped or threaded scan therefore sees
@@ -47,8 +47,8 @@ class RecordRows(NamedTuple):
 
     def take(self, wanted: npt.NDArray[np.bool_]) -> RecordRows:
         """Return only the wanted rows."""
-        places = wanted.nonzero()[0]
-        return self if len(places) == len(wanted) else RecordRows(*[column.take(places) for column in self])
+        indexes = wanted.nonzero()[0]
+        return self if len(indexes) == len(wanted) else RecordRows(*[column.take(indexes) for column in self])
 
 
 _NO_ROWS = RecordRows(*np.empty((len(RecordRows._fields), 0), np.int64))

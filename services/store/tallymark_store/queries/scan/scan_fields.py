@@ -18,10 +18,10 @@ FULL = 5  # the array of matches is full
 MALFORMED = 6  # the scan's state has the index of the malformed record
 
 # Which statistics a scan computes.
-A_COUNT = 0  # ignores values
-A_VALUES = 1
-A_UNIQUE = 2
-A_CHANGES = 3  # also sums value times event time, for a time-weighted metric
+SCAN_COUNT = 0  # ignores values
+SCAN_VALUES = 1
+SCAN_UNIQUES = 2
+SCAN_CHANGES = 3  # also sums value times event time, for a time-weighted metric
 
 CODE_MISSING = 0
 CODE_OTHER = 1

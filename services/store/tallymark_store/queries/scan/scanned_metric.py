@@ -19,7 +19,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType
-from tallymark_store.queries.scan import scan_fields as k
+from tallymark_store.queries.scan import scan_fields
 
 IntArray = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
@@ -57,9 +57,9 @@ class ScanMetric(NamedTuple):
         Raises:
             InvalidRequestError: the metric doesn't declare the key.
         """
-        for place, dimension in enumerate(self.dimensions):
+        for index, dimension in enumerate(self.dimensions):
             if dimension.key == key:
-                return place
+                return index
         declared = ", ".join(dimension.key for dimension in self.dimensions) or "none"
         raise InvalidRequestError(
             f'metric "{self.code}" has no dimension "{key}" (declared: {declared})',
@@ -87,19 +87,19 @@ class DimensionTables:
         self.dims: IntArray = np.zeros((len(used), layouts.ScanDimension.WORDS), np.int64)
         keys = b""
         entries: list[tuple[int, bytes, int, int]] = []
-        for d, place in enumerate(used):
-            dimension = metric.dimensions[place]
+        for d, index in enumerate(used):
+            dimension = metric.dimensions[index]
             encoded = dimension.key.encode()
-            grouped = self._group_by.index(place) if place in self._group_by else -1
+            grouped = self._group_by.index(index) if index in self._group_by else -1
             self.dims[d] = (
                 len(keys),
                 len(keys) + len(encoded),
                 int(dimension.any_value),
-                int(place in wanted),
+                int(index in wanted),
                 grouped,
             )
             keys += encoded
-            allowed = wanted.get(place, frozenset())
+            allowed = wanted.get(index, frozenset())
             known = dict.fromkeys(sorted(allowed), 0) if dimension.any_value else dimension.since
             for value, since in known.items():
                 entries.append(
@@ -107,7 +107,7 @@ class DimensionTables:
                         d,
                         value.encode("utf-8", "surrogatepass"),
                         since,
-                        int(place not in wanted or value in allowed),
+                        int(index not in wanted or value in allowed),
                     )
                 )
         self.keys: Bytes = np.frombuffer(keys or b"\0", np.uint8)
@@ -154,7 +154,7 @@ class DimensionTables:
         """
         # This blocks the event loop, and there may be tens of thousands of groups, so each array is written
         # only once.
-        columns = [self._codes(place, values) for place, values in enumerate(zip(*groups, strict=True))]
+        columns = [self._codes(index, values) for index, values in enumerate(zip(*groups, strict=True))]
         numbers = []
         new: list[tuple[int, ...]] = []
         for codes in zip(*columns, strict=True) if columns else [()] * len(groups):
@@ -172,21 +172,21 @@ class DimensionTables:
         self._index_groups()
         return numbers
 
-    def _codes(self, place: int, values: Sequence[tuple[int, str]]) -> list[int]:
-        """Return the codes of values of the `position`-th group-by dimension, adding new values."""
-        d = self.dims[:, layouts.ScanDimension.GROUP].tolist().index(place)
+    def _codes(self, index: int, values: Sequence[tuple[int, str]]) -> list[int]:
+        """Return the codes of values of the `index`-th group-by dimension, adding new values."""
+        d = self.dims[:, layouts.ScanDimension.GROUP].tolist().index(index)
         codes = []
         new: list[bytes] = []
         for kind, value in values:
             if kind != 0:
-                codes.append(k.CODE_MISSING if kind == 1 else k.CODE_OTHER)
+                codes.append(scan_fields.CODE_MISSING if kind == 1 else scan_fields.CODE_OTHER)
                 continue
             encoded = value.encode()
             number = self._value_numbers.get((d, encoded))
             if number is None:
                 number = self._value_numbers[d, encoded] = self.values_used + len(new)
                 new.append(encoded)
-            codes.append(k.CODE_VALUES + number)
+            codes.append(scan_fields.CODE_VALUES + number)
         if new:
             self._add_values(d, new)
         return codes
@@ -225,11 +225,11 @@ class DimensionTables:
         return tuple(self._value(code) for code in self.groups[number].tolist())
 
     def _value(self, code: int) -> tuple[int, str]:
-        if code == k.CODE_MISSING:
+        if code == scan_fields.CODE_MISSING:
             return 1, ""
-        if code == k.CODE_OTHER:
+        if code == scan_fields.CODE_OTHER:
             return 2, ""
-        start, end = self.values[code - k.CODE_VALUES, ScanValue.START : ScanValue.END + 1].tolist()
+        start, end = self.values[code - scan_fields.CODE_VALUES, ScanValue.START : ScanValue.END + 1].tolist()
         # Values were validated by length, not as text: bytes that aren't UTF-8 must not fail a query.
         return 0, self.pool[start:end].tobytes().decode("utf-8", "replace")
 

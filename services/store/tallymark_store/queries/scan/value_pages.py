@@ -48,11 +48,11 @@ class _Choice:
     def __init__(self, key: str, values: Sequence[str]) -> None:
         encoded = [value.encode() for value in values]
         order = sorted(range(len(values)), key=encoded.__getitem__)
-        ends = np.cumsum([0, *(len(encoded[place]) for place in order)], dtype=np.int64)
+        ends = np.cumsum([0, *(len(encoded[index]) for index in order)], dtype=np.int64)
         self._key = key.encode()
-        self._texts = b"".join(encoded[place] for place in order)
+        self._texts = b"".join(encoded[index] for index in order)
         self._bounds = np.column_stack([ends[:-1], ends[1:]])
-        self._positions = np.array([0, *(place + 1 for place in order)], np.int64)
+        self._positions = np.array([0, *(index + 1 for index in order)], np.int64)
 
     def of(self, data: ByteArray, sets: IntArray) -> IntArray:
         """Return the row of `Values.choices` for some property sets, given their byte ranges in `data`."""
@@ -73,7 +73,7 @@ class _LoggedEvents(EventsScan):
         super().__init__(source, **named, hits=_HITS, reads_archive=False)
         self._take = take
 
-    def _take_described(self, data: ByteArray, described: IntArray) -> bool:
+    def _add_described(self, data: ByteArray, described: IntArray) -> bool:
         self._take(data, described)
         return False
 
@@ -102,7 +102,7 @@ class ValuesScan:
         self._pieces: list[Values] = []
         self._count = 0  # number of events in the pieces
         self._log = _LoggedEvents(
-            self._take_logged,
+            self._add_logged,
             source,
             account=account,
             metric=metric,
@@ -151,7 +151,7 @@ class ValuesScan:
         elif not self._rows.advance():
             self._rows = None
         elif self._rows.columns is not None:
-            self._take_archived(self._rows.columns)
+            self._add_archived(self._rows.columns)
         return self.done
 
     def values(self) -> Values:
@@ -170,13 +170,13 @@ class ValuesScan:
         )
         self._count += count
 
-    def _take_logged(self, data: ByteArray, described: IntArray) -> None:
+    def _add_logged(self, data: ByteArray, described: IntArray) -> None:
         sets = described[:, EventParts.PROPERTIES_START : EventParts.PROPERTIES_END + 1]
         self._add(
             [described[:, field].copy() for field in _FIELDS], [one.of(data, sets) for one in self._choices]
         )
 
-    def _take_archived(self, rows: Columns) -> None:
+    def _add_archived(self, rows: Columns) -> None:
         first, last = self._log.archived_offsets
         is_wanted = (rows.offset >= first) & (rows.offset < last) & (rows.uid.view(np.uint64) == self._uid)
         is_wanted &= (rows.time_ns >= self._times[0]) & (rows.time_ns < self._times[1])

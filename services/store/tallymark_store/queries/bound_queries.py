@@ -18,7 +18,7 @@ from tallymark_protocol.model import AggType
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.metrics.schemas import SchemaTable, SlotPart
-from tallymark_store.queries.scan import bucket_plan as p
+from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.archived_rows import Archived, is_covered, usable
 from tallymark_store.queries.scan.raw_totals import offsets_in_log
 from tallymark_store.queries.scan.record_source import RecordRows, RecordSource, rows_between
@@ -29,7 +29,7 @@ IntArray = npt.NDArray[np.int64]
 _ALWAYS: Final = [0, TIME_END_NS]
 
 
-class Question(NamedTuple):
+class BoundQuery(NamedTuple):
     """A validated request for one metric slot, with a consistent view of the log and the archive."""
 
     request: StoreTotals
@@ -45,7 +45,7 @@ class Question(NamedTuple):
     group_by: list[int]
 
 
-class Questions:
+class QueryBinder:
     """Binds requests to the state of one partition. The arguments are those of `reads.Reads`."""
 
     def __init__(self, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]) -> None:
@@ -84,7 +84,9 @@ class Questions:
         self._metrics[slot] = schemas.changes, metric
         return metric
 
-    def make(self, request: StoreTotals, slot: int, pieces: list[tuple[int, int]] | None = None) -> Question:
+    def bind(
+        self, request: StoreTotals, slot: int, pieces: list[tuple[int, int]] | None = None
+    ) -> BoundQuery:
         """Validate a request, and bind it to the current state of the fold, the log and the archive.
 
         If `pieces` are given, they replace the request's buckets after the validation.
@@ -124,20 +126,15 @@ class Questions:
         # while it moves from the log to the archive.
         archived = usable(self._archive(), self._source.log_start)
         rows = rows_between(self._source, *offsets_in_log(metric, archived, self._fold.applied))
-        low, high = self._time_bounds(metric, rows, archived)
-        plan = np.zeros((len(starts), BucketPlan.WORDS), np.int64)
-        p.plan_buckets(
-            self._fold.schemas.arrays,
-            slot,
-            starts,
-            ends,
-            low,
-            high,
+        times = self._time_bounds(metric, rows, archived)
+        use_period, use_days = (
             not request.filters and not request.group_by,
             not metric.aggregation.counts_distinct,
-            plan,
         )
-        return Question(
+        plan = bucket_plan.plan_buckets(
+            self._fold.schemas.arrays, slot, starts, ends, times, use_period=use_period, use_days=use_days
+        )
+        return BoundQuery(
             request, slot, metric, starts, ends, rows, archived, plan, selection, filters, group_by
         )
 
@@ -148,22 +145,12 @@ class Questions:
         return self._time_bounds(metric, rows, archived)
 
     def whole_plan(self, request: StoreTotals, slot: int) -> IntArray:
-        """Return a request's bucket plan, without narrowing it to the times at which the metric has events."""
+        """Return a request's bucket plan, assuming that the metric may have events at any time."""
         starts, ends = check_buckets(request.buckets)
-        plan = np.zeros((len(starts), BucketPlan.WORDS), np.int64)
-        use_period = not request.filters and not request.group_by
-        p.plan_buckets(
-            self._fold.schemas.arrays,
-            slot,
-            starts,
-            ends,
-            0,
-            TIME_END_NS,
-            use_period,
-            use_days=True,
-            plan=plan,
+        arrays, use_period = self._fold.schemas.arrays, not request.filters and not request.group_by
+        return bucket_plan.plan_buckets(
+            arrays, slot, starts, ends, (0, TIME_END_NS), use_period=use_period, use_days=True
         )
-        return plan
 
     def are_in_cells(self, request: StoreTotals, slot: int, parts: tuple[SlotPart, ...]) -> bool:
         """Return whether cells alone can answer a request for a metric and its parts.
@@ -229,7 +216,7 @@ def check_buckets(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
 
 def _bounds_of(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
     try:
-        starts, ends = p.columns_of(buckets, 2)
+        starts, ends = bucket_plan.columns_of(buckets, 2)
     except OverflowError as error:
         raise InvalidRequestError("a bucket boundary is outside the supported time range") from error
     bounds = list(itertools.chain.from_iterable(buckets))

@@ -52,7 +52,7 @@ from tallymark_store.fold.reads.account_totals import (
 )
 from tallymark_store.fold.reads.cell_stats import ChangeStats
 from tallymark_store.queries.account_totals import AccountTotals
-from tallymark_store.queries.questions import Question, Questions, check_buckets, filters_of_part
+from tallymark_store.queries.bound_queries import BoundQuery, QueryBinder, check_buckets, filters_of_part
 from tallymark_store.queries.row_order import in_order
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
@@ -67,12 +67,12 @@ class _IncompleteLevelsError(Exception):
     """A day had too many combinations, so the level cells by combination lack some changes."""
 
 
-class Member(NamedTuple):
+class Component(NamedTuple):
     """One component of a time-weighted total: the metric's own changes, or those of one part."""
 
     # Has a bucket for each piece of the timeline. With `is_backward`, the first bucket is empty, and further
     # buckets cover the time after the last piece.
-    question: Question
+    query: BoundQuery
     spans: Sequence[int]  # alternating starts and ends of the times in which its levels count
     part: Part | None
     is_backward: bool  # whether the first piece is computed from the level cells
@@ -83,14 +83,14 @@ class Member(NamedTuple):
         return -1 if self.part is not None and self.part.subtracts else 1
 
 
-def members_of(
-    questions: Questions, fold: Fold, request: StoreTotals, now_ns: int, *, uses_levels: bool
-) -> tuple[Timeline, list[Member]]:
+def components_of(
+    binder: QueryBinder, fold: Fold, request: StoreTotals, now_ns: int, *, uses_levels: bool
+) -> tuple[Timeline, list[Component]]:
     """Return a request's timeline and its components. Raises the errors of `QueryBinder.bind`.
 
     Without `uses_levels`, earlier time is summed even if there are level cells.
     """
-    slot = questions.slot(request.metric_code)
+    slot = binder.slot(request.metric_code)
     check_buckets(request.buckets)
     months = NO_BILLINGS if request.account_id is None else fold.billings.months_of(request.account_id)
     record, parts = fold.schemas.record(slot), fold.schemas.parts_for(slot, months)
@@ -99,20 +99,20 @@ def members_of(
         if request.spans is None
         else list(zip(request.spans[::2], request.spans[1::2], strict=False))
     )
-    members = [(slot, None), *parts]
+    components = [(slot, None), *parts]
     spans = [
         [
             bound
             for piece in clipped(asked, list(ALWAYS) if part is None else part.spans)[0]
             for bound in piece
         ]
-        for _, part in members
+        for _, part in components
     ]
-    bounds = [one for one in (questions.bounds(own) for own, _ in members) if one[0] < one[1]] or [(0, 0)]
+    bounds = [one for one in (binder.bounds(own) for own, _ in components) if one[0] < one[1]] or [(0, 0)]
     first_ns = max(min(low for low, _ in bounds), fold.changes_from_ns)
     is_backward = (
         uses_levels
-        and all(has_levels(fold, own) for own, _ in members)
+        and all(has_levels(fold, own) for own, _ in components)
         and not 0 < request.buckets[0][0] <= fold.changes_from_ns
     )
     # With daily periods, day cells are as few as period cells, and can be read in one call.
@@ -131,14 +131,14 @@ def members_of(
         is_first_long=is_backward,
     )
     found = []
-    for (own, part), own_spans in zip(members, spans, strict=True):
+    for (own, part), own_spans in zip(components, spans, strict=True):
         filters = request.filters if part is None else filters_of_part(fold.schemas, own, request.filters)
         pieces = timeline.pieces
         if is_backward:
             later = _later_pieces(fold, own, request.account_id, pieces[-1][1], by_period=by_period)
             pieces = [(pieces[0][1], pieces[0][1]), *pieces[1:], *later]
-        question = questions.make(msgspec.structs.replace(request, filters=filters), own, pieces)
-        found.append(Member(question, own_spans, part, is_backward))
+        query = binder.bind(msgspec.structs.replace(request, filters=filters), own, pieces)
+        found.append(Component(query, own_spans, part, is_backward))
     return timeline, found
 
 
@@ -206,15 +206,15 @@ def stats_of_total(total: Total, alert_flags: int = 0) -> Stats:
     return Stats(total.events, int128.to_bytes(total.sum), alert_flags=alert_flags, held=total.held.text)
 
 
-class HeldAmounts:
+class TimeWeightedTotals:
     """Runs queries for one account's time-weighted totals."""
 
-    def __init__(self, questions: Questions, fold: Fold, accounts: AccountTotals) -> None:
-        self._questions = questions
+    def __init__(self, binder: QueryBinder, fold: Fold, accounts: AccountTotals) -> None:
+        self._binder = binder
         self._fold = fold
         self._accounts = accounts
-        self._first_run: Callable[[int, int, int, int], tuple[int, int]] = functools.lru_cache(1_024)(
-            self._run_of
+        self._cached_unit: Callable[[int, int, int, int], tuple[int, int]] = functools.lru_cache(1_024)(
+            self._unit_at
         )
 
     def plan(self, request: StoreTotals, account: int, now_ns: int) -> SteppedRead[TotalsResult]:
@@ -235,26 +235,29 @@ class HeldAmounts:
         self, request: StoreTotals, account: int, now_ns: int, *, uses_levels: bool
     ) -> SteppedRead[TotalsResult]:
         fold = self._fold
-        timeline, members = members_of(self._questions, fold, request, now_ns, uses_levels=uses_levels)
-        levels = [self._levels(member.question, account) if member.is_backward else {} for member in members]
-        sums = [self._accounts.plan_slot(member.question, account) for member in members]
-        uid, as_of = members[0].question.metric.uid, fold.applied
+        timeline, components = components_of(self._binder, fold, request, now_ns, uses_levels=uses_levels)
+        levels = [
+            self._levels(component.query, account) if component.is_backward else {}
+            for component in components
+        ]
+        sums = [self._accounts.plan_slot(component.query, account) for component in components]
+        uid, as_of = components[0].query.metric.uid, fold.applied
         ends_ns = fold.amounts_end.get(account, TIME_END_NS)
-        flags = self._alert_flags(request, account, members[0].question.slot)
+        flags = self._alert_flags(request, account, components[0].query.slot)
 
         def answer() -> TotalsResult:
             whole, rows, names = GroupTotals(), [], set()
-            for member, own, level in zip(members, sums, levels, strict=True):
-                changes, part, alone = _by_group(own.rows()), member.part, GroupTotals()
-                if member.is_backward:
+            for component, own, level in zip(components, sums, levels, strict=True):
+                changes, part, alone = _by_group(own.rows()), component.part, GroupTotals()
+                if component.is_backward:
                     changes = _with_first_piece(timeline, changes, level)
-                alone.add(timeline, changes, member.spans, ends_ns, 1)
+                alone.add(timeline, changes, component.spans, ends_ns, 1)
                 if part is not None and alone:  # customers may see only the loads that have their own usage
                     names.add(part.name)
                 if request.by_part:
                     rows += [_of_part(row, part, uid) for row in alone.rows()]
                 for key, total in alone.items():
-                    whole[key] = plus(whole.get(key, NO_TOTAL), total, member.sign)
+                    whole[key] = plus(whole.get(key, NO_TOTAL), total, component.sign)
             rows = rows if request.by_part else whole.rows()
             if (
                 len(request.buckets) == 1
@@ -275,15 +278,13 @@ class HeldAmounts:
             scans, answer, lambda: len(timeline.pieces) * max(sum(one.size for one in sums), 1)
         )
 
-    def _levels(self, question: Question, account: int) -> dict[GroupKey, Changes]:
+    def _levels(self, query: BoundQuery, account: int) -> dict[GroupKey, Changes]:
         """Return the sums of all changes that a query selects, by group. Raises _IncompleteLevelsError."""
-        fold, slot = self._fold, question.slot
-        if not question.filters and not question.group_by:
+        fold, slot = self._fold, query.slot
+        if not query.filters and not query.group_by:
             rows = [Row(period_cell_stats(fold, account, slot, LEVEL_START) or Stats())]
         else:
-            found = day_rows(
-                fold, account, slot, LEVEL_START, LEVEL_START, question.selection, question.group_by
-            )
+            found = day_rows(fold, account, slot, LEVEL_START, LEVEL_START, query.selection, query.group_by)
             if found.overflowed:
                 raise _IncompleteLevelsError
             rows = [Row(row.stats, 0, row.group) for row in found.rows]
@@ -333,7 +334,7 @@ class HeldAmounts:
             last_ns = max(last_ns, own.last_ns)
             if part.name and (own.opening or own.changes.events):
                 names.add(part.name)
-        unit_ns, run_end_ns = self._first_run(slot, schemas.changes, start_ns, end_ns)
+        unit_ns, run_end_ns = self._cached_unit(slot, schemas.changes, start_ns, end_ns)
         if last_ns > now_ns or run_end_ns <= now_ns or account in fold.amounts_end or schemas.has_moved(slot):
             return None
         amount_ns = (opening + total) * now_ns - opening * start_ns - moment
@@ -341,7 +342,7 @@ class HeldAmounts:
         stats = Stats(events, int128.to_bytes(total), alert_flags=flags, held=held.text)
         return stats, start_ns, end_ns, sorted(names)
 
-    def _run_of(self, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
+    def _unit_at(self, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
         """Return the length of a metric's time unit at a period's start, and until when that length holds.
 
         The length is 0 for a metric without a time unit.

@@ -37,7 +37,7 @@ class CountedTotals:
         self._count = 0  # this and the next field sum what is subtracted
         self._total = 0
 
-    def take(self, stats: Stats, *, subtracts: bool) -> None:
+    def add(self, stats: Stats, *, subtracts: bool) -> None:
         """Add or subtract statistics."""
         if subtracts:
             self._count += stats.count
@@ -63,17 +63,17 @@ def joined_rows(
     """Return the sum of a metric's own rows and those of its parts, by bucket and group."""
     totals: dict[tuple[int, GroupKey], CountedTotals] = {}
 
-    def take(row: Row, bucket: int, *, subtracts: bool) -> None:
+    def add(row: Row, bucket: int, *, subtracts: bool) -> None:
         key = bucket, tuple((value.kind, value.value) for value in row.group)
         if key not in totals:
             totals[key] = CountedTotals(rules)
-        totals[key].take(row.stats, subtracts=subtracts)
+        totals[key].add(row.stats, subtracts=subtracts)
 
     for row in own:
-        take(row, row.bucket, subtracts=False)
+        add(row, row.bucket, subtracts=False)
     for counted, rows in parts:
         for row in rows:
-            take(row, counted.buckets[row.bucket], subtracts=counted.part.subtracts)
+            add(row, counted.buckets[row.bucket], subtracts=counted.part.subtracts)
     return [
         Row(total.stats(), bucket, [GroupValue(kind, value) for kind, value in group])
         for (bucket, group), total in in_order(totals)

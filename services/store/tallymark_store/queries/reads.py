@@ -1,4 +1,4 @@
-"""The entry point for queries at a store: exact results from cells where possible, and from raw events otherwise.
+"""The entry point for a store's queries: exact results from cells if possible, else from raw events.
 
 `Reads` serves one partition, as of the fold's applied offset. It reads what the cells hold, and leaves the
 raw events to a stepped read (`stepped_reads`).
@@ -13,7 +13,7 @@ the query:
     a day with too many combinations           raw events
     COUNT_UNIQUE, other than a period          raw events: operations netted within the bucket
 
-A metric over time also needs the changes before a bucket: see `held_amounts`.
+A time-weighted metric also needs the changes before a bucket: see `time_weighted_totals`.
 
 Raw events come from the archive, if there is one, and from the log after the archive's end.
 
@@ -56,14 +56,11 @@ from tallymark_store.fold.metrics.schemas import SlotPart
 from tallymark_store.fold.reads.account_totals import period_stats
 from tallymark_store.fold.reads.cell_stats import aggregation
 from tallymark_store.queries.account_totals import AccountTotals
+from tallymark_store.queries.accounts_with_parts import AccountsWithPartsRead, Component
 from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccountsRead
-from tallymark_store.queries.counted_accounts import CountedAccountsRead, Member
-from tallymark_store.queries.counted_events import CountedEvents, as_corrected
-from tallymark_store.queries.counted_parts import CountedTotals
+from tallymark_store.queries.bound_queries import QueryBinder, check_account, filters_of_part
 from tallymark_store.queries.deleted_months import check_period, naming_horizon
-from tallymark_store.queries.held_accounts import AllChanges, HeldAccountsRead, rows_for
-from tallymark_store.queries.held_amounts import HeldAmounts, members_of
-from tallymark_store.queries.questions import Questions, check_account, filters_of_part
+from tallymark_store.queries.listed_events import ListedEvents, as_corrected
 from tallymark_store.queries.raw_reads import RawReads
 from tallymark_store.queries.scan.archived_rows import Archived
 from tallymark_store.queries.scan.erased_events import (
@@ -79,6 +76,9 @@ from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.refused_events import RefusedScan
 from tallymark_store.queries.shared_scans import SharedScans
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
+from tallymark_store.queries.time_weighted_accounts import AllChanges, TimeWeightedAccountsRead, rows_for
+from tallymark_store.queries.time_weighted_totals import TimeWeightedTotals, components_of
+from tallymark_store.queries.totals_with_parts import CountedTotals
 
 IntArray = npt.NDArray[np.int64]
 
@@ -91,14 +91,14 @@ FILED_ALERTS_SCANNED_MAX: Final = 1 << 16
 Answer = TypeVar("Answer")
 
 
-def looked(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
+def with_cells_read(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
     """Start a read of all accounts and read its cells, planning it again while days are incomplete.
 
     `begin` plans the read, given the days whose cells are known to be incomplete.
     """
-    read, lacking = begin(NO_DAYS), NO_DAYS
-    while len(more := read.look()):
-        read = begin(lacking := sorted_distinct(lacking, more))
+    read, incomplete_days = begin(NO_DAYS), NO_DAYS
+    while len(more := read.read_cells()):
+        read = begin(incomplete_days := sorted_distinct(incomplete_days, more))
     return read
 
 
@@ -129,13 +129,13 @@ class Reads:
         self._source = source
         self._uniques_max = uniques_max
         self._archive = archive
-        self._questions = Questions(fold, source, archive)
-        self.raw = RawReads(self._questions, fold, source, archive)
-        self._accounts = AccountTotals(self._questions, fold, source, uniques_max, shared)
-        self._amounts = HeldAmounts(self._questions, fold, self._accounts)
+        self._binder = QueryBinder(fold, source, archive)
+        self.raw = RawReads(self._binder, fold, source, archive)
+        self._accounts = AccountTotals(self._binder, fold, source, uniques_max, shared)
+        self._amounts = TimeWeightedTotals(self._binder, fold, self._accounts)
 
     def sharing(self) -> tuple[Reads, SharedScans]:
-        """Return a `Reads` whose single-account queries use common scans, and the collector of those scans."""
+        """Return a `Reads` whose single-account queries use common scans, and those scans."""
         shared = SharedScans(self._fold, self._source, self._archive, self._uniques_max)
         return Reads(
             self._fold, self._source, uniques_max=self._uniques_max, archive=self._archive, shared=shared
@@ -150,31 +150,31 @@ class Reads:
     def plan_totals(self, request: StoreTotals, now_ns: int = TIME_END_NS) -> SteppedRead[TotalsResult]:
         """Read the cells that the request needs, and prepare scans of raw events for the rest.
 
-        Amounts count until `now_ns`.
+        Levels count until `now_ns`.
 
         Raises:
             NotFoundError: no metric has this code here (yet).
             InvalidRequestError: a dimension isn't declared, or the request makes no sense.
         """
         if request.account_id is not None:
-            if self._is_over_time(self._questions.slot(request.metric_code)):
+            if self._is_over_time(self._binder.slot(request.metric_code)):
                 return self._amounts.plan(request, request.account_id, now_ns)
             return self._accounts.plan(request, request.account_id)
-        return looked(partial(self.begin_all_accounts, request, now_ns=now_ns))
+        return with_cells_read(partial(self.begin_all_accounts, request, now_ns=now_ns))
 
     def first_event_ns(self) -> int:
         """Return a lower bound of all event times, or TIME_END_NS if there are no events."""
-        bounds = map(self._questions.bounds, range(self._fold.schemas.count))
+        bounds = map(self._binder.bounds, range(self._fold.schemas.count))
         return min((low for low, high in bounds if low < high), default=TIME_END_NS)
 
     def _is_over_time(self, slot: int) -> bool:
         return aggregation(self._fold.schemas, slot).is_over_time
 
     def begin_all_accounts(
-        self, request: StoreTotals, lacking: IntArray = NO_DAYS, now_ns: int = TIME_END_NS
+        self, request: StoreTotals, incomplete_days: IntArray = NO_DAYS, now_ns: int = TIME_END_NS
     ) -> AllAccountsRead[TotalsResult]:
         """Plan a query over all accounts; see `AccountsRead`. Raises the errors of `plan_totals`."""
-        slot = self._questions.slot(request.metric_code)
+        slot = self._binder.slot(request.metric_code)
         counted = self._fold.schemas.parts_of(slot)
         if self._is_over_time(slot):
             names = sorted(
@@ -188,25 +188,27 @@ class Reads:
                 request,
                 now_ns,
                 lambda found: msgspec.structs.replace(empty, rows=rows_for(request, found)),
-                lacking,
+                incomplete_days,
             )
         if not counted:
-            return self._begin_slot(request, slot, lacking, joins=False)
-        if not len(lacking) and self._questions.are_in_cells(request, slot, counted):
-            return self._begin_slot(request, slot, lacking, joins=False, beside=counted)
-        own = self._begin_slot(request, slot, self._days_of(slot, lacking), joins=True)
-        members = [Member(own, range(len(request.buckets)))]
+            return self._begin_slot(request, slot, incomplete_days, joins=False)
+        if not len(incomplete_days) and self._binder.are_in_cells(request, slot, counted):
+            return self._begin_slot(request, slot, incomplete_days, joins=False, cell_parts=counted)
+        own = self._begin_slot(request, slot, self._days_of(slot, incomplete_days), joins=True)
+        components = [Component(own, range(len(request.buckets)))]
         for part_slot, part in counted:
             pieces, numbers = clipped(request.buckets, part.spans)
             if pieces:
                 filters = filters_of_part(self._fold.schemas, part_slot, request.filters)
                 asked = msgspec.structs.replace(request, buckets=pieces, filters=filters)
-                read = self._begin_slot(asked, part_slot, self._days_of(part_slot, lacking), joins=True)
-                members.append(Member(read, numbers, part.subtracts, part.name))
-        metric = self._questions.metric(slot)
-        return CountedAccountsRead(
+                read = self._begin_slot(
+                    asked, part_slot, self._days_of(part_slot, incomplete_days), joins=True
+                )
+                components.append(Component(read, numbers, part.subtracts, part.name))
+        metric = self._binder.metric(slot)
+        return AccountsWithPartsRead(
             request,
-            members,
+            components,
             self._fold.rules,
             agg_type=metric.agg_type,
             uid=metric.uid,
@@ -218,23 +220,28 @@ class Reads:
         request: StoreTotals,
         now_ns: int,
         answer: Callable[[AllChanges], Answer],
-        lacking: IntArray = NO_DAYS,
+        incomplete_days: IntArray = NO_DAYS,
     ) -> AllAccountsRead[Answer]:
         """Plan a read of a time-weighted metric for all accounts. `answer` builds the result."""
-        uses_levels, lacking = LEVEL_START not in lacking, lacking[lacking != LEVEL_START]
-        timeline, members = members_of(self._questions, self._fold, request, now_ns, uses_levels=uses_levels)
+        uses_levels, incomplete_days = (
+            LEVEL_START not in incomplete_days,
+            incomplete_days[incomplete_days != LEVEL_START],
+        )
+        timeline, components = components_of(
+            self._binder, self._fold, request, now_ns, uses_levels=uses_levels
+        )
         reads = [
             AccountsRead(
                 self._fold,
                 self._source,
-                member.question,
+                component.query,
                 uniques_max=self._uniques_max,
-                lacking=self._days_of(member.question.slot, lacking),
+                incomplete_days=self._days_of(component.query.slot, incomplete_days),
                 joins=True,
             )
-            for member in members
+            for component in components
         ]
-        return HeldAccountsRead(self._fold, request, timeline, members, reads, answer)
+        return TimeWeightedAccountsRead(self._fold, request, timeline, components, reads, answer)
 
     def _days_of(self, slot: int, days: IntArray) -> IntArray:
         """Return those of `days` that are day starts of a metric slot.
@@ -250,22 +257,22 @@ class Reads:
         self,
         request: StoreTotals,
         slot: int,
-        lacking: IntArray,
+        incomplete_days: IntArray,
         *,
         joins: bool,
-        beside: tuple[SlotPart, ...] = (),
+        cell_parts: tuple[SlotPart, ...] = (),
     ) -> AccountsRead:
-        question = self._questions.make(request, slot)
-        if beside:
-            question = question._replace(plan=self._questions.whole_plan(request, slot))
+        query = self._binder.bind(request, slot)
+        if cell_parts:
+            query = query._replace(plan=self._binder.whole_plan(request, slot))
         return AccountsRead(
             self._fold,
             self._source,
-            question,
+            query,
             uniques_max=self._uniques_max,
-            lacking=lacking,
+            incomplete_days=incomplete_days,
             joins=joins,
-            beside=beside,
+            cell_parts=cell_parts,
         )
 
     # ------------------------------------------------------------ the rest
@@ -287,7 +294,7 @@ class Reads:
             NotFoundError: no metric has this code here (yet).
             InvalidRequestError: the account or the time makes no sense.
         """
-        slot = self._questions.slot(request.metric_code)
+        slot = self._binder.slot(request.metric_code)
         check_account(request.account_id)
         at_ns = _instant_of(request, now_ns)
         schemas = self._fold.schemas
@@ -313,14 +320,14 @@ class Reads:
         names = set()
         if counted:
             whole = CountedTotals(self._fold.rules)
-            whole.take(stats, subtracts=False)
+            whole.add(stats, subtracts=False)
             for part_slot, part in counted:
                 pieces, _ = clipped([(start, end)], part.spans)
                 if pieces and pieces != [(start, end)]:
                     return None
                 found, _, _ = period_stats(self._fold, request.account_id, part_slot, at_ns)
                 if pieces and found is not None:
-                    whole.take(found, subtracts=part.subtracts)
+                    whole.add(found, subtracts=part.subtracts)
                     names.add(part.name)
             stats = whole.stats()
         return RealtimeResult(
@@ -335,7 +342,7 @@ class Reads:
 
     def plan_realtime(self, request: StoreRealtime, now_ns: int) -> SteppedRead[RealtimeResult]:
         """Plan the result of `realtime`, for any billing period. Raises the errors of `plan_totals`."""
-        slot = self._questions.slot(request.metric_code)
+        slot = self._binder.slot(request.metric_code)
         period = self._fold.schemas.billing_period_of(slot, _instant_of(request, now_ns))
         totals = StoreTotals(request.partition, request.metric_code, request.account_id, [period])
         read = self.plan_totals(totals, now_ns)
@@ -375,11 +382,11 @@ class Reads:
             check_account(request.account_id)
         erased = self._fold.erased
         check_listable(erased, request)
-        slot = None if request.metric_code is None else self._questions.slot(request.metric_code)
+        slot = None if request.metric_code is None else self._binder.slot(request.metric_code)
         # Parts have their own metric codes, so a metric with parts needs a scan of all metrics.
         schemas = self._fold.schemas
         parts = () if slot is None else schemas.parts_of(slot)
-        metric = None if slot is None or parts else self._questions.metric(slot)
+        metric = None if slot is None or parts else self._binder.metric(slot)
         wanted = None
         if slot is not None and parts:
             listed = [slot, *(part_slot for part_slot, part in parts if not part.subtracts)]
@@ -398,7 +405,7 @@ class Reads:
                 wanted=wanted,
                 event_ids=request.event_ids,
             )
-        shown = None if metric is not None else CountedEvents(self._fold.schemas, request.metric_code).shown
+        shown = None if metric is not None else ListedEvents(self._fold.schemas, request.metric_code).shown
         as_of, corrections = self._fold.applied, self._fold.corrections.fixed_copy()
         if request.unsealed:
             corrections.excluded = excluded_offsets(corrections)
@@ -424,13 +431,13 @@ class Reads:
         erased, as_of = self._fold.erased, self._fold.applied
         check_not_erased(erased, request.account_id)
         schemas, code = self._fold.schemas, request.metric_code
-        counted = CountedEvents(schemas, code)
+        counted = ListedEvents(schemas, code)
 
         @functools.cache
         def first_offset(of_code: str) -> int:
             """Return a metric's first offset. Earlier events with its code belong to a deleted metric."""
             slot = schemas.slot_of(of_code)
-            return as_of if slot < 0 else self._questions.metric(slot).first_offset
+            return as_of if slot < 0 else self._binder.metric(slot).first_offset
 
         def shown(event: EventRecord) -> EventRecord | None:
             if erased.offset_of(event.account_id) >= 0:
@@ -505,7 +512,7 @@ class Reads:
             raise InvalidRequestError(f"account_ids names more than {limits.SUBSCRIPTION_ACCOUNTS_MAX}")
         if len(request.metric_codes) > limits.SUBSCRIPTION_METRICS_MAX:
             raise InvalidRequestError(f"metric_codes names more than {limits.SUBSCRIPTION_METRICS_MAX}")
-        slot = None if request.metric_code is None else self._questions.slot(request.metric_code)
+        slot = None if request.metric_code is None else self._binder.slot(request.metric_code)
         choice = None
         if request.account_ids or request.metric_codes:
             choice = AlertChoice(request.account_ids, request.metric_codes)

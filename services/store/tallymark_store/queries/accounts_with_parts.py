@@ -16,14 +16,14 @@ from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.rules import LogRules
-from tallymark_store.queries.account_rows import IntArray, joined, listed, ranked, subtracted, summed, without
+from tallymark_store.queries.account_rows import IntArray, joined, listed, negated, ranked, summed, without
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead, needs_accounts
 from tallymark_store.queries.row_sums import Sums
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 
 
-class Member(NamedTuple):
+class Component(NamedTuple):
     """The read of the metric's own events, or of the events of one part."""
 
     read: AccountsRead
@@ -32,7 +32,7 @@ class Member(NamedTuple):
     name: str = ""
 
 
-class CountedAccountsRead(AllAccountsRead[TotalsResult]):
+class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
     """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
     Args:
@@ -47,7 +47,7 @@ class CountedAccountsRead(AllAccountsRead[TotalsResult]):
     def __init__(
         self,
         request: StoreTotals,
-        members: Sequence[Member],
+        components: Sequence[Component],
         rules: LogRules,
         *,
         agg_type: AggType,
@@ -55,36 +55,38 @@ class CountedAccountsRead(AllAccountsRead[TotalsResult]):
         as_of: int,
     ) -> None:
         self._request = request
-        self._members = members
+        self._components = components
         self._rules = rules
         self._agg_type = agg_type
         self._uid = uid
         self._as_of = as_of
-        scans = [scan for member in members for scan in member.read.scans]
-        super().__init__(scans, self._join, lambda: sum(member.read.size for member in members))
+        scans = [scan for component in components for scan in component.read.scans]
+        super().__init__(scans, self._join, lambda: sum(component.read.size for component in components))
 
-    def look(self) -> IntArray:
+    def read_cells(self) -> IntArray:
         """Read the cells, and return the days whose cells are incomplete.
 
         If there are such days, the caller must plan the query again.
         """
-        return sorted_distinct(*[member.read.look() for member in self._members])
+        return sorted_distinct(*[component.read.read_cells() for component in self._components])
 
     def _join(self) -> TotalsResult:
         groups: dict[GroupKey, int] = {}
         pieces = []
         keeps_accounts = needs_accounts(self._request, self._agg_type)
-        for member in self._members:
-            found = member.read.rows
+        for component in self._components:
+            found = component.read.rows
             if not len(found):
                 continue
-            found[:, ScanRow.BUCKET] = np.array(member.buckets, np.int64)[found[:, ScanRow.BUCKET]]
+            found[:, ScanRow.BUCKET] = np.array(component.buckets, np.int64)[found[:, ScanRow.BUCKET]]
             if not keeps_accounts:
                 found[:, ScanRow.ACCOUNT] = 0
-            numbers, places = np.unique(found[:, ScanRow.GROUP], return_inverse=True)
-            own = [groups.setdefault(member.read.group(number), len(groups)) for number in numbers.tolist()]
-            found[:, ScanRow.GROUP] = np.array(own, np.int64)[places.reshape(-1)]
-            pieces.append(subtracted(found) if member.subtracts else found)
+            numbers, indexes = np.unique(found[:, ScanRow.GROUP], return_inverse=True)
+            own = [
+                groups.setdefault(component.read.group(number), len(groups)) for number in numbers.tolist()
+            ]
+            found[:, ScanRow.GROUP] = np.array(own, np.int64)[indexes.reshape(-1)]
+            pieces.append(negated(found) if component.subtracts else found)
         rows = joined(pieces, self._rules) if pieces else np.zeros((0, ScanRow.WORDS), np.int64)
         answer = self._answer(rows, list(groups))
         if len(answer) > limits.QUERY_ROWS_MAX:
@@ -95,7 +97,7 @@ class CountedAccountsRead(AllAccountsRead[TotalsResult]):
             partition=self._request.partition,
             metric_uid=self._uid,
             is_listed=self._request.after is not None,
-            loads=sorted({member.name for member in self._members if member.name}),
+            loads=sorted({component.name for component in self._components if component.name}),
         )
 
     def _answer(self, rows: IntArray, groups: list[GroupKey]) -> list[Row]:

@@ -16,7 +16,7 @@ from tallymark_store.fold.metrics.parts import counts_at
 from tallymark_store.fold.metrics.schemas import SchemaTable
 
 
-class CountedEvents:
+class ListedEvents:
     """Selects the events that currently count, from a scan of all metrics.
 
     Args:

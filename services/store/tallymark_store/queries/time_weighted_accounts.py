@@ -26,18 +26,18 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.files.cell_groups import combos_of
 from tallymark_store.fold.level_cells import LEVEL_START, all_levels
 from tallymark_store.fold.metrics.dimensions import C_CODES
-from tallymark_store.queries.account_rows import IntArray, is_behind, without
+from tallymark_store.queries.account_rows import IntArray, is_after_cursor, without
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead
-from tallymark_store.queries.held_amounts import GroupTotals, Member, stats_of_total
-from tallymark_store.queries.questions import Question
+from tallymark_store.queries.bound_queries import BoundQuery
 from tallymark_store.queries.row_sums import rows_of_cells
 from tallymark_store.queries.scan.scanned_metric import GroupKey
+from tallymark_store.queries.time_weighted_totals import Component, GroupTotals, stats_of_total
 
 Answer = TypeVar("Answer")
 Objects = npt.NDArray[np.object_]
 
 _ROWS_AT_ONCE: Final = 8_192  # numpy holds the GIL while it works on arrays of Python integers
-_MEMBER: Final = ScanRow.UNIQUES  # this unused column holds the index of a row's component
+_COMPONENT: Final = ScanRow.UNIQUES  # this unused column holds the index of a row's component
 # The fields of `Changes` in a row: each one's first column, and its number of words.
 _SUMS: Final = (ScanRow.COUNT, 1), (ScanRow.LO, 2), (ScanRow.MOMENT, 3)
 
@@ -58,12 +58,12 @@ class AccountsTotals(NamedTuple):
     length_ns: int
     divisor: int
 
-    def at(self, place: int) -> Total:
+    def at(self, index: int) -> Total:
         """Return the total at an index of the arrays."""
         held = Held(
-            self.amounts[place], self.amounts_ns[place], self.length_ns, self.dividends[place], self.divisor
+            self.amounts[index], self.amounts_ns[index], self.length_ns, self.dividends[index], self.divisor
         )
-        return Total(self.events[place], self.sums[place], held)
+        return Total(self.events[index], self.sums[index], held)
 
 
 class Levels(NamedTuple):
@@ -92,30 +92,30 @@ class AllChanges:
         self,
         request: StoreTotals,
         timeline: Timeline,
-        members: Sequence[Member],
+        components: Sequence[Component],
         reads: Sequence[AccountsRead],
         levels: Sequence[Levels],
         amounts_end: Mapping[int, int],
     ) -> None:
-        self._timeline, self._members, self._amounts_end = timeline, members, amounts_end
+        self._timeline, self._components, self._amounts_end = timeline, components, amounts_end
         groups: dict[GroupKey, int] = {}
 
-        def wanted(rows: IntArray, member: int, group_of: Callable[[int], GroupKey]) -> IntArray:
+        def wanted(rows: IntArray, component: int, group_of: Callable[[int], GroupKey]) -> IntArray:
             rows = without(request, rows)
             rows = rows[rows[:, ScanRow.COUNT] > 0]
             if request.after is not None:
-                rows = rows[is_behind(request, rows)]
-            known, places = np.unique(rows[:, ScanRow.GROUP], return_inverse=True)
+                rows = rows[is_after_cursor(request, rows)]
+            known, indexes = np.unique(rows[:, ScanRow.GROUP], return_inverse=True)
             own = [groups.setdefault(group_of(group), len(groups)) for group in known.tolist()]
-            rows[:, ScanRow.GROUP] = np.array(own, np.int64)[places.reshape(-1)]
-            rows[:, _MEMBER] = member
+            rows[:, ScanRow.GROUP] = np.array(own, np.int64)[indexes.reshape(-1)]
+            rows[:, _COMPONENT] = component
             return rows
 
         tables = [wanted(read.rows, number, read.group) for number, read in enumerate(reads)]
         for number, level in enumerate(levels):
             # The first piece is the level cells minus all changes that were read.
             rows = tables[number]
-            first = np.concatenate([wanted(level.rows, number, level.groups.__getitem__), _opposites(rows)])
+            first = np.concatenate([wanted(level.rows, number, level.groups.__getitem__), _negated(rows)])
             first[:, [ScanRow.BUCKET, ScanRow.LAST_TIME]] = 0
             tables[number] = np.concatenate([first, rows[rows[:, ScanRow.BUCKET] < len(timeline.pieces)]])
         self.groups = list(groups)
@@ -142,20 +142,20 @@ class AllChanges:
                 yield found
 
     def _totals_of(self, rows: IntArray, ends_ns: int) -> AccountsTotals:
-        is_first = _are_firsts(rows[:, [ScanRow.ACCOUNT, ScanRow.GROUP]])
-        places, count = is_first.cumsum() - 1, int(is_first.sum())
+        is_first = _starts_run(rows[:, [ScanRow.ACCOUNT, ScanRow.GROUP]])
+        indexes, count = is_first.cumsum() - 1, int(is_first.sum())
         changes: defaultdict[int, dict[int, Changes]] = defaultdict(dict)
-        keys, sums = _summed(rows, np.column_stack([rows[:, _MEMBER], rows[:, ScanRow.BUCKET], places]))
-        firsts = np.flatnonzero(_are_firsts(keys[:, :2])).tolist()
+        keys, sums = _summed(rows, np.column_stack([rows[:, _COMPONENT], rows[:, ScanRow.BUCKET], indexes]))
+        firsts = np.flatnonzero(_starts_run(keys[:, :2])).tolist()
         for start, end in zip(firsts, [*firsts[1:], len(keys)], strict=True):
             spread = np.zeros((len(sums), count), object)
             spread[:, keys[start:end, 2]] = [column[start:end] for column in sums]
             changes[int(keys[start, 0])][int(keys[start, 1])] = Changes(*spread)
         total = NO_TOTAL
         for number, by_piece in changes.items():
-            member = self._members[number]
-            for _, own in self._timeline.totals(by_piece, member.spans, ends_ns):
-                total = own if total is NO_TOTAL and member.sign > 0 else plus(total, own, member.sign)
+            component = self._components[number]
+            for _, own in self._timeline.totals(by_piece, component.spans, ends_ns):
+                total = own if total is NO_TOTAL and component.sign > 0 else plus(total, own, component.sign)
         held = total.held
         columns = np.zeros((5, count), object)
         for column, found in zip(
@@ -184,19 +184,25 @@ class AllChanges:
         accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
         ended = np.flatnonzero(np.isin(accounts, np.array(list(self._amounts_end), np.uint64)))
         ends[ended] = [self._amounts_end[account] for account in accounts[ended].tolist()]
-        keys, sums = _summed(rows, np.column_stack([ends, rows[:, [_MEMBER, ScanRow.GROUP, ScanRow.BUCKET]]]))
+        keys, sums = _summed(
+            rows, np.column_stack([ends, rows[:, [_COMPONENT, ScanRow.GROUP, ScanRow.BUCKET]]])
+        )
         changes: defaultdict[tuple[int, int], defaultdict[GroupKey, dict[int, Changes]]]
         changes = defaultdict(lambda: defaultdict(dict))
         for (ends_ns, number, group, piece), *own in zip(keys.tolist(), *sums, strict=True):
             changes[ends_ns, number][self.groups[group]][piece] = Changes(*own)
         for (ends_ns, number), by_group in changes.items():
             totals.add(
-                self._timeline, by_group, self._members[number].spans, ends_ns, self._members[number].sign
+                self._timeline,
+                by_group,
+                self._components[number].spans,
+                ends_ns,
+                self._components[number].sign,
             )
         return totals
 
 
-class HeldAccountsRead(AllAccountsRead[Answer]):
+class TimeWeightedAccountsRead(AllAccountsRead[Answer]):
     """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
     Args:
@@ -213,16 +219,16 @@ class HeldAccountsRead(AllAccountsRead[Answer]):
         fold: Fold,
         request: StoreTotals,
         timeline: Timeline,
-        members: Sequence[Member],
+        components: Sequence[Component],
         reads: Sequence[AccountsRead],
         answer: Callable[[AllChanges], Answer],
     ) -> None:
-        self._fold, self._timeline, self._members, self._reads = fold, timeline, members, reads
+        self._fold, self._timeline, self._components, self._reads = fold, timeline, components, reads
         self._levels: list[Levels] = []
         ends = fold.amounts_end
         super().__init__(
             [scan for read in reads for scan in read.scans],
-            lambda: answer(AllChanges(request, timeline, members, reads, self._levels, ends)),
+            lambda: answer(AllChanges(request, timeline, components, reads, self._levels, ends)),
             lambda: (
                 len(timeline.pieces)
                 + sum(read.size for read in reads)
@@ -230,44 +236,44 @@ class HeldAccountsRead(AllAccountsRead[Answer]):
             ),
         )
 
-    def look(self) -> IntArray:
+    def read_cells(self) -> IntArray:
         """Read the cells, and return the days whose cells are incomplete.
 
         If there are such days, the caller must plan the query again. `LEVEL_START` among them means that the
         level cells are incomplete.
         """
-        for member in self._members:
-            if member.is_backward:
-                levels = _levels_of(self._fold, member.question, keeps_zero=self._timeline.counts_first)
+        for component in self._components:
+            if component.is_backward:
+                levels = _levels_of(self._fold, component.query, keeps_zero=self._timeline.counts_first)
                 if levels is None:
                     return np.array([LEVEL_START], np.int64)
                 self._levels.append(levels)
-        return sorted_distinct(*[read.look() for read in self._reads])
+        return sorted_distinct(*[read.read_cells() for read in self._reads])
 
 
-def _levels_of(fold: Fold, question: Question, *, keeps_zero: bool) -> Levels | None:
+def _levels_of(fold: Fold, query: BoundQuery, *, keeps_zero: bool) -> Levels | None:
     """Return the level cells that a query selects, or None if they are incomplete."""
-    by_combination, dimensions = bool(question.filters or question.group_by), fold.dimensions
-    cells = all_levels(fold, question.slot, by_combination=by_combination, keeps_zero=keeps_zero)
+    by_combination, dimensions = bool(query.filters or query.group_by), fold.dimensions
+    cells = all_levels(fold, query.slot, by_combination=by_combination, keeps_zero=keeps_zero)
     if cells is None:
         return None
-    if question.filters:
-        cells = cells[dimensions.mask(question.selection)[combos_of(cells)]]
+    if query.filters:
+        cells = cells[dimensions.mask(query.selection)[combos_of(cells)]]
     rows = rows_of_cells(cells, np.zeros(len(cells), np.int64))
-    if not question.group_by:
+    if not query.group_by:
         return Levels(rows, [()])
-    columns = [C_CODES + dimension for dimension in question.group_by]
-    codes, places = np.unique(
+    columns = [C_CODES + dimension for dimension in query.group_by]
+    codes, indexes = np.unique(
         dimensions.arrays.combos[combos_of(cells)][:, columns], axis=0, return_inverse=True
     )
-    rows[:, ScanRow.GROUP] = places.reshape(-1)
+    rows[:, ScanRow.GROUP] = indexes.reshape(-1)
     return Levels(
         rows,
         [tuple((one.kind, one.value) for one in map(dimensions.group_value, row)) for row in codes.tolist()],
     )
 
 
-def _opposites(rows: IntArray) -> IntArray:
+def _negated(rows: IntArray) -> IntArray:
     """Return copies of scan rows with their counts, sums and moments negated."""
     found = rows.copy()
     for first, words in _SUMS:
@@ -297,11 +303,11 @@ def _listed(request: StoreTotals, changes: AllChanges) -> list[Row]:
     rows: list[Row] = []
     accounts = 0
     for found in changes.by_account():
-        firsts = np.flatnonzero(_are_firsts(found.accounts.reshape(-1, 1))).tolist()
+        firsts = np.flatnonzero(_starts_run(found.accounts.reshape(-1, 1))).tolist()
         for start, end in zip(firsts, [*firsts[1:], len(found.accounts)], strict=True):
             if accounts == request.top or (rows and len(rows) + end - start > limits.QUERY_ROWS_MAX):
                 return rows
-            rows += [_row(changes, found, place) for place in range(start, end)]
+            rows += [_row(changes, found, index) for index in range(start, end)]
             accounts += 1
     return rows
 
@@ -311,18 +317,20 @@ def _ranked(request: StoreTotals, changes: AllChanges) -> list[Row]:
     for found in changes.by_account():
         totals = found.dividends if found.divisor > 1 else found.amounts_ns
         # Later batches have higher account ids, so they lose a tie.
-        places = np.flatnonzero(totals > -best[-1][0]) if len(best) == request.top else np.arange(len(totals))
-        own = [(-totals[place], int(found.accounts[place]), found, place) for place in places.tolist()]
+        indexes = (
+            np.flatnonzero(totals > -best[-1][0]) if len(best) == request.top else np.arange(len(totals))
+        )
+        own = [(-totals[index], int(found.accounts[index]), found, index) for index in indexes.tolist()]
         best = sorted(best + own)[: request.top]
-    return [_row(changes, found, place) for *_, found, place in best]
+    return [_row(changes, found, index) for *_, found, index in best]
 
 
-def _row(changes: AllChanges, found: AccountsTotals, place: int) -> Row:
-    group = [GroupValue(kind, value) for kind, value in changes.groups[int(found.groups[place])]]
-    return Row(stats_of_total(found.at(place)), group=group, account_id=int(found.accounts[place]))
+def _row(changes: AllChanges, found: AccountsTotals, index: int) -> Row:
+    group = [GroupValue(kind, value) for kind, value in changes.groups[int(found.groups[index])]]
+    return Row(stats_of_total(found.at(index)), group=group, account_id=int(found.accounts[index]))
 
 
-def _are_firsts(keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+def _starts_run(keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
     """Return which rows of sorted keys differ from the row before."""
     found = np.ones(len(keys), np.bool_)
     found[1:] = (keys[1:] != keys[:-1]).any(axis=1)
@@ -333,7 +341,7 @@ def _summed(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Ob
     """Group rows by key. Return the sorted distinct keys, and for each the summed fields of `Changes`."""
     order = np.lexsort(keys.T[::-1])
     rows, keys = rows[order], keys[order]
-    firsts = np.flatnonzero(_are_firsts(keys))
+    firsts = np.flatnonzero(_starts_run(keys))
     events, sums, moments = (_wide_sums(rows[:, first : first + words], firsts) for first, words in _SUMS)
     return keys[firsts], (events, sums, moments)
 
@@ -346,8 +354,8 @@ def _wide_sums(words: IntArray, firsts: IntArray) -> Objects:
             found = found << 64 | column.astype(np.uint64).astype(object)
         return found
     found = np.zeros(len(firsts), object)
-    for place, column in enumerate(words.T[::-1]):
+    for index, column in enumerate(words.T[::-1]):
         # Sum 32-bit halves, which can't overflow an int64. Only the highest half is signed.
-        for half in (column >> 32 if place == 0 else column >> 32 & 0xFFFFFFFF, column & 0xFFFFFFFF):
+        for half in (column >> 32 if index == 0 else column >> 32 & 0xFFFFFFFF, column & 0xFFFFFFFF):
             found = (found << 32) + np.add.reduceat(half, firsts).astype(object)
     return found
