@@ -140,7 +140,7 @@ async def test_long_recounts_after_an_import_are_left_to_the_background(site, mo
         await site.client.entitlement(account, "api")
     monkeypatch.setattr(ledger_keeper, "_EARLY_WORK", 100)
     monkeypatch.setattr(ledger_keeper.LedgerKeeper, "claim_for_background", lambda *_: [])
-    site.node._store.store.bookkeeper._recounted_s.clear()
+    site.node._store.store.ledger_keeper._recounted_s.clear()
     days = [at(1, 1) - number * DAY for number in range(60)]
     await site.client.ingest([Event(account, "calls", 7, day) for day in days for account in range(3)])
     assert site.node._store.store.partitions[0].judged.ledger.stale() == [(1, 0), (2, 0)]
