@@ -390,5 +390,5 @@ async def test_an_account_with_a_long_history_rests_between_the_recounts_for_its
     with pytest.raises(TallymarkError):
         await site.client.take("acme", "calls", 1, timeout=0.2)
     assert await site.client.take("globex", "calls", 1)
-    site.node._store.store.ledger_keeper._rests.clear()
+    site.node._store.store.ledger_keeper._cooldown_ends.clear()
     assert await site.left() == 198

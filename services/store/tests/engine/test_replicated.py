@@ -561,7 +561,11 @@ async def test_a_disk_from_a_backup_is_another_replica(
     noted = cluster.nodes[name].store.replicating.file
     await cluster.until(lambda: noted.states[0].high_watermark >= end)
     key = disk_version_key(name)
-    while decode_value(DiskVersion, await cluster.coordinator.get(key)).number < noted.disk_version:  # noqa: ASYNC110
+
+    async def recorded_version() -> int:
+        return decode_value(DiskVersion, await cluster.coordinator.get(key)).number
+
+    while await recorded_version() < noted.disk_version:  # noqa: ASYNC110
         await asyncio.sleep(0.005)
     cluster.kill(name)
     cluster.kill(leader)
