@@ -539,8 +539,8 @@ async def test_a_disk_from_a_backup_is_another_replica(
     The same is true of a disk image that was taken while the store ran, and is put back before the store has
     started again.
     """
-    monkeypatch.setattr(hosting, "TIDY_S", 0.05)
-    monkeypatch.setattr(hosting, "WATERMARKS_EVERY", 1)
+    monkeypatch.setattr(hosting, "POLL_S", 0.05)
+    monkeypatch.setattr(hosting, "POLLS_PER_SAVE", 1)
     await cluster.start()
     leader = await cluster.wait_leader()
     await cluster.append(leader, ids(10), (1, 0))
@@ -633,8 +633,8 @@ async def test_the_number_of_a_life_is_noted_once_the_coordinator_is_back(
     """This happens without any event, too: otherwise an old disk image would be taken for the present
     disk.
     """
-    monkeypatch.setattr(hosting, "TIDY_S", 0.01)
-    monkeypatch.setattr(hosting, "WATERMARKS_EVERY", 1)
+    monkeypatch.setattr(hosting, "POLL_S", 0.01)
+    monkeypatch.setattr(hosting, "POLLS_PER_SAVE", 1)
     await cluster.start()
     put, refused = cluster.coordinator.put, []
 
