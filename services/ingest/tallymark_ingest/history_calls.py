@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import TypeVar
 
 import msgspec
 
@@ -37,6 +37,7 @@ from tallymark_protocol.messages import (
     BillsReview,
     CorrectionApply,
     CorrectionCall,
+    CorrectionEffect,
     CorrectionList,
     CorrectionPreview,
     CorrectionRevert,
@@ -64,6 +65,8 @@ from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_runtime.server.audited_changes import AuditedCoordinator
 from tallymark_runtime.server.handlers import Origin, handles
+
+A = TypeVar("A", bound=Message)
 
 
 class LoadCalls:
@@ -205,12 +208,12 @@ class CorrectionCalls:
     async def _change(
         self, call: CorrectionApply | CorrectionRevert | AdjustmentSettle, origin: Origin
     ) -> Message:
-        return await self._pass_on(call, origin, await self._joins.current())
+        return await self._pass_on(call, origin, await self._joins.current(), Message)
 
     @handles
-    async def _preview(self, call: CorrectionPreview, origin: Origin) -> Message:
+    async def _preview(self, call: CorrectionPreview, origin: Origin) -> CorrectionEffect:
         joins, account = await self._joins.current(), call.terms.choice.account_id
-        effect = await self._pass_on(call, origin, joins)
+        effect = await self._pass_on(call, origin, joins, CorrectionEffect)
         others = [] if account is None else joins.joined_into(account)
         names = await self._accounts.names_of(others)
         joined = [names.get(one) or str(one) for one in others]
@@ -218,7 +221,7 @@ class CorrectionCalls:
 
     @handles
     async def _list(self, call: CorrectionList, origin: Origin) -> CorrectionsPage:
-        page: CorrectionsPage = await self._pass_on(call, origin, await self._joins.current())
+        page = await self._pass_on(call, origin, await self._joins.current(), CorrectionsPage)
         is_step = origin.actor.is_operation
         return page if is_step else await self._operations.with_unfinished(call.metric_code, page)
 
@@ -226,16 +229,18 @@ class CorrectionCalls:
     async def _adjustments(self, call: AdjustmentList, origin: Origin) -> AdjustmentsPage:
         """Return a page of adjustments with those that were due, and with the payers of joined accounts."""
         joins = await self._joins.current()
-        page: AdjustmentsPage = await self._pass_on(call, origin, joins)
+        page = await self._pass_on(call, origin, joins, AdjustmentsPage)
         # The review flag of a joined account lies in its own partition.
         is_joined = bool(joins.accounts) if call.account_id is None else call.account_id in joins.accounts
         if not call.cursor and (page.is_due or is_joined):
             review, left_s = BillsReview(call.account_id, -1 if is_joined else call.partition), seconds_left()
             await internal.query(await self._connected(), review, BillsPage, left_s)
-            page = await self._pass_on(call, origin, joins)
+            page = await self._pass_on(call, origin, joins, AdjustmentsPage)
         return await self._joins.with_payers(page, joins) if is_joined and call.account_id is None else page
 
-    async def _pass_on(self, call: CorrectionCall, origin: Origin, joins: Joins) -> Any:
+    async def _pass_on(self, call: CorrectionCall, origin: Origin, joins: Joins, kind: type[A]) -> A:
         covered = origin.permissions.metrics
         ask = partial(pass_on, call, self._partitioning, self._leaders.ask, self._loads, covered, joins)
-        return await self._passed.with_entry(call, origin, lambda _: ask())
+        answer = await self._passed.with_entry(call, origin, lambda _: ask())
+        assert isinstance(answer, kind), "`pass_on` has decoded this type"
+        return answer

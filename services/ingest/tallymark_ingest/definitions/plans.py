@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -92,39 +93,51 @@ class PlanAdmin:
             UnavailableError: some node doesn't support plans; with the code CHANGED, the plan has another
                 version than the caller read.
         """
-        if isinstance(call, PlanList):
-            known = await read_plans(self._coordinator)
-            if call.code and known.current(call.code) is None:
-                raise unknown_plan(call.code)
-            records = known.versions(call.code) if call.code else known.all_current()
-            return PlansResult([record.plan for record in records if not record.deleted])
-        if not isinstance(call, PlanDelete):
-            check_plan(call.plan)
-            if call.plan.term != "month":
-                await check_nodes(
-                    self._coordinator,
-                    lambda node: node.knows_terms,
-                    "doesn't support yearly terms",
-                    ALL_ROLES,
-                )
+        match call:
+            case PlanList():
+                return await self._list(call.code)
+            case PlanDelete():
+                return await self._change(partial(self._try_to_delete, call))
+        check_plan(call.plan)
+        if call.plan.term != "month":
+            lacks = "doesn't support yearly terms"
+            await check_nodes(self._coordinator, lambda node: node.knows_terms, lacks, ALL_ROLES)
+        return await self._change(partial(self._try_to_store, call))
+
+    async def _list(self, code: str) -> PlansResult:
+        known = await read_plans(self._coordinator)
+        if code and known.current(code) is None:
+            raise unknown_plan(code)
+        records = known.versions(code) if code else known.all_current()
+        return PlansResult([record.plan for record in records if not record.deleted])
+
+    async def _change(self, attempt: Callable[[PlanVersions], Awaitable[Plan | None]]) -> PlansResult:
+        """Repeat an attempt, which returns the plan as it is stored, or None if another change interfered."""
         await check_nodes(
             self._coordinator, lambda node: node.knows_operations, "doesn't support plans", ALL_ROLES
         )
         for _ in range(_ATTEMPTS_MAX):
-            if (plan := await self._attempt(call)) is not None:
+            if (plan := await attempt(await read_plans(self._coordinator))) is not None:
                 return PlansResult([plan])
         raise UnavailableError(
             "plans or features are being changed by another administrator at the same time"
         )
 
-    async def _attempt(self, call: PlanCreate | PlanUpdate | PlanPreview | PlanDelete) -> Plan | None:
-        """Return the plan as it is stored; None: another change has interfered."""
-        known = await read_plans(self._coordinator)
-        code = call.code if isinstance(call, PlanDelete) else call.plan.code
+    async def _try_to_delete(self, call: PlanDelete, known: PlanVersions) -> Plan | None:
+        old = known.current(call.code)
+        if old is None:
+            raise unknown_plan(call.code)
+        await self._check_unused(old.plan, call.version)
+        return await self._store(Plan(call.code), known, is_deleted=True)
+
+    async def _try_to_store(
+        self, call: PlanCreate | PlanUpdate | PlanPreview, known: PlanVersions
+    ) -> Plan | None:
+        code, is_update = call.plan.code, isinstance(call, PlanUpdate)
         old = known.current(code)
-        if old is None and isinstance(call, PlanUpdate | PlanDelete):
+        if old is None and is_update:
             raise unknown_plan(code)
-        if old is not None and not isinstance(call, PlanDelete):
+        if old is not None:
             is_same = is_same_definition(call.plan, old.plan)
             if isinstance(call, PlanCreate) and not (
                 is_same and await take_regained(self._coordinator, PLANS, code)
@@ -132,32 +145,28 @@ class PlanAdmin:
                 raise _exists(code, is_same=is_same)
             if is_same:
                 return old.plan
-        if isinstance(call, PlanDelete):
-            assert old is not None, "checked above"
-            await self._check_unused(old.plan, call.version)
-            plan = Plan(code)
-        else:
-            plan = call.plan
-            _check_beside_others(plan, old, known, must_name_version=isinstance(call, PlanUpdate))
-        plan = msgspec.structs.replace(plan, version=known.next_version(code))
+        _check_beside_others(call.plan, old, known, must_name_version=is_update)
+        return await self._store(call.plan, known, is_preview=isinstance(call, PlanPreview))
+
+    async def _store(
+        self, plan: Plan, known: PlanVersions, *, is_deleted: bool = False, is_preview: bool = False
+    ) -> Plan | None:
+        """Store a plan's next version."""
+        plan = msgspec.structs.replace(plan, version=known.next_version(plan.code))
         if known.floor:
-            await check_nodes(
-                self._coordinator,
-                lambda node: node.knows_version_gaps,
-                "can't skip version numbers",
-                ["ingest"],
-            )
-        features = await read_features(self._coordinator, plan, old)
-        if isinstance(call, PlanPreview):
+            lacks = "can't skip version numbers"
+            await check_nodes(self._coordinator, lambda node: node.knows_version_gaps, lacks, ["ingest"])
+        features = await read_features(self._coordinator, plan, known.current(plan.code))
+        if is_preview:
             return plan
         uids = {code: feature_of(features[code]).uid for code in plan.features}
-        record = PlanRecord(plan, uids, deleted=isinstance(call, PlanDelete))
+        record = PlanRecord(plan, uids, deleted=is_deleted)
         defaults = _default_changes(plan, features)
         changes = [
-            Put(plan_key(code, plan.version), msgspec.msgpack.encode(record)),
+            Put(plan_key(plan.code, plan.version), msgspec.msgpack.encode(record)),
             Put(PLANS_VERSION, floor_value(known.floor)),
             *defaults,
-            *(await self._removals(known) if known.last_version(code) else ()),
+            *(await self._removals(known) if known.last_version(plan.code) else ()),
         ]
         conditions: list[Compare] = [known.condition, *map(unchanged, features.values())]
         result = await self._coordinator.txn(conditions, changes)

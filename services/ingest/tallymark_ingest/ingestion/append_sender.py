@@ -30,23 +30,20 @@ import heapq
 import itertools
 import random
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_ingest.config import GatewayConfig
 from tallymark_ingest.ingestion.counters import IngestCounters
-from tallymark_ingest.ingestion.requests import AppendBatch
+from tallymark_ingest.ingestion.requests import AppendBatch, Request
 from tallymark_ingest.ingestion.split import event_indexes
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_protocol.messages import AppendHeader, FrameType
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.monitoring.instruments import count_in
-
-if TYPE_CHECKING:
-    from tallymark_ingest.config import GatewayConfig
-    from tallymark_ingest.ingestion.requests import Request
 
 REQUEST_OVERHEAD_BYTES: Final = 1_024  # what a request costs beside its body, roughly
 HEADER_BYTES: Final = 64  # of an append's frame, roughly

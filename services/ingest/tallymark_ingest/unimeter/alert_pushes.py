@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallymark import AlertSubscription, AsyncClient, TallymarkError
-
-if TYPE_CHECKING:
-    from tallymark_ingest.unimeter.connection import UnimeterConnection
+from tallymark_ingest.unimeter.connection import UnimeterConnection
 
 _log = logging.getLogger(__name__)
 

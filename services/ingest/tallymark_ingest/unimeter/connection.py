@@ -14,7 +14,7 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from tallymark import Alert
 from tallymark_ingest.unimeter.layout import Kind, Status, answer_of
@@ -22,11 +22,8 @@ from tallymark_ingest.unimeter.requests import Request, Requests
 from tallymark_ingest.unimeter.usage import alert_push
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.instants import to_ns
-from tallymark_runtime.server.endpoint import PauseReason
+from tallymark_runtime.server.endpoint import PauseReason, Server
 from tallymark_runtime.server.other_protocols import OtherConnection
-
-if TYPE_CHECKING:
-    from tallymark_runtime.server.endpoint import Server
 
 _log = logging.getLogger(__name__)
 
