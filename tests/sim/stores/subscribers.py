@@ -26,9 +26,9 @@ from tallymark_alerts.stores import AskedStores
 from tallymark_alerts.tail import Tail
 from tallymark_alerts.window import Window
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
-from tallymark_protocol.messages import AlertRecord, AlertsBatch, AlertsFetch, Call
+from tallymark_protocol.messages import AlertRecord, AlertsBatch, AlertsFetch
 from tallymark_protocol.values.partitions import Partitioning
-from tallymark_protocol.wire.codec import decode, encode
+from tallymark_protocol.wire.codec import decode_call, encode
 
 from ..world.clock import SimClock
 from ..world.coordination import SimCoordinator
@@ -60,7 +60,7 @@ class _Peer:
         loop = instance.loop
         assert loop is not None
         future = loop.create_future()
-        call = decode(Call, b"".join(bytes(part) for part in parts))
+        call = decode_call(b"".join(bytes(part) for part in parts))
         caller = (instance.name, self._life)
 
         def answer(result: Any, error: BaseException | None) -> None:
