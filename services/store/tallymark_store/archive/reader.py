@@ -16,6 +16,7 @@ against its own checksum. Corruption therefore raises `ArchiveDamagedError`, and
 from __future__ import annotations
 
 import collections
+import contextlib
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -232,11 +233,8 @@ class ArchiveReader:
     def _remap(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
         """Map a file without using the cache."""
         try:
-            file = self._opened(listed)
-            try:
+            with contextlib.closing(self._opened(listed)) as file:
                 data = file.map()
-            finally:
-                file.close()
         except FileMissingError as error:
             found = generation.find(listed.name)
             if found is not None:

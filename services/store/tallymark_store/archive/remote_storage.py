@@ -88,22 +88,21 @@ class RemoteStorage:
         if self.has(folder, file) and self._is_sound(path, file, check):
             return  # uploaded before a crash
         verify(disk, file)
-        source = disk.open(file.name)
-        try:
-            with _translating_errors(f"can't copy {file.name}"):
-                writer = self._connected().create(path)
-                try:
-                    for position in range(0, file.bytes, READ_BYTES):
-                        check()
-                        writer.write(source.read(position, READ_BYTES).tobytes())
-                    writer.commit()
-                except BaseException:
-                    # A partial object is overwritten or removed later.
-                    with contextlib.suppress(OSError, ValueError):
-                        writer.abort()
-                    raise
-        finally:
-            source.close()
+        with (
+            contextlib.closing(disk.open(file.name)) as source,
+            _translating_errors(f"can't copy {file.name}"),
+        ):
+            writer = self._connected().create(path)
+            try:
+                for position in range(0, file.bytes, READ_BYTES):
+                    check()
+                    writer.write(source.read(position, READ_BYTES).tobytes())
+                writer.commit()
+            except BaseException:
+                # A partial object is overwritten or removed later.
+                with contextlib.suppress(OSError, ValueError):
+                    writer.abort()
+                raise
         if not self._is_sound(path, file, check):
             raise RemoteStorageError(f"{file.object_name} doesn't match the local file after the upload")
 

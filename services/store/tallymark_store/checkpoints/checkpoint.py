@@ -138,15 +138,12 @@ def month_file_name(month: int, offset: int, number: int, *, has_texts: bool) ->
 
 def write_container(disk: Disk, name: str, parts: dict[str, container.Section]) -> None:
     """Write and sync a file of named parts."""
-    file = disk.create(name)
-    try:
+    with contextlib.closing(disk.create(name)) as file:
         paced, position = PacedFile(file), 0
         for buffer in container.encode(parts):
             paced.write(position, buffer)
             position += len(buffer)
         paced.sync()
-    finally:
-        file.close()
 
 
 def replace_container(disk: Disk, name: str, parts: dict[str, container.Section]) -> None:

@@ -6,6 +6,7 @@ damaged file.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -51,11 +52,8 @@ def id_counts(disk: Disk, entries: Iterable[Entry]) -> list[int]:
     """
     counts = []
     for name, _, _ in entries:
-        file = open_file(disk, name)
-        try:
+        with contextlib.closing(open_file(disk, name)) as file:
             counts.append(file.size() // ID_FILE_BYTES)
-        finally:
-            file.close()
     return counts
 
 

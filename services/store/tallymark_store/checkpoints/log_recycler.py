@@ -132,7 +132,7 @@ class Recycler:
             0 if self._archiving.archiver is None else self._archiving.archiver.counters.events_archived
         )
         if is_repeated:
-            self._archived = -1
+            self._archived = -1  # no real count, so `is_due` sees a change
         is_sound = all(partition.error is None for partition in self._store.partitions.values())
         # If the log is damaged, keep the old start state, so that every startup rereads the log and reports
         # the damage. The exception is a discarded replica, whose records must go.

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 
 from tallymark_core.layouts import Cutoff
 from tallymark_protocol.errors import UnavailableError
@@ -78,27 +79,15 @@ class SpillMerger:
         spilled = partition.fold.state.spilled
         while old := _next_cells(spilled):
             count = sum(file.records for file in old)
-            if not self._may_try(key, count):
+            if not await self._attempt(key, count, partial(self._write_merged_cells, partition, old)):
                 return
-            try:
-                await self._write_merged_cells(partition, old)
-            except DiskError:
-                self._note_failure(key, count)
-                raise
-            self._failures.pop(key, None)
 
     async def _merge_alerts(self, partition: Partition, key: _Key) -> None:
         files = partition.fold.alerts.files
         while old := _next_alerts(files.files):
             count = old[-1].end - old[0].start
-            if not self._may_try(key, count):
+            if not await self._attempt(key, count, partial(self._write_merged_alerts, partition, old)):
                 return
-            try:
-                await self._write_merged_alerts(partition, old)
-            except DiskError:
-                self._note_failure(key, count)
-                raise
-            self._failures.pop(key, None)
 
     async def _write_merged_cells(self, partition: Partition, old: Sequence[SpilledFile]) -> None:
         state, records = partition.fold.state, merged_records(partition.partition, old)
@@ -164,15 +153,19 @@ class SpillMerger:
 
     # ------------------------------------------------------------ failures
 
-    def _may_try(self, key: _Key, records: int) -> bool:
-        """Return False while backing off after a failure, unless this merge is smaller than that one."""
-        retry_poll, _, least = self._failures.get(key, (0, 0, 0))
-        return self._polls >= retry_poll or records < least
-
-    def _note_failure(self, key: _Key, records: int) -> None:
-        _, count, _ = self._failures.get(key, (0, 0, 0))
-        retry_poll = self._polls + min(RETRY_POLLS << count, RETRY_POLLS_MAX)
-        self._failures[key] = retry_poll, min(count + 1, 16), records
+    async def _attempt(self, key: _Key, records: int, merge: Callable[[], Awaitable[None]]) -> bool:
+        """Run a merge, unless one that was no larger has failed recently. Return whether it ran."""
+        retry_poll, failures, failed_records = self._failures.get(key, (0, 0, 0))
+        if self._polls < retry_poll and records >= failed_records:
+            return False
+        try:
+            await merge()
+        except DiskError:
+            retry_poll = self._polls + min(RETRY_POLLS << failures, RETRY_POLLS_MAX)
+            self._failures[key] = retry_poll, min(failures + 1, 16), records
+            raise
+        self._failures.pop(key, None)
+        return True
 
 
 def _next_cells(spilled: SpilledFiles) -> list[SpilledFile]:

@@ -7,6 +7,7 @@ full disk full.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
@@ -92,16 +93,13 @@ def _write(
     reserve: DiskReserve,
 ) -> F:
     with reserve.removed_on_failure(disk, name):
-        file = disk.create(name)
-        try:
+        with contextlib.closing(disk.create(name)) as file:
             paced = PacedFile(file)
             for position, data in buffers:
                 if position:
                     paced.write(position, data)
                 else:
                     paced.seal(data)  # the header, at position 0
-        finally:
-            file.close()
         disk.sync_dir()
         try:
             return open_one(disk, name, partition)

@@ -55,10 +55,11 @@ _LATER = (
     V11_AMOUNTS_OVER_TIME,
     V13_EXACT_CAPS,
 )
+_CELLS, _MEMBERS, _ALERTS = range(3)  # the order of the spilled counts in `fold_meta`
 
 
 def _versions_of(rules: LogRules) -> int:
-    return LATER_VERSIONS * sum(rules.version >= version for version in _LATER)
+    return LATER_VERSIONS * len([version for version in _LATER if rules.version >= version])
 
 
 def meta_of(
@@ -135,7 +136,7 @@ def restore_fold(
         RemoteProtocolError: the parts aren't a snapshot of this partition.
     """
     try:
-        meta = np.asarray(parts["fold_meta"]).tolist()
+        version, number, applied, *spilled_counts = np.asarray(parts["fold_meta"]).tolist()
         schema_records = msgspec.msgpack.decode(bytes(parts["fold_schemas"]), type=list[tuple[int, bytes]])
         tables = [
             _table_of(parts[name], width)
@@ -145,19 +146,19 @@ def restore_fold(
             )
         ]  # fmt: skip
         rules, positions = FIRST, AlertPositions()
-        if meta[0] > RULES_VERSIONS:
-            meta[0] -= RULES_VERSIONS
+        if version > RULES_VERSIONS:
+            version -= RULES_VERSIONS
             rules = decode_rules(bytes(parts["fold_rules"]))
-            meta[0] -= _versions_of(rules)
+            version -= _versions_of(rules)
             starts = bytes(parts["alert_positions"])
             positions = AlertPositions(msgspec.msgpack.decode(starts, type=list[tuple[int, int, int]]))
-        if meta[0] not in (SNAPSHOT_VERSION, SPILLED_VERSION):
-            raise ValueError(f"the snapshot has version {meta[0]}")
-        has_files = meta[0] == SPILLED_VERSION
-        if has_files and meta[3] and not spilled:
+        if version not in (SNAPSHOT_VERSION, SPILLED_VERSION):
+            raise ValueError(f"the snapshot has version {version}")
+        has_files = version == SPILLED_VERSION
+        if has_files and spilled_counts[_CELLS] and not spilled:
             raise ValueError("the snapshot's files of cells are missing")
         first_alert = msgspec.msgpack.decode(bytes(parts.get("first_alert", b"\0")), type=int)
-        filed_end = meta[5] if has_files else 0
+        filed_end = spilled_counts[_ALERTS] if has_files else 0
         if not 0 <= first_alert <= filed_end + tables[3].shape[0]:
             raise ValueError(f"the snapshot's first alert record is number {first_alert}")
         filed = AlertFiles(
@@ -165,8 +166,8 @@ def restore_fold(
         )
         if filed.end != filed_end:
             raise ValueError(f"the snapshot's files of alert records end at position {filed.end}")
-        if meta[1] != partition:
-            raise ValueError(f"the snapshot has version and partition {meta[:2]}")
+        if number != partition:
+            raise ValueError(f"the snapshot has version and partition {[version, number]}")
         corrections = Corrections.decoded(bytes(parts.get("corrections", b"")))
         bills = Bills.decoded(bytes(parts.get("bills", b"")))
         schemas = SchemaTable()
@@ -187,12 +188,12 @@ def restore_fold(
         SpilledFileError,
     ) as error:
         raise RemoteProtocolError(f"malformed snapshot of partition {partition}: {error}") from error
-    counts = (meta[3], meta[4]) if has_files else None
+    counts = (spilled_counts[_CELLS], spilled_counts[_MEMBERS]) if has_files else None
     saved = SavedTables(tables, counts, schemas.count, dimensions.combo_count, floors, has_dropped)
     state = FoldState(SpilledFiles(partition, spilled), seed=hash_seed, saved=saved)
     alerts = AlertRecords(state, schemas, filed, positions, first_alert)
     content = FoldContent(
-        meta[2],
+        applied,
         rules,
         schemas,
         schema_records,

@@ -220,7 +220,7 @@ class FoldState:
         """
         assert not self.held, HELD
         if not core.drop_groups(self.arrays.native, floors, len(floors)):
-            raise self.spilled.damaged(-1)
+            raise self.spilled.damaged()
         self.cell_index.check()
         self.member_index.check()
         self.floors, self.has_dropped = floors, True

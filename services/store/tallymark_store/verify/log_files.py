@@ -8,6 +8,7 @@ are consistent with each other (`directory`).
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 
 import numpy as np
@@ -88,11 +89,8 @@ class LogFiles:
         self._report.find(sentence, file=f"{self._folder}/{segment_name(segment)}", position=position)
 
     def _map(self, number: int) -> ByteArray:
-        file = self._disk.open(segment_name(number))
-        try:
+        with contextlib.closing(self._disk.open(segment_name(number))) as file:
             return file.map()
-        finally:
-            file.close()
 
     def _headers(self, data: ByteArray) -> tuple[SegmentHeader | None, SegmentHeader | None]:
         front = parse_segment_header(data[:SEGMENT_HEADER_BYTES])

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -59,15 +59,14 @@ _MERGE_FROM: Final = 1 << 16  # the minimum number of pending rows to merge
 _GOLDEN: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
-class Difference:
+class Difference(NamedTuple):
     """A running total that differs from the recount."""
 
-    def __init__(self, code: str, account: int, start_ns: int, running: str, recounted: str) -> None:
-        self.code = code
-        self.account = account
-        self.start_ns = start_ns
-        self.running = running
-        self.recounted = recounted
+    code: str
+    account: int
+    start_ns: int
+    running: str
+    recounted: str
 
 
 class PeriodTotals:

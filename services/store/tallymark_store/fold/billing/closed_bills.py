@@ -52,7 +52,8 @@ class Closing(msgspec.Struct, frozen=True, array_like=True):
         """Return whether this closing already covers every bill that `other` would close."""
         end = self.end
         is_over = end.ended_ns >= min(other.ended_ns, month_bounds(end.month).end_ns + MARGIN_NS)
-        return is_over and end.has_calendar >= other.has_calendar and set(end.skipped) <= set(other.skipped)
+        has_calendar = end.has_calendar or not other.has_calendar
+        return is_over and has_calendar and set(end.skipped) <= set(other.skipped)
 
 
 class ClosedBills(LegacyPages):

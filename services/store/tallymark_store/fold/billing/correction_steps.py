@@ -162,7 +162,7 @@ def decode_correction(payload: bytes) -> CorrectionChange:
 def packed(numbers: npt.ArrayLike) -> bytes:
     """Encode a table of integers for a record."""
     data = np.asarray(numbers, "<i8").tobytes()
-    return data and zlib.compress(data, 1)
+    return zlib.compress(data, 1) if data else b""
 
 
 def unpacked(data: bytes, width: int = 0) -> Ints:

@@ -273,8 +273,8 @@ class SpilledFiles:
             files.sort(key=lambda file: file.month)
         self._use(files)
 
-    def damaged(self, number: int) -> DamagedError:
-        """Return the error for a damaged file."""
+    def damaged(self, number: int = -1) -> DamagedError:
+        """Return the error for the damaged file with this index. Omit the index if it is unknown."""
         name = self.files[number].name if 0 <= number < len(self.files) else "one of its files of cells"
         return damage(self.partition, name)
 

@@ -14,7 +14,7 @@ import numpy.typing as npt
 from tallymark_core.library import Found, core
 from tallymark_runtime.disk.mappings import is_loaded, is_mapped
 from tallymark_store.fold.files.cell_files import SpilledFiles
-from tallymark_store.fold.files.cell_groups import BLOCK_BYTES
+from tallymark_store.fold.files.cell_groups import BLOCK_BYTES, day_kind, period_kind
 from tallymark_store.fold.tables.cells import signed
 from tallymark_store.wal.pages import RANGES_MAX, PageCheck, Pages
 
@@ -112,7 +112,7 @@ def groups_between(
         for number in spilled.overlapping(is_period, first, end)
     ]
     rows = [
-        (number, 2 * slot + is_period, signed(account), first, end - 1)
+        (number, period_kind(slot) if is_period else day_kind(slot), signed(account), first, end - 1)
         for slot in slots
         for account in accounts
         for number, is_period, first, end in files

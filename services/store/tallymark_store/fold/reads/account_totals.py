@@ -78,7 +78,7 @@ def period_cell_stats(fold: Fold, account: int, slot: int, start: int) -> Stats 
     state = fold.state.arrays.native.address
     status = core.period_cell(state, slot, account, start, found)
     if status < 0:
-        raise fold.state.spilled.damaged(-1)
+        raise fold.state.spilled.damaged()
     if not status:
         return None
     *words, links = _CELL.unpack(found)
@@ -117,7 +117,7 @@ def running_amount(fold: Fold, account: int, slot: int, time_ns: int, *, carries
     found = _AmountWords()
     state, schemas = fold.state.arrays.native.address, fold.schemas.arrays.native.address
     if not core.running_amount(state, schemas, slot, account, time_ns, carries_over, found):
-        raise fold.state.spilled.damaged(-1)
+        raise fold.state.spilled.damaged()
     start, end, opening_lo, opening_hi, earlier, count, lo, hi, first, second, third, last_ns, _, links = (
         found[:]
     )
@@ -192,7 +192,7 @@ def merged_days(
             *starts, wanted, len(wanted), dimensions, len(dimensions), per_day, groups, merged, capacity,
         )  # fmt: skip
         if count < 0:
-            raise fold.state.spilled.damaged(-1)
+            raise fold.state.spilled.damaged()
         if count <= capacity:
             return merged[:count]
         capacity *= 8
