@@ -5,9 +5,8 @@
 
 #include "fuzz.h"
 
-enum {
-    METRICS = 6
-}; /* COUNT, SUM, MAX, LATEST, COUNT_UNIQUE of numbers and of texts: as in write_corpus.py */
+/* The metrics of write_corpus.py: COUNT, SUM, MAX, LATEST, and COUNT_UNIQUE of numbers and of texts. */
+enum { METRICS = 6 };
 
 typedef struct {
     tm_schemas schemas;

@@ -96,7 +96,7 @@ from tallymark_store.wal.pages import PageCheck
 # Of a payload's header: event count, chunk count, encodings, metric count, and bytes of the metric codes.
 _PAYLOAD_SIZES: Final = struct.Struct("<8xIIIH2xI")
 _METRIC_COUNT: Final = slice(20, 22)  # the bytes of the metric count in that header
-_MOMENT: Final = struct.Struct("<6q")  # the offsets and times that `core.judge_fresh` needs (`tm_moment`)
+_MOMENT: Final = struct.Struct("<6q")  # the `tm_append_context` that `core.judge_fresh` needs
 
 _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)

@@ -124,9 +124,9 @@ def recount(
         if bucket is None:
             continue
         codes = [plain_code(dimension, event) for dimension in metric.dimensions]
-        if not all(codes[place][0] == 0 and codes[place][1] in allowed for place, allowed in filters):
+        if not all(codes[index][0] == 0 and codes[index][1] in allowed for index, allowed in filters):
             continue
-        key = (bucket, event["account"] if account is None else 0, tuple(codes[place] for place in group_by))
+        key = (bucket, event["account"] if account is None else 0, tuple(codes[index] for index in group_by))
         row = rows.setdefault(
             key, {"count": 0, "sum": 0, "min": END, "max": -END - 1, "time": -1, "offset": -1}
         )
@@ -251,7 +251,7 @@ def test_a_large_set_is_counted_in_several_passes() -> None:
 
 
 def test_a_flipped_bit_in_a_record_is_damage() -> None:
-    """The error names the record's place."""
+    """The error names the record's position."""
     events = [{"account": i, "code": "u", "value": i} for i in range(9)]
     body = build_body(events)
     metric = ScanMetric("u", 1, AggType.SUM, 0, END)
@@ -391,15 +391,15 @@ def test_properties_come_back_as_they_were_sent() -> None:
 
 
 @pytest.mark.parametrize("n", [1, 255, 256, 257, 700])
-def test_an_accounts_events_are_found_at_every_place(n: int) -> None:
+def test_an_accounts_events_are_found_at_every_position(n: int) -> None:
     """The search goes by blocks, and finds events at their borders."""
     accounts = np.zeros(n, np.int64)
-    for places in ([0], [n - 1], [n // 2], list(range(n)), list(range(0, n, 3))):
+    for positions in ([0], [n - 1], [n // 2], list(range(n)), list(range(0, n, 3))):
         accounts[:] = 8
-        accounts[places] = 9
+        accounts[positions] = 9
         events = [{"account": int(a), "code": "u", "value": i} for i, a in enumerate(accounts)]
         source = MemorySource(0)
         source.append(build_body(events), base_offset=0, count=n, append_ns=9, min_time_ns=9, max_time_ns=9)
         page = EventsScan(source, account=9, metric=None, start_ns=0, end_ns=END, applied=n)
         page.run()
-        assert [event.offset for event in page.events] == places
+        assert [event.offset for event in page.events] == positions

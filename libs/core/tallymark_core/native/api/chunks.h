@@ -10,7 +10,7 @@
  * `tallymark_protocol.chunks.layout` describes the formats. */
 typedef struct {
     int64_t events;
-    int64_t chunks; /* 1 for a chunk */
+    int64_t chunks; /* number of chunks in a payload; 1 for a single chunk */
     int64_t metrics;
     int64_t property_sets;
     int64_t chunk_table; /* for a chunk: the position of its header */

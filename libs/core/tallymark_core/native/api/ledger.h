@@ -244,7 +244,7 @@ typedef struct {
     int64_t need;
     int64_t need_ns; /* an instant in the missing month; -1: a window is needed */
     int64_t due_ns;  /* lower bound of `due_ns` in all alert states */
-    int64_t usages;  /* this and the next field are used lengths too */
+    int64_t usages;  /* used length of `usages`; likewise the next field */
     int64_t usage_changes;
     int64_t need_source; /* if not -1, the chain lacks boundary rules for this source, not a month */
     int64_t has_stale;   /* whether any account may need a recount; the leader clears it */

@@ -28,7 +28,7 @@ enum { ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS };
 enum {
     MONTHS_IGNORED,
     MONTHS_COUNTED, /* billing months of accounts have cells */
-    MONTHS_BILLED   /* they are also the billing periods, for thresholds and sealing */
+    MONTHS_BILLED   /* billing months are also the periods for thresholds and sealing */
 };
 
 typedef struct {
@@ -79,7 +79,7 @@ enum {
     EVERY_MONTH = 2,
     EVERY_YEAR = 3,
     EVERY_DEFAULT = 4, /* an account's instance of the default allowance */
-    EVERY_ADDED = 5,   /* one-time, in addition to the default allowance; other grants replace that */
+    EVERY_ADDED = 5,   /* one-time, and adds to the default allowance instead of replacing it */
     EVERY_PLAN = 8,    /* flag on the values 0 to 3: the grant comes from a subscription */
     EVERY_ADD_ON = 16  /* flag on top of EVERY_PLAN: the grant adds to the default allowance */
 };
@@ -91,7 +91,7 @@ typedef struct {
     int64_t from_ns;
     uint32_t zone; /* index among the partition's time zones */
     uint32_t day;
-    /* When it was set, if the account had usage by then, else 0; -1 before rules version 12. */
+    /* When the billing day was set, if the account had usage by then, else 0; -1 before rules version 12. */
     int64_t set_ns;
     int64_t clock_ns; /* the local time of day at which months start */
 } tm_billing;

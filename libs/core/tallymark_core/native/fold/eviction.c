@@ -124,7 +124,7 @@ int64_t tm_collect_groups(const tm_fold *fold, const tm_schemas *schemas, int64_
         if (group.length == 0 || group.length > group_records_max) continue;
         int64_t ends = interval_of(schemas, cell).end;
         if (!is_cold(cutoff, is_set, ends, group.touched) && !is_old(cutoff, cell, ends)) continue;
-        /* Recreated below the retention floor: lookups in files would ignore it. */
+        /* A group that was created below the retention floor stays: lookups in files would ignore it. */
         if (is_dropped(fold, name_of(cell))) continue;
         if (counts[0] + group.length > record_capacity || counts[1] == group_capacity) return row;
         bool is_period = cell->combination == PERIOD;

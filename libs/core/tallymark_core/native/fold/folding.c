@@ -168,9 +168,8 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned_even
         if (has_month(event)) event->month_row = guess_cell(fold, event->month_hash);
         event->day_row = event->combination >= 0 ? guess_cell(fold, event->day_hash) : -1;
         bool is_new = event->combination >= 0 && event->day_row < 0;
-        if (is_new &&
-            /* A new cell will need the head of its day's chain. */
-            p->schemas->metrics[event->metric].dimensions > 0)
+        /* A new cell will need the head of its day's chain. */
+        if (is_new && p->schemas->metrics[event->metric].dimensions > 0)
             prefetch_entry(&fold->cell_index, head_hash(p, event));
     }
     for (int64_t j = 0; has_more && j < count; j++) {
@@ -349,7 +348,7 @@ static void update_levels(
 static inline void update_cells(const pass *p, int64_t i, const planned_event *event) {
     const tm_fold *fold = p->fold;
     tm_cell *cell = &fold->cells[event->period_row];
-    /* NULL: the day has overflowed. */
+    /* An event has no day cell if its day has too many combinations. */
     tm_cell *day = event->day_row >= 0 ? &fold->cells[event->day_row] : NULL;
     tm_cell *month = event->month_row >= 0 ? &fold->cells[event->month_row] : NULL;
     int64_t offset = p->base_offset + i;
@@ -387,8 +386,8 @@ static inline void update_cells(const pass *p, int64_t i, const planned_event *e
     const tm_metric *metric = &p->schemas->metrics[event->metric];
     int64_t count = metric->thresholds;
     if ((count | metric->role) == 0) return;
-    if (metric->role == ROLE_ALERTS &&
-        value_of(p->data, p->columns, i) == 0) /* an event with another value records withheld overage */
+    /* An event of the alerts metric with a value other than 0 records withheld overage, not an alert. */
+    if (metric->role == ROLE_ALERTS && value_of(p->data, p->columns, i) == 0)
         record_feature_alert(
             fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
     if (metric->role == ROLE_ALERTS || count == 0) return;

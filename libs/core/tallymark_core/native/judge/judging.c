@@ -70,11 +70,9 @@ int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int6
             state = hash_bytes(data + set.start, set.end - set.start, state);
         }
         span text = text_of(data, columns, i);
-        if (text.end >
-            /* An empty text isn't hashed, so the fingerprint doesn't depend on whether the payload has a text
-             * column. */
-            text.start)
-            state = mix64(hash_bytes(data + text.start, text.end - text.start, state));
+        /* Hashing no empty text keeps the fingerprint the same whether or not the payload has a text column.
+         */
+        if (text.end > text.start) state = mix64(hash_bytes(data + text.start, text.end - text.start, state));
         fingerprints[i] = state;
         wants[i] = 1;
     }

@@ -267,9 +267,8 @@ static bool is_preferred_for_overage(const tm_ledger *ledger, grant_window one, 
 static wide draw(
     const tm_ledger *ledger, const feature_use *event, chain grants, wide cost, tm_month *month) {
     while (cost > 0) {
-        grant_window next = {.row = -1},
-                     /* `next`: the grant to draw on; `overage_grant`: the grant that records any overage. */
-            overage_grant = {.row = -1};
+        /* `next` is the grant to draw on, and `overage_grant` the grant that records any overage. */
+        grant_window next = {.row = -1}, overage_grant = {.row = -1};
         for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
             if (!applies(&ledger->grants[row], row, grants)) continue;
             grant_window one = grant_window_of(ledger, row, event->time);
@@ -373,7 +372,7 @@ static bool draw_recounted(const tm_ledger *ledger, const feature_use *event, ch
         add_to_usage(ledger, event, row, 0);
         if (event->is_staged) return true;
         make_stale(ledger, event->offset, grants.first);
-        /* Provisional until the recount, but alerts need it. */
+        /* This draw is provisional until the recount, but the alert thresholds need it. */
         draw(ledger, event, grants, event->cost, NULL);
         return true;
     }

@@ -133,7 +133,7 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
         grant->offset = base_offset + events[done];
         if (grant->window_end < TIME_END && ledger->features[grant->feature].tracks_usage &&
             has_billing_day(ledger, grant->account)) {
-            /* Empty: the first use starts a window on the account's billing day. */
+            /* Leave the window empty: the grant's first use starts a window on the account's billing day. */
             grant->window_start = grant->window_end = grant->starts_ns;
             made.side_row.past_ns = 0;
         }

@@ -183,8 +183,8 @@ static int64_t row_at(
     *next = TIME_END;
     if (!has_later) return found;
     search = begin_search(&billings->index, billing_hash(billings, account));
-    for (int64_t row;
-        (row = next_match(&search)) >= 0;) /* a later row overrides earlier rows that would start after it */
+    /* A later row overrides earlier rows that would start after it. */
+    for (int64_t row; (row = next_match(&search)) >= 0;)
         if (billings->rows[row].account == account && found < row && row < end)
             *next = min_i64(*next, billings->rows[row].from_ns);
     return found;

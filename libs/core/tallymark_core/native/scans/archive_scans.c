@@ -6,10 +6,8 @@
 #include "chunks/columns.h"
 #include "scans/scan_rows.h"
 
-enum {
-    KEY_BYTES = 255,
-    VALUE_BYTES = 65535
-}; /* a property set stores a key's length in one byte, and a value's in two */
+/* A property set stores a key's length in one byte, and a value's length in two. */
+enum { KEY_BYTES = 255, VALUE_BYTES = 65535 };
 
 static inline int64_t number_at(tm_int64_column column, int64_t i) {
     return column.values[i * column.step];
@@ -30,9 +28,8 @@ static int64_t next_of_account(const tm_archived_events *events, int64_t i, uint
 static int64_t group_of(
     const tm_scan *scan, const tm_archived_events *events, int64_t i, int64_t offset, int64_t *memo) {
     int64_t set = events->set_of.values[i * events->set_of.step];
-    int64_t declared = 0,
-            /* The number of dimension value declarations at or before the offset. */
-        high = events->since_count;
+    /* Count the dimension value declarations at or before the offset, by binary search. */
+    int64_t declared = 0, high = events->since_count;
     while (declared < high) {
         int64_t middle = (declared + high) >> 1;
         if (events->sinces[middle] <= offset)

@@ -80,7 +80,7 @@ static int64_t code_of(const tm_scan *scan, int64_t d, const uint8_t *text, int6
         return CODE_VALUES + number;
     }
     if (dimension->is_filtered) return GROUP_REFUSED;
-    /* Undeclared, or the scan doesn't group by this dimension. */
+    /* The value is undeclared, or it doesn't matter because the scan doesn't group by this dimension. */
     if (!dimension->any || dimension->group < 0) return CODE_OTHER;
     tm_scan_state *state = scan->state;
     if (state->values == scan->value_capacity || state->pool + length > scan->pool_size) return VALUES_FULL;

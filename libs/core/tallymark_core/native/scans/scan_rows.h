@@ -11,12 +11,8 @@
 #include "chunks/columns.h"
 #include "metrics/event_order.h"
 
-enum {
-    GROUP_REFUSED = -1,
-    GROUP_UNKNOWN = -2,
-    GROUPS_FULL = -3,
-    VALUES_FULL = -4
-}; /* returned instead of a group number */
+/* These values are returned instead of a group number. */
+enum { GROUP_REFUSED = -1, GROUP_UNKNOWN = -2, GROUPS_FULL = -3, VALUES_FULL = -4 };
 
 static inline event_order scan_order(const tm_scan *scan) {
     return (event_order){scan->request->ordered_from, scan->request->ordered_since};
