@@ -52,7 +52,7 @@ class Cluster:
     def now_ns(self) -> int:
         return month_bounds(MONTHS[-1]).end_ns
 
-    def home(self, _account: int) -> int:
+    def partition_of(self, _account: int) -> int:
         return 0
 
     async def final_joins(self) -> Any:
@@ -113,7 +113,7 @@ async def test_reviews_of_a_joined_account_end_and_adjust_once(unadjusted, count
     assert (cluster.unadjusted, cluster.is_marked) == ([], False)
 
 
-async def test_a_review_whose_adjustments_are_always_refused_leaves_the_mark():
+async def test_a_review_whose_adjustments_are_always_refused_leaves_the_review_flag():
     cluster: Any = Cluster(MONTHS)
     cluster.refuses_all = True
     with pytest.raises(UnavailableError, match="keep reviewing"):
