@@ -48,8 +48,8 @@ class QueryCounters:
     __slots__ = ("_latency", "failures", "latency_ns", "under_way")
 
     def __init__(self) -> None:
-        self._latency = {kind: Histogram() for kind in KINDS}
-        self.latency_ns = {name: self._latency[kind] for kind, name in KINDS.items()}
+        self.latency_ns = {name: Histogram() for name in KINDS.values()}
+        self._latency = {kind: self.latency_ns[name] for kind, name in KINDS.items()}
         self.failures: dict[str, dict[int, int]] = {name: {} for name in KINDS.values()}
         self.under_way = 0
 
