@@ -1,4 +1,4 @@
-"""Adds accounts that have to be read individually to the result of an all-accounts query that left them out."""
+"""Merges individually read accounts into the result of an all-accounts query that excluded them."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ async def with_accounts(
     accounts: Sequence[int],
     rows_of: Callable[[int], Awaitable[list[Row]]],
 ) -> list[Row]:
-    """Return the rows of a list, a ranking or a sum of amounts over time.
+    """Return the rows of a list, a ranking or a sum over all accounts, for a metric over time.
 
-    `others` are those without some accounts, which ascend.
+    `others` are the query's rows without `accounts`. `accounts` must be ascending; `rows_of` reads each.
     """
     if call.after is not None:
         end = others[-1].account_id if others else limits.ACCOUNT_ID_MAX

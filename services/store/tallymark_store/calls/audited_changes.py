@@ -1,7 +1,6 @@
-"""Stores the audit log entry of a subscription, a cap or a billing day with the change, and recognises the call's retries (ADR 45).
+"""Stores a change of a subscription, a cap or a billing day together with its audit entry (ADR 45).
 
-The entry is an event, in the record before the change. A log that has the change therefore has the entry. The
-entry's id is made of the call's order, so every later leader can tell that the call was carried out.
+The entry is an event in the log record just before the change, so a log that has the change also has the entry. The entry's id is derived from the call's `CallOrder`, so any later leader can recognise a retry of the call.
 """
 
 from __future__ import annotations
@@ -33,27 +32,27 @@ from tallymark_store.wal import RecordKind
 
 
 def entry_offset(partition: Partition, entry: AuditEntry | None) -> int:
-    """Return the offset at which an earlier attempt at a call has stored its entry; -1 for none."""
+    """Return the offset at which an earlier attempt at a call stored its audit entry, or -1."""
     schemas = partition.judged.schemas
     slot = schemas.slot_of(AUDIT_CODE)
     if entry is not None and slot >= 0:
-        with suppress(IdFileError):  # the next append deals with the damage
+        with suppress(IdFileError):  # the next append reports the damaged file
             ids = RememberedIds(partition, partition.index)
             return ids.offset_of(entry.accounts[0], schemas.record(slot).uid, encode_event_id(entry.name))
     return -1
 
 
 class AuditedChanges:
-    """Writes changes of the ledger with their entries. A call without an entry passes None."""
+    """Writes ledger changes with their audit entries. The entry is None for a call that isn't audited."""
 
     def __init__(self, store: Store, rng: random.Random) -> None:
         self._store = store
         self._own = OwnEvents(store.appends, store.clock, rng)
 
     async def open(self, partition: Partition, entry: AuditEntry | None) -> AuditEntry | None:
-        """Have a partition know the metric of the entries.
+        """Make sure that the partition's fold knows the audit log's metric.
 
-        Return the entry; None where the coordinator lacks that metric.
+        Returns the entry, or None if the coordinator has no such metric.
 
         Raises:
             UnavailableError, BackpressureError: as for an append.
@@ -67,15 +66,15 @@ class AuditedChanges:
         leading = store.leading(partition.partition)
         if leading.judged.schemas.slot_of(code) < 0:
             store.control_records.append_schema(leading, record)
-        # A billing day takes a metric that the fold lacks for one with usage.
+        # Wait for the fold: `may_have_usage` assumes that a metric which the fold doesn't know has usage.
         await store.wait_committed(leading, leading.log_end)
         await store.wait_applied(leading)
         return entry
 
     def is_made(self, partition: Partition, entry: AuditEntry | None) -> bool:
-        """Return whether an earlier attempt at a call has made its change.
+        """Return whether an earlier attempt at a call has written its change.
 
-        A leader may have failed between the two records.
+        The audit entry alone doesn't prove that: a leader may have failed between the two records.
         """
         offset, wal = entry_offset(partition, entry), self._store.wal
         if entry is None or not 0 <= offset < partition.log_end - 1:
@@ -93,9 +92,9 @@ class AuditedChanges:
         now_ns: int,
         at_ns: int = 0,
     ) -> None:
-        """Write a change that was decided at `now_ns`, behind its entry.
+        """Append the audit entry, and then the change, which was decided at `now_ns`.
 
-        `at_ns` as in `append_ledger_change`.
+        `at_ns` is passed to `append_ledger_change`.
 
         Raises:
             InvalidRequestError: the account is new, and the store's memory is nearly full.

@@ -1,4 +1,4 @@
-"""Checks a change of a subscription that takes effect in the past."""
+"""Validates a subscription change that takes effect in the past."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.takes import raw_events_ns
 
 _SECOND_NS: Final = 10**9
-_RETRY_NS: Final = 600 * _SECOND_NS  # for which the instant that a refusal names stays possible
+_RETRY_NS: Final = 600 * _SECOND_NS  # how long the `earliest_ns` of a refusal stays valid for a retry
 
 
 def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, now_ns: int) -> None:
-    """Refuse a change in the past that needs dropped raw events, or that retention has sealed.
+    """Refuse a backdated change that needs deleted raw events, or reaches months that retention has sealed.
 
     Raises:
-        InvalidRequestError: its `details["earliest_ns"]` is an instant from which on the change is possible.
+        InvalidRequestError: its `details["earliest_ns"]` is an instant from which the change is possible.
     """
     ledger, account = partition.judged.ledger, change.account
     partition.judged.rules.announced.check_change(change.from_ns, "the change of the subscription")

@@ -1,4 +1,7 @@
-"""Checks a new billing day at the account's leader, and builds its record."""
+"""Validates a new billing day at the account's leader, and builds its log record.
+
+A **billing** (`Billing`) is an account's billing day, time of day and time zone from some instant on.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +43,9 @@ def checked_billing(
     now_ns: int,
     sealing_ns: int,
 ) -> SetBilling | None:
-    """Return `billing_change`.
+    """Return the record that sets an account's billing day, or None if nothing changes.
 
-    Raises InvalidRequestError also where the billing day would move a closed or a sealed line.
+    Raises InvalidRequestError as `billing_change` does, and if a closed or sealed bill line would move.
     """
     set_ns = _set_ns(partition, reads, account, now_ns if since_ns is None else min(since_ns, now_ns), now_ns)
     change = billing_change(partition.judged.ledger, account, day, zone, since_ns, now_ns, set_ns)
@@ -65,11 +68,9 @@ def subscription_billing(
     now_ns: int,
     sealing_ns: int,
 ) -> SetBilling | None:
-    """Return the record that makes an account's months follow a subscription; None where they do already.
+    """Return the record that aligns an account's billing months with a subscription; None if they are aligned.
 
-    A first billing, or one that `restarts`, begins at `from_ns` or else as soon after it as the account's
-    bills allow: at once, at the latest. A restart reaches back no further than the running month. Any other
-    billing begins when the running month ends.
+    An account's first billing, or a billing that `restarts`, begins at `from_ns`. If the account's bills rule that out, it begins as early as they allow, and now at the latest. A restart is never backdated beyond the running month. Any other billing begins when the running month ends.
 
     Raises:
         InvalidRequestError: a feature would ignore the billing day.
@@ -88,7 +89,7 @@ def subscription_billing(
         elif (is_same and from_ns <= last.from_ns <= max(from_ns, at_once_ns)) or any(
             from_ns < one.from_ns <= now_ns and months.is_restart(one.from_ns) for one in months.billings[1:]
         ):
-            return None  # a repeat, or a later restart has arrived first
+            return None  # a retry, or a later restart has arrived first
         elif is_same and max(from_ns, last.from_ns) <= running.start_ns:
             return None
         else:
@@ -101,8 +102,7 @@ def subscription_billing(
         from_ns = min(_earliest_start(partition, account, billing, now_ns, sealing_ns), at_once_ns)
     if set_ns is None:
         set_ns = _set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
-        # Thresholds need a cell for the first month. One that begins within this time of `set_ns` is never
-        # taken for whole, so it may lack the events of the seconds by which the billing is dated back.
+        # Thresholds need a cell for the first billing month. Reads never treat the cell of a month that begins within `ahead_ns` of `set_ns` as complete, so it is harmless that the cell lacks the events of the few seconds by which the billing is backdated.
         ahead_ns, first = limits.TIME_FUTURE_NS_MAX, Anchor(0, day, clock_ns, zone).period_at(from_ns)
         if now_ns - ahead_ns <= from_ns and now_ns + ahead_ns < first.end_ns and from_ns > last_set_ns:
             set_ns = min(set_ns, from_ns)
@@ -110,7 +110,7 @@ def subscription_billing(
 
 
 def _set_ns(partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int) -> int:
-    """Return `SetBilling.set_ns` of a billing that begins now or earlier."""
+    """Return `SetBilling.set_ns` for a billing that begins now or earlier."""
     if partition.judged.rules.version < V12_PLANS_AND_BILLS:
         return -1
     return now_ns if may_have_usage(partition, reads, account, from_ns, now_ns) else 0
@@ -119,7 +119,7 @@ def _set_ns(partition: Partition, reads: PartitionReads, account: int, from_ns: 
 def _earliest_start(
     partition: Partition, account: int, billing: Billing, now_ns: int, sealing_ns: int
 ) -> int:
-    """Return the first instant from a billing's start on at which it would move nothing that is settled."""
+    """Return the earliest start, from `billing.from_ns` on, that moves no closed, sealed or fixed usage."""
     from_ns = max(billing.from_ns, partition.judged.rules.announced.sealed_ns)
     while True:
         until_ns = max(
@@ -134,12 +134,12 @@ def _earliest_start(
                 return from_ns
             until_ns = min(
                 closing_ns + 1, day_of(from_ns, billing.zone).end_ns
-            )  # the bills may get other names
+            )  # from the next day on, the bills may belong to other months
         from_ns = next_microsecond(until_ns - 1)
 
 
 def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -> None:
-    """Refuse a billing day that would move a closed or a sealed line, or the period of an adjustment."""
+    """Refuse a billing day that would move a closed or sealed bill line, or the period of an adjustment."""
     advice = "which `since` would move: give a later date, or omit `since`"
     if sealed_ns := sealed_usage_until(partition, change.account, change.from_ns, sealing_ns):
         raise InvalidRequestError(f"the account has sealed usage until {rfc3339(sealed_ns)}, {advice}")
@@ -148,7 +148,7 @@ def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -
 
 
 def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
-    """Return the end of an account's last stored bill or adjusted line, if that may be after an instant."""
+    """Return the end of an account's last stored bill or adjusted line; 0 if none can end after `from_ns`."""
     fold = partition.fold
     if from_ns >= fold.bills.flags.until_ns:
         return 0
@@ -157,7 +157,7 @@ def _stored_until(partition: Partition, account: int, from_ns: int) -> int:
 
 
 def _closing_ns(partition: Partition, account: int, billing: Billing) -> int:
-    """Return up to when a closing has closed bills, if it would cover a bill that a billing makes; else -1."""
+    """Return the latest cutoff of the closings that would cover a bill created by a new billing, or -1."""
     closings, former = partition.fold.bills.closed.closings, partition.fold.billings.months_of(account)
     months = AccountMonths([*(one for one in former.billings if one.from_ns < billing.from_ns), billing])
     cut, first = bill_at(months, billing.from_ns - 1), bill_at(months, billing.from_ns)
@@ -167,7 +167,7 @@ def _closing_ns(partition: Partition, account: int, billing: Billing) -> int:
 
 
 def _closed_lines_until(partition: Partition, account: int) -> int:
-    """Return the end of an account's last closed bill, or of its last line: a metric's zone may be behind."""
+    """Return the end of an account's last closed bill, or of its last line, which may be in a later zone."""
     months, schemas = partition.fold.billings.months_of(account), partition.fold.schemas
     bill = last_closed(partition.fold, account, months)
     if bill is None:

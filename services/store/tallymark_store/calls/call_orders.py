@@ -13,16 +13,15 @@ _REMEMBERED_MAX: Final = 16_384
 
 
 class LatestCalls:
-    """The latest calls that one store has seen, up to a number."""
+    """A bounded table of the latest calls that this store has seen."""
 
     def __init__(self, most: int = _REMEMBERED_MAX) -> None:
         self._most = most
-        # By the hash of a client and a subject: the sequence of its latest call, and the log's end when that
-        # call came.
+        # By the hash of a client and a subject: the latest call's sequence number, and the log's end when that call first arrived.
         self._latest: OrderedDict[int, tuple[int, int]] = OrderedDict()
 
     def note(self, order: CallOrder, subject: Hashable, log_end: int) -> tuple[int, int]:
-        """Remember a call, and return what is known of its client's latest call about the same subject."""
+        """Record a call, and return the sequence number and log end of the client's latest call on the subject."""
         if not order.client:
             return order.sequence, log_end
         key = hash((order.client, subject))
@@ -34,18 +33,17 @@ class LatestCalls:
         return latest
 
     def change(self, order: CallOrder, subject: Hashable, what: str, write: Callable[[], bool]) -> bool:
-        """Make an idempotent change.
+        """Run the idempotent function `write`, unless a later call of the same client has superseded this call.
 
-        Return whether this attempt at the call, or an earlier one, has changed something.
+        Returns whether this attempt at the call, or an earlier attempt, changed anything.
 
         Raises:
-            UnavailableError: with the code CHANGED, a later call of the client has changed the subject, which
-                `what` names.
+            UnavailableError: with the code CHANGED, if the call is superseded. `what` names the subject in the message.
         """
         if self.note(order, subject, 0)[0] > order.sequence:
             raise changed(what, "was changed by a later call of this client")
         is_new, key = write(), hash((order.client, subject))
-        if order.client:  # the second number says whether an attempt has changed something
+        if order.client:  # here the second number says whether any attempt changed something
             is_new |= bool(self._latest[key][1])
             self._latest[key] = order.sequence, is_new
         return is_new

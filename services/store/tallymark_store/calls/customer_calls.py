@@ -1,4 +1,4 @@
-"""Limits how often each account's customer changes its caps, apart from all other callers (ADR 44). Pure."""
+"""Rate-limits the changes that each account's customer makes to its own caps (ADR 44). Pure."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_store.calls.call_orders import LatestCalls
 
 _HOUR_NS: Final = 3_600 * SECOND_NS
-_ORDERED_MAX: Final = 64  # calls of one customer whose order is remembered
+_ORDERED_MAX: Final = 64  # calls per customer whose order is remembered
 
 
 class Customer:
-    """What one customer has done in the hour from its first call.
+    """One customer's usage of the rate limit, in the hour that began with its first call.
 
     Attributes:
-        latest: its calls, which push out no other caller's.
-        written_bytes: of its log records.
+        latest: the customer's own table of calls, so that it can't evict the calls of other callers.
+        written_bytes: the size of the log records that the customer's calls wrote.
     """
 
     def __init__(self, end_ns: int, latest: LatestCalls) -> None:
@@ -29,16 +29,18 @@ class Customer:
 
 
 class CustomerCalls:
-    """The customers that have called one store in the last two hours. A new leader begins a new hour."""
+    """The customers that called this store in the last two hours. A change of leader resets the limits."""
 
     def __init__(self) -> None:
-        self._customers: dict[int, Customer] = {}  # by account, in the order of their hours
+        self._customers: dict[int, Customer] = {}  # by account, ordered by `end_ns`
 
     def admit(self, account: int, now_ns: int, *, removes: bool = False) -> Customer:
-        """Count a call. Raises BackpressureError, which isn't retriable: the wait outlasts any call.
+        """Count a call against the limit, and return the customer's state.
 
-        A removal is never refused, or a cap could block the account for an hour. It writes only if a cap was
-        set.
+        The removal of a cap is never refused, or the cap could block the account for an hour. A removal writes a record only if the cap was set.
+
+        Raises:
+            BackpressureError: the limit is reached. Not retriable, because the wait is longer than any call.
         """
         customers = self._customers
         while customers and next(iter(customers.values())).end_ns + _HOUR_NS <= now_ns:

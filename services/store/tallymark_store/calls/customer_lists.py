@@ -1,4 +1,7 @@
-"""Lists a feature's customers at the partition's leader, in slices that leave the loop to takes (ADR 57)."""
+"""Lists a feature's customers at the partition's leader (ADR 57).
+
+The work runs in short slices, so that it doesn't delay takes on the event loop.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,8 @@ from tallymark_store.queries.account_slices import Accounts, accounts_from
 from tallymark_store.queries.customers import CustomerSelection
 from tallymark_store.queries.entitlements import entitlement_result
 
-_STEP_S: Final = 0.5  # after which a call answers with a cursor
-_COMPLETED_A_TURN: Final = 8  # accounts whose entitlements Python works out: about a millisecond
+_STEP_S: Final = 0.5  # after this long, a call returns a partial result with a cursor
+_COMPLETED_A_TURN: Final = 8  # entitlements computed in Python: about a millisecond
 _ROWS_A_TURN: Final = 256
 
 
@@ -29,18 +32,18 @@ class CustomerLists:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._turn = asyncio.Lock()  # however many lists are read, the loop has one slice in each turn
+        self._turn = asyncio.Lock()  # lets only one list run a slice per loop iteration
 
     async def answer(self, partition: Partition, place: int, asked: StoreCustomers) -> StoreCustomersResult:
         """Read the accounts from the call's cursor on. Raises as `EntitlementCalls.answer`."""
         loop, epoch = asyncio.get_running_loop(), partition.epoch
         until_s, cursor = loop.time() + _STEP_S, asked.cursor
-        await self._store.wait_applied(partition)  # for the refusals
+        await self._store.wait_applied(partition)  # the counts of refusals come from the fold
         refused = partition.refusals.counts(
             place, max(self._now_ns(partition, epoch) - REFUSAL_DAYS * DAY_NS, 1)
         )
         selection = CustomerSelection(partition, place, asked, refused)
-        if not cursor:  # an account whose first take was refused has no row
+        if not cursor:  # an account whose first take was refused has no row in the ledger
             ledger = partition.judged.ledger
             rowless = [one for one in refused if core.first_grant(ledger.tables.native, one, place) < 0]
             for first in range(0, len(rowless), _ROWS_A_TURN):
@@ -90,10 +93,7 @@ class CustomerLists:
             await asyncio.sleep(0)
 
     def _now_ns(self, partition: Partition, epoch: int) -> int:
-        """Return the present by the log's time.
-
-        Raises UnavailableError once the leadership of an epoch has ended.
-        """
+        """Return the log's current time. Raises UnavailableError if the leadership of `epoch` has ended."""
         if self._store.serving(partition.partition) is not partition or partition.epoch != epoch:
             raise UnavailableError(
                 f"partition {partition.partition} is not led by this store any more",

@@ -1,6 +1,6 @@
 """Refuses reads of feature usage in months that retention has deleted (ADR 52).
 
-A deleted month looks like a month without usage. A read is therefore checked after it has its answer.
+A deleted month looks like a month without usage, and a month may be deleted during a read. The check therefore runs after the result is computed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from tallymark_store.partition.partition import Partition
 
 
 def first_kept_ns(partition: Partition, place: int) -> int:
-    """Return the instant by which an account's deleted months of a feature have ended; 0 if none is deleted."""
+    """Return an instant by which all deleted months of a feature have ended; 0 if no month is deleted."""
     horizons = partition.judged.rules.horizons
     return max(_calendar_kept_ns(partition, place), horizons.start_ns) if horizons.month else 0
 

@@ -28,16 +28,16 @@ from tallymark_store.replicas.damage import refusing_damage
 
 
 class Calls:
-    """Hands each call to the object that answers it.
+    """Dispatches each call to its handler.
 
     Args:
-        store: has the alert records.
-        sources: of metrics.
-        reads: answers reads; also those that wait for nothing.
+        store: hosts the partitions.
+        sources: the catalog of the metrics' sources.
+        reads: answers reads, including synchronous ones.
         status: answers calls about replicas.
-        entitlements: answers what accounts may use.
+        entitlements: answers calls about the ledger.
         erasures: answers calls about erasures.
-        reading_files: the other objects with handlers that may find a damaged file.
+        reading_files: further objects with handlers, whose DamagedError makes the store report the damage.
         others: the remaining objects with handlers.
     """
 
@@ -63,14 +63,14 @@ class Calls:
         self._entitlements = entitlements
 
     async def call(self, call: Call, caller: Hashable = None) -> Message | None:
-        """Answer a call; None where it is none to a store.
+        """Answer a call, or return None if stores don't handle its type.
 
         Args:
             call: the call.
-            caller: stands for the connection that the call came on; None: unknown.
+            caller: identifies the connection that the call came on; None if unknown.
 
         Raises:
-            TallymarkError: why there is no answer.
+            TallymarkError: the handler's error.
         """
         if type(call) not in self._reading_files:
             return await self._handlers.answer(call, caller)
@@ -119,8 +119,7 @@ class Calls:
             first = partition.judged.schemas.offsets_of(partition.judged.schemas.slot_of_uid(record.uid))[0]
             found = self._sources.item(sources_key(call.code))
             if call.source and found is not None and found.mod_revision == call.source:
-                # No event is judged between that look and this one. Whoever leads the partition next knows
-                # the source, too.
+                # No event can be judged between reading the source and reading this offset, and any later leader knows the source too. All events from this offset on are therefore counted by the source.
                 source = partition.log_end
         await store.wait_committed(partition, partition.log_end, generation)
         return SourcesKnown(store.catalog.revision, first, source)

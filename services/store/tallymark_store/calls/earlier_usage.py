@@ -18,14 +18,14 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.takes import raw_events_ns
 from tallymark_store.queries.raw_reads import Window
 
-_PERIODS_MAX: Final = 400  # of one metric, whose cells are read
-_RECOUNT_NS: Final = 300 * SECOND_NS  # left for the recount of a month, before its grace time ends
+_PERIODS_MAX: Final = 400  # per metric; with more periods, usage is assumed without reading them
+_RECOUNT_NS: Final = 300 * SECOND_NS  # time reserved to recount a month before it is sealed
 
 
 def may_have_usage(
     partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int
 ) -> bool:
-    """Return whether the log may have an event of an account that is timed at an instant or later.
+    """Return whether the log may have an event of an account with an event time of `from_ns` or later.
 
     Raises DamagedError.
     """
@@ -38,7 +38,7 @@ def may_have_usage(
         time_ns = from_ns
         for _ in range(_PERIODS_MAX):
             stats, _, time_ns = period_stats(fold, account, slot, max(time_ns, 0))
-            # A cell has the earlier of event time and append time.
+            # A cell records the earlier of event time and append time, hence the margin.
             if (
                 stats is not None
                 and stats.count
@@ -55,7 +55,7 @@ def may_have_usage(
 
 
 def sealed_usage_until(partition: Partition, account: int, from_ns: int, sealing_ns: int) -> int:
-    """Return the end of an account's last sealed period with usage that ends after an instant; 0 for none.
+    """Return the end of an account's last sealed period that has usage and ends after `from_ns`, or 0.
 
     Raises DamagedError.
     """
@@ -71,10 +71,9 @@ def sealed_usage_until(partition: Partition, account: int, from_ns: int, sealing
 
 
 def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: int, sealing_ns: int) -> int:
-    """Return until when, after an instant, an account has used features so that no recount can move the usage.
+    """Return the end of an account's feature usage that no recount can move to another month.
 
-    That is usage of an opening balance, usage whose raw events are gone, and usage that would leave a sealed
-    month. Returns 0 for none.
+    Usage is fixed if it is in an opening balance, if its raw events were deleted, or if it would leave a sealed month. Returns 0 if no such usage ends after `from_ns`.
     """
     ledger, schemas, found = partition.judged.ledger, partition.judged.schemas, [0]
     ledger.sync_metrics(schemas)
@@ -101,6 +100,6 @@ def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: 
                 found.append(row.last_ns + 1 if row.start_ns < kept_ns else min(row.last_ns + 1, sealed_ns))
         shed = ledger.shed.of(account, place)
         found.append(min(shed.last_ns + 1, sealed_ns))
-        if shed.first_ns < kept_ns:  # shed rows aren't read here, but each one ends with its month
+        if shed.first_ns < kept_ns:  # shed rows aren't loaded here, but none extends past its month
             found.append(min(shed.last_ns + 1, ledger.month_of(account, place, kept_ns - 1).end_ns))
     return max(found) if max(found) > from_ns else 0

@@ -1,4 +1,4 @@
-"""Handles calls about entitlements, feature usage, billing days, caps and refusals at the partition's leader.
+"""Handles calls about entitlements, feature usage, billing days, caps and refusals at the leader.
 
 Each response reflects the end of the log, and is sent once the log is committed up to there.
 """
@@ -77,19 +77,19 @@ from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.entitlements import entitlement_result
 
-_MONTHS_MAX: Final = 12  # calendar months that a list of all accounts with billing days may span
+_MONTHS_MAX: Final = 12  # calendar months that a list of billing months may span
 
 
 class EntitlementCalls:
     """Answers calls about the ledger.
 
     Args:
-        store: whose partitions.
-        lease: of this store.
-        recounts: of the ledger.
-        reads: of its partitions.
-        corrections: keeps bills from being closed meanwhile.
-        rng: for the producer id of audit log entries.
+        store: hosts the partitions.
+        lease: this store's lease.
+        recounts: recounts the ledger before a read or a change.
+        reads: computes totals.
+        corrections: has the lock that keeps bills from being closed during a backdated change.
+        rng: generates the producer id of audit entries.
     """
 
     def __init__(
@@ -153,9 +153,9 @@ class EntitlementCalls:
         return found
 
     def ended_shares(self, call: StoreShares) -> SharesEnded:
-        """Say which shares have ended.
+        """Return which of a client's shares have ended.
 
-        The answer waits for no commit, because a share may always end early.
+        The response doesn't wait for a commit, because it is always safe to end a share early.
         """
         partition = self._store.serving(call.partition)
         judged = partition.judged
@@ -233,7 +233,7 @@ class EntitlementCalls:
             return BillingResult()
         first, last = months.billings[0], months.billings[-1]
         at_ns = max(self._now_ns(partition), first.from_ns) if at_ns is None else at_ns
-        month_of(at_ns, UTC)  # refuses what is no instant
+        month_of(at_ns, UTC)  # only validates: raises if the instant is out of range
         present, month = (
             months.billing_at(at_ns) or first,
             months.month_at(at_ns, functools.partial(month_of, zone=UTC)),
@@ -285,7 +285,7 @@ class EntitlementCalls:
         )
 
     def _set_cap(self, partition: Partition, call: CapSet, place: int, entry: AuditEntry | None) -> bool:
-        """Write what a call changes; return whether it, or an earlier attempt at it, has changed anything."""
+        """Write a change of a cap. Return whether this attempt, or an earlier one, changed anything."""
         store, subject = self._store, (call.account_id, call.feature, call.code, call.by_customer)
         store.raise_rules(store.leading(partition.partition))
         if partition.judged.rules.version < V12_PLANS_AND_BILLS:
@@ -356,7 +356,7 @@ class EntitlementCalls:
     async def _entitlements(
         self, partition: Partition, account: int, codes: list[str]
     ) -> dict[str, EntitlementResult]:
-        """Return an account's grants of some features, as of one instant."""
+        """Return an account's entitlements to the given features, all as of the same instant."""
         places = {code: await self._place_of(partition, code) for code in codes}
         for place in places.values():
             await self._store.estimates.wait_readable(partition, place, [account])
@@ -368,7 +368,7 @@ class EntitlementCalls:
         }
 
     async def _place_of(self, partition: Partition, code: str) -> int:
-        """Return the place of a feature among the partition's, after it was written into the log if need be."""
+        """Return a feature's index in the partition's ledger, first writing the feature to the log if needed."""
         record = await self._store.features.fetch(code)
         if record is None:
             raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)

@@ -1,4 +1,7 @@
-"""Handles erasures at a store: a leader logs the erasures registered at the coordinator, and every store reports what remains to erase."""
+"""Handles erasures at a store.
+
+A leader writes the erasures that are registered at the coordinator to its log. Every store reports which of its files still have an erased account's data.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +31,19 @@ from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 0.5  # between two looks for erasures that a partition's log lacks
-_ERASED_MAX: Final = 10_000  # accounts in one record
+POLL_S: Final = 0.5  # between checks for erasures that a partition's log lacks
+_ERASED_MAX: Final = 10_000  # accounts per log record
 
 
 class ErasureCalls:
-    """Handles calls about erasures, and logs erasures whose gateway died or that must be reapplied after a restore.
+    """Handles calls about erasures, and logs the erasures that a gateway's crash or a restore left out.
 
     Args:
-        store: whose partitions.
-        catalog: the erasures that the coordinator has.
-        requested: their accounts by partition.
-        purger: says what is left in files.
-        partition_count: of the cluster.
+        store: hosts the partitions.
+        catalog: the erasures that are registered at the coordinator.
+        requested: the accounts of these erasures, by partition.
+        purger: reports which files still have an account's data.
+        partition_count: the cluster's number of partitions.
     """
 
     def __init__(
@@ -57,8 +60,7 @@ class ErasureCalls:
         self._requested = requested
         self._purger = purger
         self._partition_count = partition_count
-        # By partition: the epoch of a leadership here, and how many of the requested erasures it has seen
-        # committed.
+        # By partition: the epoch in which this store leads it, and how many of the requested erasures are known to be committed in that epoch.
         self._logged: dict[int, tuple[int, int]] = {}
 
     @handles
@@ -90,9 +92,9 @@ class ErasureCalls:
         return AccountsResult([AccountInfo(account, "")])
 
     def _leading(self, number: int) -> Partition:
-        """Return a partition that is led here, and whose log may have erasures.
+        """Return a partition that this store leads and whose rules version supports erasures.
 
-        Raises as `Store.leading`.
+        Raises UnavailableError otherwise, and the errors of `Store.leading`.
         """
         partition = self._store.leading(number)
         if partition.judged.rules.version < V10_ERASURES:
@@ -105,7 +107,7 @@ class ErasureCalls:
         return partition
 
     async def _erase(self, number: int, accounts: list[int]) -> None:
-        """Commit the erasure of accounts, unless the log has it, and note that at the coordinator."""
+        """Commit the erasure of accounts unless the log has it already, and record that at the coordinator."""
         store = self._store
         partition = self._leading(number)
         generation = store.generation(number)
@@ -120,9 +122,9 @@ class ErasureCalls:
                 await advance(self._catalog.coordinator, account, is_logged=True)
 
     async def log_due(self) -> None:
-        """Log the erasures that the partitions lack which are led here.
+        """Write the missing erasures to the logs of the partitions that this store leads.
 
-        A partition that fails waits for the next call.
+        If a partition fails, the next call tries it again.
         """
         for number, accounts in sorted(self._requested.items()):
             partition = self._store.partitions.get(number)
@@ -140,7 +142,7 @@ class ErasureCalls:
                 _log.info("partition %d: writing erasures is delayed: %r", number, error)
 
     async def run(self) -> None:
-        """Log erasures for ever. Begin to run it with the store's first erasure."""
+        """Call `log_due` periodically. Start this task when the store learns of its first erasure."""
         while True:
             await self.log_due()
             await asyncio.sleep(POLL_S)

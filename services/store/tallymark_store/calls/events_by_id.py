@@ -1,7 +1,6 @@
 """Narrows a query for events by id to the offsets at which those events can be.
 
-A leader remembers the id of every event from some offset on. A remembered id therefore requires reading one
-record, and any other id requires scanning only the events below that offset.
+A leader remembers the id of every event from some offset on. For a remembered id, the query reads one record. For any other id, it scans only the events below that offset.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.remembered_ids import RememberedIds
 from tallymark_store.queries.bound_queries import check_account
 
-_IDS_MAX: Final = 4  # of a question: one of each kind
+_IDS_MAX: Final = 4  # per query: one for each encoding of an id
 
 
 def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
-    """Return a question that reads fewer events. Raises InvalidRequestError for malformed ids."""
+    """Return an equivalent query with a narrower range. Raises InvalidRequestError for malformed ids."""
     check_event_ids(call.event_ids)
     if not call.event_ids or call.account_id is None or call.consistency == Consistency.STALE:
         return call
@@ -38,7 +37,7 @@ def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
         found = ids.offsets_of(account, [schemas.record(one).uid for one in slots], call.event_ids)
         return [offset for offset in found.tolist() if max(call.from_offset, 0) <= offset < end]
 
-    # An id would otherwise be searched for among deleted events too, which is refused.
+    # Exclude the months that retention has deleted, or the query would be refused.
     kept_ns = partition.fold.rules.horizons.periods_ns(schemas.record(slot).schema)
     if call.start_ns < kept_ns < call.end_ns:
         call = msgspec.structs.replace(call, start_ns=kept_ns)
@@ -47,12 +46,12 @@ def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
             return msgspec.structs.replace(call, from_offset=min(own), end_offset=max(own) + 1)
         of_loads = offsets([one.slot for one in schemas.parts_of(slot) if not one.part.subtracts])
     except IdFileError:
-        return call  # the events themselves have their ids; the next append deals with the damage
+        return call  # a full scan finds the ids too; the next append reports the damaged file
     return msgspec.structs.replace(call, end_offset=min(end, max(ids.floor, max(of_loads, default=-1) + 1)))
 
 
 def check_event_ids(event_ids: list[bytes]) -> None:
-    """Refuse too many ids, and bytes that are no id. Raises InvalidRequestError."""
+    """Raise InvalidRequestError if there are too many ids, or if an id is malformed."""
     if len(event_ids) > _IDS_MAX:
         raise InvalidRequestError(f"a query can name at most {_IDS_MAX} event ids, not {len(event_ids)}")
     for event_id in event_ids:

@@ -29,14 +29,14 @@ from tallymark_store.partition.partition import Partition
 
 
 class NameCalls:
-    """Answers calls about names.
+    """Answers calls about account names.
 
     Args:
-        store: whose partitions.
-        lease: of this store.
-        partition_count: of the cluster.
-        names_max: how many names a partition registers.
-        offload: runs what takes long.
+        store: hosts the partitions.
+        lease: this store's lease.
+        partition_count: the cluster's number of partitions.
+        names_max: the most names that a partition registers.
+        offload: runs slow work in a thread.
     """
 
     def __init__(
@@ -50,13 +50,12 @@ class NameCalls:
 
     @handles
     async def numbers(self, call: StoreNames) -> NamesResult:
-        """Return the numbers of names, and register those without one if the caller wants that.
+        """Return the account numbers for names, and register unknown names if the call asks for that.
 
         Raises:
-            InvalidRequestError: a text can't be a name, or has another home.
-            UnavailableError: this store doesn't lead the partition, or some store of the cluster doesn't know
-                names yet.
-            BackpressureError: the log has no room.
+            InvalidRequestError: a name is invalid, or belongs to another partition.
+            UnavailableError: this store doesn't lead the partition, or some store doesn't support names yet.
+            BackpressureError: the log is full.
         """
         if len(call.names) > limits.ACCOUNT_NAMES_CALL_MAX:
             raise InvalidRequestError(
@@ -75,7 +74,7 @@ class NameCalls:
         fresh: dict[int, bytes] = {}
         for position, text in enumerate(call.names):
             if text.isdecimal() and text.isascii():
-                # An account without a name whose number is as high as those of names.
+                # The number of an account without a name. It must not collide with the number of a name.
                 found, is_known = int(text), True
                 if known.name_of(found):
                     refused[position] = int(Reason.INVALID_ACCOUNT)
@@ -84,7 +83,7 @@ class NameCalls:
                 found, is_known = known.find(name, self._partition_count, fresh)
                 if not is_known and not call.registers:
                     unregistered.append(position)
-                # An erased account's name gets its number and isn't registered: the judge refuses the events.
+                # An erased account's name gets its number but isn't registered, so the judge refuses its events.
                 elif not is_known and partition.judged.erased.offset_of(found) < 0:
                     if partition.restrictions is not None and not known.ever_had(found):
                         refused[position] = int(Reason.MEMORY_FULL)
@@ -142,7 +141,7 @@ class NameCalls:
             )
 
     def _check_leads(self, number: int, generation: int) -> None:
-        """Check after an await that this store has led the partition all the time."""
+        """Raise UnavailableError unless this store has led the partition throughout `generation`."""
         self._store.serving(number)
         if self._store.generation(number) != generation or not self._lease.is_valid:
             raise UnavailableError(

@@ -54,22 +54,22 @@ from tallymark_store.wal.errors import WouldWaitError
 
 Answer = TypeVar("Answer")
 Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
-_DAMAGED_MAX: Final = 3  # damaged archive files that one read may find before it fails
-_FIRST_EVENTS: Final = 20_000  # of a read's first step
-_LONG_ROWS: Final = 2_000  # an answer of more is made in a thread
-STALE_FOLD_S: Final = 0.2  # the fold gets so long between two stale rankings, which stop it for about as long
+_DAMAGED_MAX: Final = 3  # damaged archive files that one read may work around
+_FIRST_EVENTS: Final = 20_000  # events in a read's first step, which is shorter than the others
+_LONG_ROWS: Final = 2_000  # a result with more rows is built in a thread
+STALE_FOLD_S: Final = 0.2  # time for the fold between two stale all-accounts reads, which pause it
 
 
 class PartitionReads:
-    """Computes answers, whatever this store's role in a partition.
+    """Computes the results of reads, whether this store leads or follows the partition.
 
     Args:
-        store: whose partitions.
-        catalog: the metrics.
-        clock: tells the present, for periods.
-        archiving: has the archives, if there are any.
-        offload: runs steps that read files.
-        aside: makes long answers.
+        store: hosts the partitions.
+        catalog: the metrics' definitions.
+        clock: determines the current billing period.
+        archiving: provides the archives, if archiving is enabled.
+        offload: runs the steps that read files, in a thread.
+        aside: builds large results, in a dedicated thread.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class PartitionReads:
         self._reads: dict[int, tuple[Fold, Reads]] = {}  # by partition, with the fold that they read
 
     def of(self, partition: Partition) -> Reads:
-        """Return the reads of a partition's present fold."""
+        """Return the query planner for a partition's current fold."""
         found = self._reads.get(partition.partition)
         if found is None or found[0] is not partition.fold:  # the fold was replaced
             number = partition.partition
@@ -104,27 +104,29 @@ class PartitionReads:
         return None if self._archiving.archiver is None else self._archiving.archiver.archives.view(number)
 
     def now_ns(self, partition: Partition) -> int:
-        """Return the present by the log's time, which events without a time get: their period may not have begun by this clock."""
+        """Return the log's current time, which is the time that an event without a time would get.
+
+        It may be ahead of this store's clock, and therefore in a later billing period.
+        """
         return partition.judged.stamp(self._clock.now_ns())
 
     def knows(self, partition: Partition, code: str) -> bool:
-        """Return whether the partition has events of the metric that has this code now, not of an older one."""
+        """Return whether the fold knows the current metric with this code, not just a deleted predecessor."""
         slot = partition.fold.schemas.slot_of(code)
         if slot < 0:
             return False
         current = self._catalog.get(code)
-        # The log may have a newer metric than this node's catalog: another leader has written it. Uids rise.
+        # Uids increase. The log's metric may be newer than this node's catalog, if another leader wrote it.
         return current is None or current.uid <= partition.fold.schemas.record(slot).uid
 
     async def compute(self, partition: Partition, call: Read) -> Message:
-        """Compute the answer to a read, with the names of its accounts.
+        """Compute the result of a read, including the names of its accounts.
 
         Raises:
             NotFoundError: there is no such metric.
-            InvalidRequestError: the metric can't be read so.
-            DamagedError: data that the answer needs is damaged.
-            UnavailableError: the copy was discarded, or a file can't be fetched from the archive's remote
-                storage.
+            InvalidRequestError: the read is invalid for this metric.
+            DamagedError: data that the read needs is damaged.
+            UnavailableError: the replica was discarded, or an archive file can't be fetched from remote storage.
         """
         found = await self._compute(partition, call)
         if isinstance(call, StoreTotals):
@@ -149,13 +151,13 @@ class PartitionReads:
             own = await self._in_own_month(partition, call)
             if own is not None:
                 return own
-        if isinstance(call, StoreEvents) and call.latest:  # also those of metrics that don't exist
+        if isinstance(call, StoreEvents) and call.latest:  # includes the events of unknown metrics
             check_event_ids(call.event_ids)
             return await self._in_steps(partition, self.of(partition).plan_latest(call))
         if call.metric_code is not None and not self.knows(partition, call.metric_code):
             nothing = await self._read_nothing(partition, call, call.metric_code)
             if not (isinstance(call, StoreEvents) and call.refused):
-                return nothing  # events may have been refused because there was no such metric yet
+                return nothing  # but events may have been refused before the metric existed
         reads = self.of(partition)
         match call:
             case StoreRealtime():
@@ -178,7 +180,7 @@ class PartitionReads:
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)
 
     def _wait_of(self, partition: Partition, call: Read) -> Callable[[], None] | None:
-        """Return a function for a thread that loads the spilled data of a read; None if the loop needn't wait for any."""
+        """Return a blocking function that loads a read's spilled data, or None if nothing needs loading."""
         if isinstance(call, StoreAlerts):
             return alerts_loader(partition.fold, call)
         if partition.fold.state.spilled.files and isinstance(call, StoreTotals | StoreRealtime):
@@ -189,7 +191,10 @@ class PartitionReads:
         return None
 
     async def _in_own_month(self, partition: Partition, call: StoreTotals | StoreRealtime) -> Message | None:
-        """Answer a question for a billing period by the account's own month; None where the metric's period holds."""
+        """Answer a query for a billing period by the account's billing month.
+
+        Returns None if the metric's own period applies.
+        """
         spec = call.named if isinstance(call, StoreTotals) else current_period()
         if (
             spec is None
@@ -224,7 +229,7 @@ class PartitionReads:
         )
 
     def _with_log_time(self, partition: Partition, call: StoreTotals, answer: Message) -> Message:
-        """Return an answer with the append time of the last record that it has: no period that was sealed by then can change."""
+        """Add the log's time at the result's offset. Periods that were sealed by then can't change."""
         assert isinstance(answer, TotalsResult)
         self._store.folding.check_kept(partition)
         index = partition.index
@@ -240,17 +245,17 @@ class PartitionReads:
         counted = 0
 
         def begin(lacking: IntArray) -> AllAccountsRead[TotalsResult]:
-            # The loads that count are those of the moment at which the read is planned.
+            # Take the checksum of the loads when the read is planned, because those loads count.
             nonlocal counted
             schemas = partition.fold.schemas
             slot = schemas.slot_of(call.metric_code)
-            # A move counts as a change, too: a list that went on behind it would have accounts twice.
+            # A move changes the checksum too: a list that continued across a move would repeat accounts.
             moves = len(partition.fold.rules.predecessors)
             counted = loads_checksum(schemas.record(slot).parts) + moves if slot >= 0 else 0
             return reads.begin_all_accounts(common, lacking, self.now_ns(partition))
 
         schemas = partition.fold.schemas
-        apart: list[int] = []  # accounts whose amounts end with other periods than the metric's
+        apart: list[int] = []  # accounts with a billing day, whose amounts reset at other times
         schema = schemas.record(schemas.slot_of(call.metric_code)).schema
         if schema.ends_with_period and is_monthly(schema):
             apart = sorted(set(partition.fold.billings.rows["account"].tolist()) - set(call.without))
@@ -264,7 +269,7 @@ class PartitionReads:
         return msgspec.structs.replace(found, counting=counted)
 
     async def list_accounts(self, partition: Partition, call: StoreTotals) -> list[Row]:
-        """Return the rows of a list of accounts, as if none had a billing day."""
+        """Return the rows of an all-accounts list, ignoring the accounts' billing days."""
         reads, now_ns = self.of(partition), self.now_ns(partition)
         found = await self.run_on_all_accounts(
             partition, lambda lacking: reads.begin_all_accounts(call, lacking, now_ns), None
@@ -274,14 +279,14 @@ class PartitionReads:
     async def active_accounts(
         self, partition: Partition, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1
     ) -> Accounts:
-        """Return the accounts above `after` that may have an event or an amount of some metrics in a range; ascending."""
+        """Return the sorted accounts above `after` that may have an event or a level in the slots and range."""
         if not slots:
             return np.zeros(0, np.uint64)
         async with self._store.folding.held(partition, fold_s=None) as run:
             return await run(partial(active_accounts, partition.fold, slots, start_ns, end_ns, after))
 
     async def _rows_of(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
-        """Return one account's rows with usage, for a question about all accounts."""
+        """Return one account's non-empty rows for an all-accounts query."""
         own = msgspec.structs.replace(call, account_id=account, top=0, after=None, without=[])
         found = await self.run(partition, lambda: self.of(partition).plan_totals(own, self.now_ns(partition)))
         return [row for row in found.rows if row.stats.has_usage]
@@ -291,12 +296,12 @@ class PartitionReads:
     ) -> Answer:
         """Run a read of all accounts.
 
-        A thread looks at their cells, while the fold waits; `fold_s` is that of `Folding.held`.
+        A thread scans the cells while the fold is paused. `fold_s` is passed to `Folding.held`.
         """
         lacking = NO_DAYS
         async with self._store.folding.held(partition, fold_s=fold_s) as run:
             while True:
-                # The plan is of the offset at which the thread looks, as nothing comes in between.
+                # The fold is paused, so the plan and the scan see the same offset.
                 read = begin(lacking)
                 more = await run(read.read_cells)
                 if not len(more):
@@ -310,24 +315,24 @@ class PartitionReads:
         plan: Callable[[], SteppedRead[Answer]],
         first: SteppedRead[Answer] | None = None,
     ) -> Answer:
-        """Plan a read and run it; plan it again where an archive file is damaged, and its events are elsewhere."""
+        """Plan a read and run it. If an archive file is damaged, retry from another source of its events."""
         read = plan() if first is None else first
         for _ in range(_DAMAGED_MAX):
             try:
                 return await self._in_steps(partition, read)
             except ArchiveDamagedError as error:
-                self._store.folding.check_kept(partition)  # else the archive was of a discarded copy
+                self._store.folding.check_kept(partition)  # raises if the replica was discarded meanwhile
                 assert self._archiving.archiver is not None, "the archive is the archiver's"
                 is_present = self._archiving.archiver.files.damaged(
                     partition.partition, error.message, error.reader, error.file
                 )
                 if is_present and partition.index.log_start > 0:
                     raise
-            read = plan()  # the log, a newer archive or the archive's remote storage has the events
+            read = plan()  # reads from the log, a newer archive or remote storage
         return await self._in_steps(partition, read)
 
     async def _in_steps(self, partition: Partition, read: SteppedRead[Answer]) -> Answer:
-        events_max = _FIRST_EVENTS  # a step that finds thousands of rows takes several times as long
+        events_max = _FIRST_EVENTS  # a step that creates thousands of new rows is several times slower
         while not await self._step(partition, read, events_max):
             events_max = STEP_EVENTS
             await asyncio.sleep(0)
@@ -347,7 +352,7 @@ class PartitionReads:
         try:
             is_done: bool = await self.offload(read.step)
         except FileAwayError as error:
-            # The step has done nothing, and no thread waits while the file is fetched.
+            # The step made no progress. Fetch the file without blocking a thread, and repeat the step.
             assert self._archiving.archiver is not None, "the file is of an archive"
             async with self._archiving.archiver.files.local_copy(partition.partition, error.file):
                 self._store.folding.check_kept(partition)
@@ -355,14 +360,14 @@ class PartitionReads:
         return is_done
 
     async def _read_nothing(self, partition: Partition, call: Read, code: str) -> Message:
-        """Return the answer of a partition that has no event of a metric.
+        """Return the empty result of a partition that has no event of a metric.
 
-        The log gets a metric with its first batch of events; reads write nothing, also on a full disk.
+        A metric enters the log with its first batch of events. Reads write nothing, so they work on a full disk.
 
         Raises:
             NotFoundError: there is no such metric.
         """
-        # The fold may go on while the coordinator is asked.
+        # Read the offsets first: the fold may advance while the coordinator is asked.
         as_of, alert_end = partition.applied, partition.fold.alerts.end
         record = await self._catalog.fetch(code)
         if record is None:

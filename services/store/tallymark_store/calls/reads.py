@@ -41,11 +41,11 @@ class ReadCalls:
     """Answers reads.
 
     Args:
-        store: whose partitions.
-        reads: computes the answers.
-        catalog: the metrics.
-        clock: tells the present, for periods.
-        lease: of this store.
+        store: hosts the partitions.
+        reads: computes the results.
+        catalog: the metrics' definitions.
+        clock: determines the current billing period.
+        lease: this store's lease.
     """
 
     def __init__(
@@ -56,9 +56,9 @@ class ReadCalls:
         self._catalog = catalog
         self._clock = clock
         self._lease = lease
-        # Confirmations of quorum reads whose record isn't written yet, by (partition, generation).
+        # By partition and generation, the leadership confirmations whose log record isn't written yet.
         self._confirmations: dict[tuple[int, int], asyncio.Task[None]] = {}
-        self._confirming: dict[int, asyncio.Lock] = {}  # by partition: one record at a time
+        self._confirming: dict[int, asyncio.Lock] = {}  # by partition: one confirmation at a time
 
     @handles
     async def answer(self, call: Read) -> Message:
@@ -72,15 +72,15 @@ class ReadCalls:
             self._store.committer.reads_in_progress -= 1
 
     def answer_now(self, call: StoreRealtime) -> RealtimeResult | None:
-        """Answer a read of a running total that waits for nothing; None: `answer` is to do it.
+        """Answer a read of a running total synchronously, or return None if the caller must use `answer`.
 
         Raises:
-            UnavailableError: this store does not lead the partition, or its lease has run out.
+            UnavailableError: this store doesn't lead the partition, or its lease has expired.
         """
         if call.consistency != Consistency.LEADER:
             return None
         partition = self._store.serving(call.partition)
-        # The fold learns of a metric with its first batch, so it must catch up first.
+        # The fold learns of a metric with the metric's first batch, so the fold must catch up first.
         is_folded = self._store.folding.catch_up(partition)
         if not is_folded and not self._store.folding.can_skip(partition, call.account_id):
             return None
@@ -95,10 +95,10 @@ class ReadCalls:
                 check_cells(partition.fold, call, now_ns, self._store.check_pages)
             answer = self._reads.of(partition).realtime_now(call, now_ns)
         except (InvalidRequestError, DamagedError, WouldWaitError):
-            return None  # `answer` finds the error again, and acts on it
+            return None  # `answer` meets the same error, and handles it
         if answer is None:
             return None  # raw events have to be read
-        if not self._lease.is_valid:  # in the same turn of the loop, so nothing else can have changed
+        if not self._lease.is_valid:  # there was no `await`, so only the lease can have changed
             self._check_lease()
         return answer if is_folded else msgspec.structs.replace(answer, as_of=partition.high_watermark)
 
@@ -106,7 +106,7 @@ class ReadCalls:
         if not self._lease.is_valid:
             raise UnavailableError("this store's lease has expired", code=ErrorCode.NOT_LEADER)
 
-    # ------------------------------------------------------------ as leader
+    # ------------------------------------------------------------ leader and quorum reads
 
     async def _answer_as_leader(self, call: Read) -> Message:
         store = self._store
@@ -121,8 +121,7 @@ class ReadCalls:
             except InvalidRequestError as error:
                 if error.code == ErrorCode.TOO_LARGE:
                     raise
-                # The call may name a dimension's value that was declared a moment ago at another node: try
-                # again, once.
+                # The call may name a dimension value that was just declared at another node. Refresh the catalog, and retry once.
                 await self._catalog.catch_up()
                 await store.wait_committed(partition, partition.log_end, generation)
                 await store.wait_applied(partition)
@@ -130,7 +129,7 @@ class ReadCalls:
         except DamagedError as error:
             refuse_damaged(store, partition, error)
             raise
-        # Was this store still the leader when the answer was computed?
+        # The result is valid only if this store was still the leader after computing it.
         store.serving(call.partition)
         if store.generation(call.partition) != generation:
             raise UnavailableError(
@@ -140,9 +139,9 @@ class ReadCalls:
         return answer
 
     async def confirm(self, partition: Partition, generation: int) -> None:
-        """Have a majority confirm that it has promised no higher epoch than this leader's.
+        """Have a quorum confirm that this store is still the leader.
 
-        Reads that come while one confirmation is under way share the next one.
+        Reads that arrive during a confirmation share the next confirmation.
         """
         key = (partition.partition, generation)
         confirmation = self._confirmations.get(key)
@@ -151,15 +150,15 @@ class ReadCalls:
         await shield(confirmation)
 
     async def _commit_record(self, partition: Partition, generation: int) -> None:
-        """Confirm the leader's epoch by committing a record of it."""
+        """Confirm the leadership by committing a record in the leader's epoch."""
         number = partition.partition
         async with self._confirming.setdefault(number, asyncio.Lock()):
-            del self._confirmations[number, generation]  # reads that come from now on need a later record
+            del self._confirmations[number, generation]  # reads that arrive from now on need a later record
             self._store.leading(number)
             self._store.control_records.start_epoch(partition, partition.epoch)
             await self._store.wait_committed(partition, partition.log_end, generation)
 
-    # ------------------------------------------------------------ stale
+    # ------------------------------------------------------------ stale reads
 
     async def _answer_stale(self, call: Read) -> Message:
         store = self._store
@@ -170,7 +169,7 @@ class ReadCalls:
                 f"this store has no replica of partition {call.partition}", code=ErrorCode.NOT_LEADER
             )
         if partition.error is None and replica.role is not Role.DAMAGED:
-            store.folding.catch_up(partition)  # the answer has all that is known to be committed here
+            store.folding.catch_up(partition)  # include all records that are known to be committed
         if partition.error is not None or replica.role is Role.DAMAGED:
             raise UnavailableError(f"this replica of partition {call.partition} is damaged")
         silence_ms = 0 if replica.role is Role.LEADER else self._silence_ms(call.partition)
@@ -187,6 +186,6 @@ class ReadCalls:
         return msgspec.structs.replace(answer, lag=max(known - answer.as_of, 0), silence_ms=silence_ms)
 
     def _silence_ms(self, number: int) -> int:
-        """Return how long this copy has heard of no leader; -1: it never has."""
+        """Return the milliseconds since this replica last heard from a leader, or -1 if it never has."""
         heard_ns = self._store.replicating.heard_ns.get(number)
         return -1 if heard_ns is None else (self._clock.monotonic_ns() - heard_ns) // 1_000_000

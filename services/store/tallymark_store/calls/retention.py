@@ -40,11 +40,11 @@ class RetentionCalls:
     """Answers each `StoreRetention`.
 
     Args:
-        store: whose partitions.
-        reads: of its partitions.
-        corrections: keeps bills and adjustments from changing meanwhile.
-        retention: this store's settings.
-        ask_checkpoint: makes a partition's checkpoint due, which removes the deleted files.
+        store: hosts the partitions.
+        reads: finds a partition's first event.
+        corrections: has the lock on bills and adjustments.
+        retention: this store's retention settings.
+        ask_checkpoint: requests a partition's checkpoint, which removes the files of deleted months.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class RetentionCalls:
             return await run(partial(used_months, partition.fold.state))
 
     async def _first_ns(self, partition: Partition) -> int:
-        """Return an instant before which no bill has an event or a subscription."""
+        """Return a lower bound on the times of the partition's events and subscriptions."""
         first_ns, turns = self._reads.of(partition).first_event_ns(), Turns()
         subscriptions = partition.judged.ledger.subscriptions
         for done, account in enumerate(subscriptions.accounts, 1):
@@ -121,7 +121,10 @@ class RetentionCalls:
         return first_ns
 
     def _set(self, partition: Partition, call: HorizonsSet) -> None:
-        """Write a record, unless the partition has it, or may not have it yet. The answer tells which."""
+        """Write the record that announces or deletes up to the horizons, if it is both new and allowed.
+
+        The caller learns the outcome from the horizons in the response.
+        """
         rules, now_ns = partition.judged.rules, self._store.clock.now_ns()
         wanted, before = (
             call.horizons.later(rules.horizons),
@@ -141,7 +144,7 @@ class RetentionCalls:
 
 
 def _holds_of(partition: Partition) -> Iterator[Hold]:
-    """Yield what a partition needs old data for, apart from open bills: the oldest of each kind."""
+    """Yield the holds on a partition's old months, except open bills, which the gateway checks."""
     rules, fold = partition.judged.rules, partition.fold
     if rules.version < V13_RETENTION:
         yield Hold(0, "a store runs an older release: finish the upgrade")
@@ -166,7 +169,7 @@ def _holds_of(partition: Partition) -> Iterator[Hold]:
         if one.is_due
     ]
     if due:
-        # Reviews pass over the bills that an earlier deletion has sealed.
+        # Reviews skip the bills that an earlier deletion has sealed.
         since_ns = max(min(due), rules.horizons.sealed_ns)
         yield Hold(
             since_ns,

@@ -1,4 +1,7 @@
-"""Finds the spilled cells or alert records that a read needs, so that the loop doesn't wait for their files (`wal.pages`)."""
+"""Finds the spilled cells or alert records that a read needs.
+
+A thread can then load them, so that the event loop never blocks on their files (`wal.pages`).
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ from tallymark_store.wal.pages import PageCheck
 
 
 def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, check: PageCheck) -> None:
-    """Pass a read's spilled cells to a check, and raise what the check raises.
+    """Pass the spilled cells that a read needs to `check`, and propagate its errors.
 
-    A read that makes no sense has no cells.
+    Does nothing for an invalid read.
     """
     schemas, state, account = fold.schemas, fold.state, call.account_id
     slot = schemas.slot_of(call.metric_code)
@@ -35,7 +38,7 @@ def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, chec
     elif call.buckets:
         first, end = (min(max(ns, 0), TIME_END_NS) for ns in (call.buckets[0][0], call.buckets[-1][1]))
         if aggregation(schemas, slot).is_over_time:
-            end = TIME_END_NS  # a level is the present one, less all later changes
+            end = TIME_END_NS  # a past level is the current level minus all later changes
         starts = [(0, first, end), (1, first, end)]
         if fold.billings.count:
             starts.append((1, first + OWN_MONTH, end + OWN_MONTH))
@@ -43,7 +46,7 @@ def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, chec
 
 
 def alerts_loader(fold: Fold, call: StoreAlerts) -> Callable[[], None] | None:
-    """Return a function for a thread that loads the spilled records of a page of alerts; None if the page has none."""
+    """Return a blocking function that loads a page's spilled alerts, or None if the page has none."""
     alerts = fold.alerts
     if not alerts.files.files or not 0 <= call.from_position < 2**63:
         return None

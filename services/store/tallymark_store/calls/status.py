@@ -29,12 +29,12 @@ class StatusCalls:
     """Handles calls about replicas.
 
     Args:
-        store: whose copies.
-        checkpointer: has counted the checkpoints.
-        pins: keep a partition's log while it is counted again.
+        store: hosts the replicas.
+        checkpointer: provides the number of checkpoints.
+        pins: keep a partition's log from being dropped during a recount.
         capacity: measures memory and disk.
-        node_id: of this store.
-        offload: runs what takes long.
+        node_id: this store's id.
+        offload: runs slow work in a thread.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class StatusCalls:
         self._offload = offload
 
     async def status(self) -> StatusResult:
-        """Return how each copy stands."""
+        """Return the status of the store and of each of its replicas."""
         store, capacity = self._store, await self._capacity.measured()
         held = [
             (number, partition)
@@ -114,7 +114,7 @@ class StatusCalls:
         )
 
     async def end_restore(self, number: int) -> PartitionStatus:
-        """Have log time seal periods again; a second call changes nothing. Raises TallymarkError."""
+        """Resume the sealing of periods, which a restore has paused. Idempotent. Raises TallymarkError."""
         partition = self._store.leading(number)
         generation = self._store.generation(number)
         if partition.judged.rules.restored_ns >= 0:
@@ -124,11 +124,11 @@ class StatusCalls:
 
     @handles
     async def digest(self, call: StoreDigest) -> PartitionStatus:
-        """Return the digest of a copy's applied state, or that of a recount of its log up to the same offset.
+        """Return the digest of a replica's applied state, or of a replay of its log up to the same offset.
 
         Raises:
-            UnavailableError: there is no copy here, or its log does not reach back to the first record.
-            DamagedError: the copy is damaged.
+            UnavailableError: this store has no replica, or the replica's log doesn't start at offset 0.
+            DamagedError: the replica is damaged.
         """
         store = self._store
         partition = store.partitions.get(call.partition)
@@ -159,14 +159,14 @@ class StatusCalls:
                     await self._offload(functools.partial(replay, store.wal, counted, upto))
             except DamagedError as error:
                 store.folding.check_kept(partition)
-                store.report_damage(partition, error)  # nobody else reads the log below the checkpoint
+                store.report_damage(partition, error)  # nothing else reads the log below the checkpoint
                 raise
             finally:
-                # Whatever the recount has found or met: where the copy was discarded, it was another log's.
+                # If the replica was discarded meanwhile, the replay's result or error came from another log.
                 store.folding.check_kept(partition)
             judge = counted.judged.digests(
                 counted.fold, counted.index
-            )  # at once: the log may be dropped from now on
+            )  # before any `await`: the log is no longer pinned
             totals = await self._offload(partial(digest_of, counted.fold))
             store.folding.check_kept(partition)
             digest, applied = joined_digest(totals, judge), counted.applied

@@ -61,17 +61,17 @@ from tallymark_store.partition.subscription_states import (
     subscriptions_of,
 )
 
-_MIGRATED_A_TURN: Final = 25  # accounts: a few milliseconds of the loop's time, as are the next two
+_MIGRATED_A_TURN: Final = 25  # accounts; this and the next two each take a few milliseconds
 _LISTED_A_TURN: Final = 500
 _COUNTED_A_TURN: Final = 2_000
-_FEATURES_A_TURN: Final = 200  # of all accounts that are migrated in it
-_STEP_S: Final = 0.5  # after which a step of a migration answers
+_FEATURES_A_TURN: Final = 200  # summed over the accounts that are migrated together
+_STEP_S: Final = 0.5  # after this long, a migration step returns with a cursor
 
 
 class SubscriptionCalls:
     """Answers calls about subscriptions as of the log's end.
 
-    `changes` writes them; the other arguments are those of `EntitlementCalls`.
+    `changes` writes the changes to the log. See `EntitlementCalls` for the other arguments.
     """
 
     def __init__(
@@ -130,7 +130,10 @@ class SubscriptionCalls:
         return replace(_result(found), cursor=end if end < len(accounts) else -1)
 
     async def _count(self, partition: Partition) -> SubscriberCounts:
-        """Count each account once for each plan that it has or will have, under the version that comes first."""
+        """Count the accounts per plan and version.
+
+        An account counts once for each current or scheduled plan, under the earliest such version in time.
+        """
         counts: dict[str, dict[int, int]] = {}
         now_ns = self._now_ns(partition)
         for done, account in enumerate(partition.judged.ledger.subscriptions.accounts, 1):
@@ -149,7 +152,7 @@ class SubscriptionCalls:
     # ------------------------------------------------------------ changing
 
     async def _prepare(self, partition: Partition, record: PlanRecord | None) -> None:
-        """Have the log know subscriptions, and the features of a plan."""
+        """Make sure that the log's rules version supports subscriptions, and that it has a plan's features."""
         store = self._store
         if record is not None and any(
             partition.judged.ledger.feature_index_of(uid) < 0 for uid in record.uids.values()
@@ -182,7 +185,7 @@ class SubscriptionCalls:
         is_dated = not isinstance(call, SubscriptionWithdraw) and isinstance(call.when, int)
         async with (
             self._corrections.turn(partition) if is_dated else nullcontext()
-        ):  # no bill is closed meanwhile
+        ):  # keeps bills from being closed meanwhile
             await self._store.wait_applied(partition)
             if self._leading(partition).judged.erased.offset_of(account) >= 0:
                 raise InvalidRequestError(
@@ -228,7 +231,7 @@ class SubscriptionCalls:
         overrides: dict[int, Allowance] | None,
         entry: AuditEntry | None,
     ) -> bool:
-        """Write what a call changes; return whether there is anything."""
+        """Write a call's changes to the log, and return whether there were any."""
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         plans, billing = plans_with(ledger, record), None
         zone = zone_of((call.zone if isinstance(call, Subscribe) else None) or "UTC")
@@ -279,7 +282,7 @@ class SubscriptionCalls:
         change = SubscriptionChanges(changes, None if is_known else record, billing)
         self._changes.append(partition, change, entry, now_ns, next_microsecond(now_ns))
         if ledger.features:
-            # No take may see a new grant without the month's usage.
+            # Recount now: a take must not see a new grant without the month's earlier usage.
             self._store.ledger_keeper.write_pending(partition, are_all_urgent=True)
 
     async def _migrate(
@@ -299,7 +302,7 @@ class SubscriptionCalls:
                 if found := Schedule(ledger, account, plans, at_ns).migrate(step, group):
                     version, own = found
                     changes += own
-                    if own[0].from_ns < TIME_END_NS:  # else the subscription is to end before the migration
+                    if own[0].from_ns < TIME_END_NS:  # otherwise the subscription ends before the migration
                         (at_once if own[0].from_ns == at_ns else scheduled)[version] += 1
             if not step.is_preview:
                 self._write(partition, record, changes, None, now_ns)

@@ -37,15 +37,15 @@ from tallymark_store.queries.due_thresholds import TOTAL_MAX, Due, due_totals, n
 
 _log = logging.getLogger(__name__)
 
-POLL_S: Final = 1.0  # between two polls, at least
-_REST: Final = 10  # times the length of a look, until the next one
-LATE_NS: Final = DAY_S * SECOND_NS  # for so long after its end a period is still watched
+POLL_S: Final = 1.0  # the minimum pause between two checks
+_REST: Final = 10  # the pause is at least this many times as long as the last check
+LATE_NS: Final = DAY_S * SECOND_NS  # how long after its end a period is still checked
 _DUE_NS_MAX: Final = (
     DAY_S * SECOND_NS
-)  # a look holds for so long at most, which bounds the calendar that it needs
+)  # the longest that a check's forecast is valid
 _MONTH_NS_MAX: Final = 35 * DAY_S * SECOND_NS
 _ACCOUNTS_A_TURN: Final = 16
-_TOTALS_MAX: Final = 4_096  # in one record
+_TOTALS_MAX: Final = 4_096  # per log record
 
 
 def is_watched(schema: MetricSchema) -> bool:
@@ -54,7 +54,7 @@ def is_watched(schema: MetricSchema) -> bool:
 
 
 def _wait_ns(record: MetricRecord, held: Held, value: int, now_ns: int) -> int:
-    """Return how long an account's present amount takes at least to bring its total to a value."""
+    """Return a lower bound on the time until an account's total reaches `value` at its current level."""
     if record.schema.time_unit is None:
         speed = held.amount - value
         return (value * held.length_ns - held.amount_ns) // speed if speed > 0 else TIME_END_NS
@@ -66,27 +66,27 @@ def _wait_ns(record: MetricRecord, held: Held, value: int, now_ns: int) -> int:
 
 
 class _Known(msgspec.Struct):
-    """What a leadership knows of one version of a metric in one billing period."""
+    """The state of the checks for one leadership, metric version and billing period."""
 
-    written: dict[int, int] = {}  # by account, the last total in the log
-    changes: int = -1  # the fold's counter at the last look
+    written: dict[int, int] = {}  # by account, the last total that was written to the log
+    changes: int = -1  # the fold's counter of changes at the last check
     next_ns: int = 0
-    own: dict[tuple[int, int], int] = {}  # as `written`, by account and the start of its own month
-    own_next_ns: int = TIME_END_NS  # before which no own month ends or reaches a threshold, by the last check
+    own: dict[tuple[int, int], int] = {}  # like `written`, by account and start of its billing month
+    own_next_ns: int = TIME_END_NS  # when a billing month may next end or reach a threshold
 
 
 class ThresholdWatch:
-    """Watches the partitions that a store leads."""
+    """Checks the thresholds of metrics over time in the partitions that a store leads."""
 
     def __init__(self, store: Store, reads: PartitionReads) -> None:
         self._store = store
         self._reads = reads
         self._checking = asyncio.Lock()
-        # By partition, epoch, uid and version of the metric, and period.
+        # By partition, epoch, metric uid, metric version and period.
         self._known: dict[tuple[int, int, int, int, tuple[int, int]], _Known] = {}
 
     async def run(self) -> None:
-        """Check again and again, until the store stops."""
+        """Check periodically, until the store stops."""
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
@@ -96,7 +96,7 @@ class ThresholdWatch:
     async def check(self) -> int:
         """Write the totals that have reached thresholds.
 
-        Return when time alone may bring another total to one.
+        Returns the earliest time at which another total may reach a threshold without a new event.
         """
         async with self._checking:
             before, self._known = self._known, {}
@@ -108,7 +108,7 @@ class ThresholdWatch:
                         if partition.fold.billings.count and is_monthly(record.schema):
                             await self._check_own_months(partition, record, period, known)
                         await self._check_thresholds(partition, record, period, known)
-                    except TallymarkError as error:  # no room, no leadership, or damage
+                    except TallymarkError as error:  # a full log, a lost leadership, or damaged data
                         _log.info("partition %d: the threshold check is delayed: %s", number, error)
             now_ns = self._store.clock.now_ns()
             ends = [end_ns for *_, (_, end_ns) in self._known if end_ns > now_ns]
@@ -117,7 +117,7 @@ class ThresholdWatch:
             )
 
     def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
-        """Return the metrics and billing periods to look at, the earlier period first."""
+        """Return the metrics and billing periods to check, each metric's earlier period first."""
         if not partition.epoch or partition.error is not None:
             return []
         schemas, now_ns, found = partition.fold.schemas, self._reads.now_ns(partition), []
@@ -148,7 +148,7 @@ class ThresholdWatch:
             schemas = leading.judged.schemas
             slot = schemas.slot_of(record.schema.code)
             if leading.epoch != epoch or slot < 0 or schemas.record(slot) != record:
-                return  # the next look goes by the new leadership, or the new version
+                return  # the leadership or the metric changed; the next check starts afresh
             some = totals[first : first + _TOTALS_MAX]
             rows = [[signed(word) for word in (account, *int128.to_words(total))] for account, total in some]
             reached = ReachedTotals(record.uid, max(sum(period) // 2, 0), packed(rows))
@@ -162,7 +162,7 @@ class ThresholdWatch:
     async def _check_own_months(
         self, partition: Partition, record: MetricRecord, period: tuple[int, int], known: _Known
     ) -> None:
-        """Write the totals that have reached thresholds in the own months of accounts, each read by itself.
+        """Write the totals that have reached thresholds in accounts' billing months, one query each.
 
         Raises TallymarkError.
         """

@@ -37,7 +37,7 @@ from tallymark_store.wal.format import parse_batch
 
 
 class _Record(NamedTuple):
-    """A record with events."""
+    """A parsed log record of events."""
 
     meta: RecordMeta
     data: Bytes
@@ -47,11 +47,11 @@ class _Record(NamedTuple):
 
 
 class WithdrawalCalls:
-    """Answers calls that take events back.
+    """Answers calls that withdraw events.
 
     Args:
-        store: whose partitions.
-        rng: for the identities of the store's own chunks.
+        store: hosts the partitions.
+        rng: generates the producer ids of the chunks with voiding copies.
     """
 
     def __init__(self, store: Store, rng: random.Random) -> None:
@@ -61,12 +61,11 @@ class WithdrawalCalls:
 
     @handles
     async def answer(self, call: StoreWithdraw) -> Withdrawn:
-        """Void the events of a chunk that are stored.
+        """Void those events of a chunk that were stored.
 
         Raises:
-            UnavailableError: this store doesn't lead the partition, or the chunk may still be stored; call
-                again.
-            InvalidRequestError: the log has the events no more.
+            UnavailableError: this store doesn't lead the partition, or the chunk may still be stored. Retry.
+            InvalidRequestError: the log has already dropped the events.
             RemoteProtocolError: the payload is malformed.
         """
         store, number = self._store, call.partition
@@ -97,7 +96,7 @@ class WithdrawalCalls:
         first, base = int(found.first_offsets[0]), int(found.record_offsets[0])
         record = self._record(partition, base)
         exceptions = exceptions_of(record.verdicts, record.originals, first - base, int(columns[C_EVENTS]))
-        # The leader has stored new usage among the events as a payload of its own.
+        # Events that reused the id of a voided event were stored as a separate payload. Withdraw that too.
         slots = partition.judged.schemas.metrics_of(payload, columns).slots
         index = self._store.wal.partitions[partition.partition]
         usage = new_usage(partition, index, payload, columns, slots, [ChunkOutcome(first, exceptions)])
@@ -120,9 +119,9 @@ class WithdrawalCalls:
         return Withdrawn(is_needed=is_needed)
 
     def _copies(self, partition: Partition, stored: dict[int, int]) -> tuple[list[Any], list[str], bool]:
-        """Return the copies that void events, the metrics without a part for them, and whether another call needs an event.
+        """Return the voiding copies, the metrics that have no part for copies, and whether an event must stay.
 
-        `stored` has the offset of each event by that of the refused caller's event.
+        An event must stay if another call relies on it. `stored` maps the offset of each of the refused caller's events to the offset of the event that counts, which differs for a duplicate.
         """
         copies: list[Any] = []
         missing: set[str] = set()
@@ -152,10 +151,7 @@ class WithdrawalCalls:
         return copies, sorted(missing), is_needed
 
     def _record(self, partition: Partition, offset: int) -> _Record:
-        """Return the record that has an offset.
-
-        Raises InvalidRequestError where the log has dropped the record.
-        """
+        """Return the record that contains an offset. Raises InvalidRequestError if the log has dropped it."""
         found = self._store.wal.read(partition.partition, offset)
         if found is None:
             raise InvalidRequestError("the log has dropped the events: void them")
@@ -166,7 +162,7 @@ class WithdrawalCalls:
         return _Record(meta, view.data, columns, view.verdicts, view.originals)
 
     async def _append(self, partition: Partition, events: list[Any]) -> None:
-        """Store events as if a gateway had sent them. Raises as the leader answers."""
+        """Store events as if a gateway had sent them. Raises the errors of an append."""
         now_ns = self._store.clock.now_ns()
         (chunk,) = encode_events(events, self._rng.getrandbits(64), 1, now_ns).chunks
         payload = payload_of_chunk(chunk.data)

@@ -15,7 +15,7 @@ _OF_MONTHS: Final = (*checkpoint.SPILLED, checkpoint.MONTH, checkpoint.TEXTS)
 
 
 def checkpoint_bytes(manifests: Manifests) -> dict[str, int]:
-    """Return by kind the bytes of the files that checkpoints list, as of the last `Manifests.measure`."""
+    """Return the bytes of the checkpoints' files by kind, as of the last `Manifests.measure`."""
     kinds = {"checkpoints": 0, "event_ids": 0, "month_files": 0}
     for number in manifests:
         for name, size in manifests.sizes(number).items():

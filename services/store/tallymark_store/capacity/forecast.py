@@ -1,8 +1,6 @@
-"""Derives the lasting growth of a size from its daily samples. Pure.
+"""Derives the long-term growth of a size from its daily samples. Pure.
 
-Two patterns are no growth. A **step**, such as one import, happens once. A **sawtooth** rises through each
-month, and falls when the month's state leaves memory. Medians ignore a step, and comparing each month with
-the one before ignores a sawtooth.
+Two patterns don't count as growth. A **step**, such as one import, happens once. A **sawtooth** rises through each month, and falls when the month's state leaves memory. Medians ignore a step, and comparing each month with the month before ignores a sawtooth.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ Series = Sequence[tuple[float, int]]  # the day and the bytes of each sample, th
 
 MONTH_DAYS: Final = 31
 _WEEK_DAYS: Final = 7
-_INTERVALS_MIN: Final = 3  # the fewest whose median ignores one
+_INTERVALS_MIN: Final = 3  # the fewest intervals whose median ignores one outlier
 _MONTHS_MAX: Final = 3
 
 
@@ -34,13 +32,13 @@ def daily_growth(series: Series) -> float | None:
         overall = _monthly_slopes(series, 1)[0] if months == 1 else (last - first) / (last_day - first_day)
         return max(min(recent, overall), 0.0)
     monthly = statistics.median_low(_monthly_slopes(series, months))
-    # Growth that has begun lately shows as a week that is steeper than the weeks of earlier months.
+    # Recent growth shows as a last week that is steeper than the same week of the month before.
     usual = max(_weekly_slope(_until(series, last_day - days)) or 0.0 for days in (28, MONTH_DAYS, 35))
     return max(monthly + max(recent - max(usual, monthly), 0.0), 0.0)
 
 
 def days_until(room_bytes: int, growth: float | None) -> int | None:
-    """Return the whole days for which some room lasts; None if nothing is known to grow."""
+    """Return the whole days until the free space is used up, or None if there is no known growth."""
     if room_bytes <= 0:
         return 0
     return math.floor(room_bytes / growth) if growth is not None and growth >= 1 else None
@@ -55,17 +53,17 @@ def _weekly_slope(series: Series) -> float | None:
     slopes = sorted(
         ((after - before) / max(end - start, 1), end - start) for (start, before), (end, after) in pairs
     )
-    # Samples may lie hours or weeks apart, so a slope must have half of the intervals, and half of the time.
+    # Samples may be hours or weeks apart, so take the lower of the plain and the time-weighted median.
     elapsed = list(itertools.accumulate(days for _, days in slopes))
     return slopes[min((len(slopes) - 1) // 2, bisect.bisect_left(elapsed, elapsed[-1] / 2))][0]
 
 
 def _monthly_slopes(series: Series, months: int) -> list[float]:
-    """Return the daily growth from each month's lowest size to the next one's, for the last months."""
+    """Return the daily growth between the minimum sizes of consecutive months, newest first."""
     lows = []
     for back in range(months + 1):
         end = series[-1][0] - back * MONTH_DAYS
-        first = max(len(_until(series, end - MONTH_DAYS)) - 1, 0)  # its size holds at the month's start
+        first = max(len(_until(series, end - MONTH_DAYS)) - 1, 0)  # the last sample before the month
         lows.append(min(size for _, size in _until(series, end)[first:]))
     return [(later - before) / MONTH_DAYS for later, before in itertools.pairwise(lows)]
 

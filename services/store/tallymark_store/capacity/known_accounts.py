@@ -1,6 +1,6 @@
 """Finds all accounts that a partition has. A store does this only when it begins to refuse new accounts.
 
-Accounts with numbers are registered nowhere, so the search reads the period cells of all months, in threads.
+Accounts without a name are registered nowhere, so the search reads the period cells of all months, in threads.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _RECORDS_AT_ONCE: Final = 1 << 18
 
 
 async def find_accounts(store: Store, partition: Partition, offload: Offload) -> Accounts:
-    """Return, in ascending order, the accounts with a name, an event or a ledger entry in the log as it is now.
+    """Return the sorted accounts that have a name, an event or a ledger entry in the current log.
 
     Raises:
         UnavailableError: the leadership has ended, or the replica is damaged.
@@ -41,7 +41,7 @@ async def find_accounts(store: Store, partition: Partition, offload: Offload) ->
 
 
 def _without_cells(partition: Partition) -> list[Accounts]:
-    """Return the accounts that may have no event."""
+    """Return the accounts that are known by a name or from the ledger, and so may have no cells."""
     ledger = partition.judged.ledger
     return [
         partition.judged.names.table().numbers,

@@ -1,8 +1,6 @@
-"""Counts the memory of a store's state, by kind. All state that grows has a line here.
+"""Counts the memory of a store's state, by kind. All state that can grow must be counted here.
 
-A count takes time for each partition and file, but none for each account: arrays have their sizes, and Python
-objects are estimated from their number. The estimates are bytes of the process's memory, with the allocator's
-overhead.
+The cost of a count depends on the number of partitions and files, not of accounts: arrays know their sizes, and Python objects are estimated from their number. The estimates include the allocator's overhead.
 """
 
 from __future__ import annotations
@@ -18,9 +16,9 @@ from tallymark_store.partition.partition import Partition
 if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
 
-# These kinds move to files or are dropped when they exceed their shares (`memory_budget`).
+# These kinds are spilled to files or dropped when they exceed their budgets (`memory_budget`).
 SPILLABLE: Final = ("cells", "event_ids", "alerts", "archive_cache")
-# These kinds follow the load of the last minutes, and not the number of accounts.
+# These kinds grow with the traffic of the last minutes, not with the number of accounts.
 TRANSIENT: Final = ("producers", "outcomes", "log_index", "month_records")
 UNSPILLABLE: Final = (
     "sets",
@@ -43,12 +41,12 @@ UNSPILLABLE: Final = (
 KINDS: Final = SPILLABLE + TRANSIENT + UNSPILLABLE
 
 _NOTE_BYTES: Final = 320
-_PAGE_BYTES: Final = 200  # of closed bills, without its data
+_PAGE_BYTES: Final = 200  # a page of closed bills, without its data
 _ADJUSTMENT_BYTES: Final = 900
 _CORRECTION_BYTES: Final = 2_000  # without its arrays
-_ENTRY_BYTES: Final = 250  # of a dictionary of small objects, by account or id
-_NUMBER_ENTRY_BYTES: Final = 120  # of a dictionary of numbers by account
-_DEFINITION_BYTES: Final = 2_000  # of one version of a metric, a feature or a plan
+_ENTRY_BYTES: Final = 250  # a dictionary entry with a small object
+_NUMBER_ENTRY_BYTES: Final = 120  # a dictionary entry with an integer
+_DEFINITION_BYTES: Final = 2_000  # one version of a metric, a feature or a plan
 _ARCHIVE_FILE_BYTES: Final = 700
 
 
@@ -56,19 +54,19 @@ class MemoryUse(NamedTuple):
     """The memory of a store's state."""
 
     kinds: dict[str, int]  # bytes, for each of KINDS
-    keeps_log: bool  # whether the log is never dropped, so that its index grows for good
+    keeps_log: bool  # whether the log is never dropped, so that its index keeps growing
 
     @property
     def unspillable_bytes(self) -> int:
-        """The memory that neither spilling nor a pause of the load gives back."""
+        """The memory that neither spilling nor a pause in traffic frees."""
         log_bytes = self.kinds["log_index"] if self.keeps_log else 0
         return sum(self.kinds[kind] for kind in UNSPILLABLE) + log_bytes
 
     @property
     def unshared_bytes(self) -> int:
-        """The memory that belongs to no share.
+        """The memory that no spilling budget covers.
 
-        Sets and the indexes of files count towards the shares of cells and ids.
+        Sets and the indexes of files count towards the budgets of cells and event ids.
         """
         in_shares = (*SPILLABLE, "sets", "file_indexes")
         return sum(size for kind, size in self.kinds.items() if kind not in in_shares)

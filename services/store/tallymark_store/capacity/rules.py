@@ -1,16 +1,13 @@
 """Decides what a store refuses and what it warns of, from the figures of its memory and disk. Pure.
 
-Only unspillable state counts, because everything else gives way to it. By its share of the limit:
+Only unspillable state counts, because all other state is spilled to make space. By its fraction of the limit:
 
     80 %     a warning
     90 %     new accounts and new dimension values are refused
     100 %    also new values of sets, if the sets take a tenth of the limit
     120 %    also new combinations of known values, if dimension values take a tenth of the limit
 
-Earlier releases counted only sets and dimension values against `memory_bytes`, so their stores may have much
-more state than that. Until a store's state has once been below 80 % of the setting, its limit is therefore
-the machine's memory, and the setting limits only these two kinds. Sets rise and fall with the month, so in a
-store that began with data they count only after a whole month below 80 %.
+Earlier releases counted only sets and dimension values against `memory_bytes`, so an upgraded store may have much more state than that. Until a store's state has once been below 80 % of the setting, its limit is therefore the machine's memory, and the setting limits only these two kinds. Sets grow and shrink with the month, so in a store that started with data they count only after a whole month below 80 %.
 """
 
 from __future__ import annotations
@@ -25,12 +22,11 @@ from tallymark_store.partition.restrictions import NOTHING, Refused
 WARNING_SHARE: Final = 0.8
 REFUSAL_SHARE: Final = 0.9
 WARNING_DAYS: Final = 30
-SETS_DAYS: Final = 35  # that include the end of a month
-# As a last resort, existing accounts are refused what fills the memory without a new dimension value: the
-# refusal, the kind of state that it limits, and the share at which it begins.
+SETS_DAYS: Final = 35  # long enough to include the end of a month
+# The last resorts, which also affect existing accounts and known dimension values: the refusal, the kind of state that it limits, and the fraction of the limit at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
-_KIND_SHARE: Final = 0.1  # a smaller kind of state isn't worth such a refusal
-_EASED: Final = 0.95  # of each share: a refusal ends below this, so that it doesn't come and go
+_KIND_SHARE: Final = 0.1  # a last resort applies only if its kind takes this much of the limit
+_EASED: Final = 0.95  # a refusal ends below this fraction of its threshold, to avoid flapping
 
 CAUSES: Final = (
     "memory_full",
@@ -49,21 +45,21 @@ _MORE_DISK: Final = "enlarge the disk, or set archive_url or a retention"
 class Limits(NamedTuple):
     """The limits of a store's unspillable state, in bytes. None: there is no such limit."""
 
-    setting: int | None  # by `memory_bytes`
+    setting: int | None  # derived from the setting `memory_bytes`
     machine: int | None  # the memory of the machine or container
-    has_fitted: bool  # whether the state has ever been below the warning's share of the setting
+    has_fitted: bool  # whether the state has ever been below `WARNING_FRACTION` of the setting
     counts_sets: bool = True
 
     @property
     def in_force(self) -> int | None:
-        """The limit by which the store refuses."""
+        """The limit that the store enforces."""
         if self.setting is None or self.has_fitted:
             return self.setting
         return None if self.machine is None else max(self.machine, self.setting)
 
 
 def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
-    """Return what a store refuses, given what it has refused until now."""
+    """Return what a store must refuse. `before` is what it has refused so far."""
 
     def reaches(size: int, bound: float | None, refusal: Refused) -> bool:
         return bound is not None and size >= bound * (_EASED if refusal in before else 1)
@@ -87,10 +83,7 @@ def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
 def warnings_of(
     capacity: Capacity, limits: Limits, refused: Refused, damage: Sequence[str] = ()
 ) -> dict[str, str]:
-    """Return a sentence for each of the CAUSES that needs an operator.
-
-    `damage` has a sentence for each damaged file.
-    """
+    """Return a warning text for each of the `CAUSES` that applies. `damage` describes each damaged file."""
     memory, disk, warnings = capacity.memory, capacity.disk, {}
     used = f"state that can't spill takes {_size(memory.used_bytes)} of {_size(memory.limit_bytes)}"
     mostly = f"mostly {capacity.largest_kind.replace('_', ' ')}"

@@ -1,7 +1,6 @@
-"""A store's daily samples of its memory and disk, and the file that keeps them over restarts.
+"""A store's daily samples of its memory and disk, and the file that keeps them across restarts.
 
-The file belongs to the machine, and not to the data: no backup or snapshot has it. Without it, a forecast
-takes some days again.
+The file describes the machine, not the data, so no backup or snapshot includes it. If it is lost, forecasts resume after a few days.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
     """The first measurement of a day."""
 
     time_ns: int
-    memory_bytes: int  # unspillable, with the sets
+    memory_bytes: int  # unspillable memory, including sets
     set_bytes: int
-    disk_bytes: int  # without a log that is dropped regularly
+    disk_bytes: int  # excludes the log, unless the log is never dropped
 
 
 class Samples(msgspec.Struct, frozen=True):
@@ -35,23 +34,23 @@ class Samples(msgspec.Struct, frozen=True):
 
     days: tuple[Sample, ...] = ()  # the oldest first
     has_fitted: bool = False  # whether the state has ever been well within `memory_bytes`; see `rules`
-    sets_day: int = 0  # the day since 1970 from which sets count towards refusals; likewise
+    sets_day: int = 0  # from this day (since 1970) on, sets count towards refusals; see `rules`
 
     def is_due(self, now_ns: int) -> bool:
-        """Return whether the last sample is of another day."""
+        """Return whether today has no sample yet."""
         return not self.days or self.days[-1].time_ns // DAY_NS != now_ns // DAY_NS
 
     def plus(self, sample: Sample) -> Samples:
-        """Return these samples with a new one.
+        """Return these samples with a new sample appended.
 
-        Samples of later days, which a wrong clock has dated, are dropped.
+        Samples of the same or a later day, which can come from a wrong clock, are dropped.
         """
         earlier = [one for one in self.days if one.time_ns // DAY_NS < sample.time_ns // DAY_NS]
         return msgspec.structs.replace(self, days=(*earlier, sample)[-_SAMPLES_MAX:])
 
 
 def load_samples(disk: Disk) -> Samples:
-    """Read the file; a missing or damaged one has no samples. Raises DiskError."""
+    """Read the file, or return no samples if it is missing or damaged. Raises DiskError."""
     try:
         with contextlib.closing(disk.open(NAME)) as file:
             data = file.read(0, _FILE_BYTES_MAX).tobytes()

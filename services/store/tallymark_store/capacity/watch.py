@@ -34,26 +34,26 @@ _log = logging.getLogger(__name__)
 MEMORY_POLL_S: Final = 0.25
 DISK_POLL_S: Final = 60.0
 _MEASURE_S: Final = 0.5
-_COUNT_NS: Final = 5 * 10**9  # between two counts of the memory, at most
-_EVENT_BYTES_MAX: Final = 4_096  # of unspillable state that one event adds
+_COUNT_NS: Final = 5 * 10**9  # the longest time between two counts of the memory
+_EVENT_BYTES_MAX: Final = 4_096  # the most unspillable memory that one event can add
 
 
 class CapacityWatch:
-    """Measures one store.
+    """Measures one store's memory and disk, and applies the restrictions.
 
     Args:
-        store: whose memory.
-        ports: the store's surroundings.
+        store: the store to measure.
+        ports: the store's I/O and clock.
         disk: the store's folder.
         manifests: list the files of checkpoints.
-        archiving: has the archives.
-        memory_bytes: the setting.
-        use_room: is told how many bytes the shares of spillable state may divide.
+        archiving: provides the archives.
+        memory_bytes: the setting of that name.
+        set_spillable_bytes: receives the memory that is left for the budgets of spillable state.
         spawn: runs a coroutine until the store stops.
 
     Attributes:
-        limit_bytes: for unspillable state, by the setting; None: no limit. A simulation may change it.
-        refused: what the partitions refuse that the store leads.
+        limit_bytes: the configured limit for unspillable state, or None. A simulation may change it.
+        refused: what the partitions that this store leads currently refuse.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class CapacityWatch:
     ) -> None:
         self.limit_bytes = memory_budget.unspillable_of(memory_bytes)
         self.refused = NOTHING
-        self._free_memory_bytes = 0  # below the warning, at the last count
+        self._free_memory_bytes = 0  # the headroom below the warning threshold, at the last count
         self._store = store
         self._ports = ports
         self._disk = disk
@@ -81,15 +81,15 @@ class CapacityWatch:
         self._spawn = spawn
         self._samples = self._saved = Samples()
         self._disk_lock = asyncio.Lock()
-        self._measuring: asyncio.Future[None] | None = None  # for calls of the status
-        # As of the last measurement of the disk and the machine. A size is 0 while it isn't known.
+        self._measuring: asyncio.Future[None] | None = None  # shared by concurrent status calls
+        # The results of the last measurement of the disk and the machine. An unknown size is 0.
         self._files = dict.fromkeys(disk_use.KINDS, 0)
         self.free_bytes = -1
         self._process_bytes = self._machine_bytes = 0
-        self._reported: set[str] = set()  # the causes of the warnings since the last sample
+        self._reported: set[str] = set()  # the causes that were reported since the last sample
 
     async def start(self) -> None:
-        """Read the samples, and the size of the machine."""
+        """Read the saved samples, and the machine's memory size."""
         self._process_bytes, self._machine_bytes = await self._ports.offload(self._ports.machine_memory)
         try:
             self._samples = self._saved = await self._ports.offload(load_samples, self._disk)
@@ -102,7 +102,7 @@ class CapacityWatch:
         return self._store.clock.now_ns() // DAY_NS
 
     async def watch_memory(self) -> None:
-        """Keep the budgets and the restrictions current, for ever."""
+        """Keep the spilling budgets and the restrictions up to date, until cancelled."""
         store, pace = self._store, PollInterval(self._store)
         counted_ns, counted_end, counted_with = 0, 0, None
         while True:
@@ -110,7 +110,7 @@ class CapacityWatch:
             partitions, now_ns = store.partitions.values(), store.clock.monotonic_ns()
             end = sum(one.applied for one in partitions)
             terms = self.limit_bytes, [one.epoch for one in partitions]
-            # Far from the limit, even many events can't reach it. Spilling frees memory without any event.
+            # Count when enough events have arrived to fill the headroom, and also periodically, because spilling frees memory without any event.
             is_late = now_ns - counted_ns >= _COUNT_NS * idle_factor(len(partitions))
             if (
                 is_late
@@ -121,7 +121,7 @@ class CapacityWatch:
                 self.check_memory()
 
     async def watch_disk(self) -> None:
-        """Take the samples and report the warnings, for ever."""
+        """Take the daily samples and report warnings, until cancelled."""
         while True:
             await self.check()
             await asyncio.sleep(DISK_POLL_S)
@@ -144,7 +144,7 @@ class CapacityWatch:
         )
 
     def check_memory(self) -> None:
-        """Count the memory, have spillable state give way, and restrict the partitions or end their restrictions."""
+        """Count the memory, update the spilling budgets, and set or lift the partitions' restrictions."""
         if self.limit_bytes is None and not self.refused:
             return
         use, before = self._count_memory(), (self.refused, self._samples.has_fitted)
@@ -152,7 +152,7 @@ class CapacityWatch:
         self._free_memory_bytes = max(
             int(rules.WARNING_SHARE * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
         )
-        # A store that leads nothing may be new, with its replicas still to come.
+        # A store that leads nothing may be new and still waiting for its replicas, so its size proves nothing.
         if leading and use.unspillable_bytes < rules.WARNING_SHARE * (self.limit_bytes or 0):
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
         if not self._free_memory_bytes and self._today() < self._samples.sets_day:
@@ -162,7 +162,7 @@ class CapacityWatch:
             self._use_room(memory_budget.spillable_bytes(self._memory_bytes, limit, use.unshared_bytes))
         self.refused = rules.refused_at(use, self._limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
-            self._spawn(self.check())  # reports the one, and saves the other
+            self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
         for partition in leading:
             if not self.refused:
                 partition.restrictions = None
@@ -178,7 +178,7 @@ class CapacityWatch:
         except UnavailableError as error:
             _log.info("partition %d: its accounts weren't found: %s", partition.partition, error)
             if partition.restrictions is restrictions:
-                partition.restrictions = None  # the next check begins again
+                partition.restrictions = None  # the next check retries
 
     # ------------------------------------------------------------ the disk, and the samples
 
@@ -206,15 +206,12 @@ class CapacityWatch:
                     _log.info("the samples of memory and disk aren't saved: %s", error)
 
     async def check_if_due(self) -> None:
-        """Check, if the day has no sample yet."""
+        """Run `check` if today has no sample yet."""
         if self._samples.is_due(self._store.clock.now_ns()):
             await self.check()
 
     async def measured(self) -> Capacity:
-        """Return `capacity` after a new measurement.
-
-        A disk that doesn't answer soon keeps its last figures.
-        """
+        """Measure again, and return `capacity`. If the disk is slow to respond, its last figures are used."""
         if self._measuring is None or self._measuring.done():
             self._measuring = asyncio.ensure_future(self._measure_disk())
         with contextlib.suppress(TimeoutError):
@@ -255,7 +252,7 @@ class CapacityWatch:
 
     def _memory(self, use: MemoryUse, limit: int) -> ResourceUse:
         days, sets = self._samples.days, use.kinds["sets"]
-        # Sets fill in each month and empty again, so a month's peak stands for all its days.
+        # Sets fill and empty every month. Exclude them from the growth until there are two months of samples, and count them at their monthly peak.
         growth = forecast.daily_growth(
             [(one.time_ns / DAY_NS, one.memory_bytes - one.set_bytes) for one in days]
         )
@@ -271,7 +268,7 @@ class CapacityWatch:
         used = sum(self._files.values())
         growth = forecast.daily_growth([(one.time_ns / DAY_NS, one.disk_bytes) for one in self._samples.days])
         if isinstance(self._ports.clock, TestClock):
-            growth = None  # the samples go by its days, and files are written by the machine's
+            growth = None  # the samples use the test clock's days, but files grow in real time
         if self.free_bytes < 0:
             return ResourceUse(used, 0, dict(self._files), _whole(growth))
         days_left = forecast.days_until(self.free_bytes, growth)

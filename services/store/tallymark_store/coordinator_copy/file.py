@@ -29,11 +29,11 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
 
     items: list[KeyValue]
     generation: int
-    revision: int  # 0: a recovery has made the records, and may not have written them back yet
+    revision: int  # 0: a recovery created the records, and may not have written them back yet
     newest_uid: int  # `items` has every metric and feature up to this uid that isn't deleted
-    number: int = 0  # as in `Saved`
-    node_id: str = ""  # of the store whose `Saved` has had the number
-    notes: tuple[str, ...] = ()  # of the recovery that has made the records
+    number: int = 0  # the `Saved.number` of this save
+    node_id: str = ""  # the store whose `Saved` record had that number
+    notes: tuple[str, ...] = ()  # the notes of the recovery that created the records
 
     @property
     def cluster(self) -> Cluster:
@@ -41,7 +41,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
         return decode_value(Cluster, next(item for item in self.items if item.key == CLUSTER))
 
     def is_ahead_of(self, generation: int, number: int) -> bool:
-        """Return whether a coordinator with this generation and `Saved.number` has lost changes."""
+        """Return whether a coordinator with this generation and `Saved.number` is older than this copy."""
         return (generation, number) < (self.generation, self.number)
 
 

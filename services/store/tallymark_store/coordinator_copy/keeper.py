@@ -1,8 +1,6 @@
-"""Keeps the store's copy of the coordinator's records current, and never replaces it with an earlier state.
+"""Keeps the store's copy of the coordinator's records current, and never replaces it with an older state.
 
-Each save has three steps: the store raises its `Saved.number` at the coordinator, writes the file, and then
-sets `Saved.revision`, for which the callers of changes wait. The first step requires the number that the
-store has set before. If the coordinator has a lower one, it has lost its state, and the store stops.
+Each save has three steps. The store increments its `Saved.number` at the coordinator, writes the file, and then sets `Saved.revision`, for which the callers of changes wait. If the coordinator's number is lower than the number that the store last set, the coordinator has lost its state, and the store stops.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ from tallymark_store.engine.ports import Ports
 
 _log = logging.getLogger(__name__)
 
-DELAY_S: Final = 1.0  # between two looks at the coordinator, and two saves of changes that nobody waits for
+DELAY_S: Final = 1.0  # between checks of the coordinator, and between saves that nobody waits for
 LOST: Final = (
     "the coordinator has lost its state, or was restored from a snapshot: the store's copy of its records "
     f"is newer; {HOW_TO_RECOVER}"
@@ -43,7 +41,7 @@ LOST: Final = (
 
 
 class _Records(Catalog):
-    """All records. `on_change` is called with each changed record that stores copy."""
+    """A watch on all of the coordinator's records. Calls `on_change` for each change that stores copy."""
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[KeyValue], None]) -> None:
         super().__init__(coordinator, b"")
@@ -57,13 +55,13 @@ class _Records(Catalog):
 
 
 class CopyKeeper:
-    """Keeps the copy. `start` it, `run` it, `close` it.
+    """Keeps the store's copy up to date. Call `start`, then `run`, and finally `close`.
 
     Args:
-        node_id: of the store.
-        ports: the surroundings.
+        node_id: the store's id.
+        ports: the store's I/O and clock.
         disk: the store's folder.
-        failed: set when the coordinator has lost its state.
+        failed: is set when the coordinator has lost its state.
 
     Attributes:
         is_lost: whether the keeper has set `failed` because a recovery is needed.
@@ -78,10 +76,10 @@ class CopyKeeper:
         self._failed = failed
         self._records = _Records(ports.coordinator, self._on_change)
         self._has_changes = False  # whether the file lacks a change
-        self._is_awaited = asyncio.Event()  # set if a caller may wait for such a change
+        self._is_awaited = asyncio.Event()  # set if a caller may be waiting for such a change to be saved
         self._generation = 0
-        self._number = 0  # the coordinator has had this `Saved.number`
-        self._secrets: list[str] = []  # with which the file was written
+        self._number = 0  # the last `Saved.number` that this store set
+        self._secrets: list[str] = []  # the cluster secrets with which the file was written
         self._has_warned = False
 
     def _on_change(self, item: KeyValue) -> None:
@@ -90,16 +88,16 @@ class CopyKeeper:
             self._is_awaited.set()
 
     async def start(self) -> None:
-        """Learn the records.
+        """Load the coordinator's records, and start watching them.
 
         Raises:
-            UnavailableError: the coordinator has lost its state while the store recovered its data.
-            DiskError: the disk refuses.
+            UnavailableError: the coordinator lost its state while the store was starting.
+            DiskError: the file can't be read.
         """
         await self._records.start()
         self._generation = generation_of(recovery_in(self._records.items()))
         self._number = _saved_in(self._records.item(self._key)).number
-        # `StoreRecovery` has reported any damage.
+        # Ignore damage: `StoreRecovery` has already reported it.
         copy = await self._ports.offload(read_copy, self._disk, lambda _: None)
         if copy is not None and copy.is_ahead_of(self._generation, self._number):
             await mark_if_outdated(self._ports.coordinator, copy)
@@ -125,9 +123,9 @@ class CopyKeeper:
                 await asyncio.sleep(DELAY_S / 5)
 
     async def _save(self) -> bool:
-        """Write the file if it lacks a change.
+        """Write the file if it is out of date.
 
-        Return whether the coordinator still has the history that the file is of.
+        Returns False if the keeper must stop, because the coordinator lost its state or is being recovered.
         """
         coordinator, known = self._ports.coordinator, self._records.revision
         now = await coordinator.txn([], [Get(self._key), Get(RECOVERY), Get(CLUSTER)])
@@ -135,7 +133,7 @@ class CopyKeeper:
         mark, recovery = next(iter(marks), None), recovery_in(recoveries)
         saved = _saved_in(mark)
         if recovery is not None and not recovery.is_done:
-            return False  # the process starts again, and takes part
+            return False  # the process restarts, and then takes part in the recovery
         if generation_of(recovery) > self._generation:
             _log.critical("the coordinator was recovered without this store, which has to start again")
             self._failed.set()

@@ -14,9 +14,9 @@ from tallymark_store.wal import DamagedError, RecordKind
 
 
 def logged_in(recovered: Recovered) -> Logged:
-    """Return what the logs have.
+    """Return the definitions and erasures in a store's logs.
 
-    Records that aren't known to be committed count too: the coordinator has had their content.
+    Records that aren't known to be committed count too, because their content came from the coordinator.
     """
     logged = Logged()
     for number, partition in sorted(recovered.partitions.items()):

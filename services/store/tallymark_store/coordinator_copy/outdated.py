@@ -1,6 +1,6 @@
-"""Tells the other roles that the coordinator has gone back, so that they don't trust its keys (`auth.access`).
+"""Tells the other roles that the coordinator was rolled back, so that they distrust its access keys.
 
-The record stays until a recovery replaces the records of access.
+The record `OUTDATED` stays until a recovery replaces the access records. See `auth.access`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,9 @@ from tallymark_store.coordinator_copy.file import Copy
 
 
 async def mark_if_outdated(coordinator: Coordinator, copy: Copy | None) -> None:
-    """Mark the coordinator if a copy proves that it has gone back. Raises UnavailableError.
+    """Mark the coordinator as outdated if a store's copy proves that it was rolled back.
 
-    The folder of another cluster proves nothing. The folder of another store is compared with the record of
-    the store that has written it.
+    A copy from another cluster proves nothing. A copy from another store is compared with that store's `Saved` record. Raises UnavailableError.
     """
     if copy is None:
         return
@@ -30,7 +29,7 @@ async def mark_if_outdated(coordinator: Coordinator, copy: Copy | None) -> None:
 
 
 async def mark_outdated(coordinator: Coordinator, recovery: KeyValue | None) -> None:
-    """Mark the coordinator, unless a recovery is under way or has begun since `recovery` was read.
+    """Mark the coordinator as outdated, unless a recovery is running or began after `recovery` was read.
 
     Raises:
         UnavailableError: the coordinator can't be reached.

@@ -1,9 +1,6 @@
 """A starting store's part in a recovery of the coordinator.
 
-Each store hands what its logs have to the coordinator, offers its copy, and waits. Once `next_step` names a
-writer, that store merges the records, saves them as its copy, and writes them back. Without the cluster key,
-which it deletes first and writes last, nobody takes half of the records for all. A writer that starts again
-writes its copy once more.
+Each store writes the definitions from its logs to the coordinator, describes its copy in an **offer**, and waits. Once `next_step` chooses a store as the writer, that store merges the records, saves them as its copy, and writes them back. It deletes the cluster key first and writes it last, so that no process mistakes a partial set of records for a cluster. A writer that restarts writes its copy again.
 """
 
 from __future__ import annotations
@@ -50,16 +47,16 @@ from tallymark_store.engine.ports import Ports
 _log = logging.getLogger(__name__)
 
 _POLL_S: Final = 0.2
-_NOTES_MAX: Final = 200  # in the recovery's record; the writer's log has all
+_NOTES_MAX: Final = 200  # kept in the recovery's record; the writer logs all notes
 
 
 class StoreRecovery:
     """Compares a starting store's copy with the coordinator, and takes part in a recovery.
 
-    The folder is locked.
+    The caller must hold the lock on the store's folder.
 
     Attributes:
-        copy: the store's; None if it has none.
+        copy: the store's copy of the coordinator's records, or None.
     """
 
     def __init__(self, node_id: str, ports: Ports, disk: Disk) -> None:
@@ -93,10 +90,10 @@ class StoreRecovery:
         return recovery, self.copy is not None and self.copy.is_ahead_of(generation_of(recovery), number)
 
     async def find_cluster(self, *, has_data: bool) -> Cluster:
-        """Return the cluster's constants during a recovery. A store without data waits for another store's.
+        """Return the cluster's constants during a recovery. A store without data waits for another's offer.
 
         Raises:
-            UnavailableError: neither the coordinator nor a store has them.
+            UnavailableError: neither the coordinator nor a store has the constants.
         """
         while self.copy is None:
             items = await read_progress(self._coordinator)
@@ -110,11 +107,11 @@ class StoreRecovery:
         return self.copy.cluster
 
     async def take_part(self, offer: Offer, logged: Logged) -> None:
-        """Return when the recovery is done. `offer` need not describe the copy.
+        """Take part in the recovery until it is done. The fields of `offer` about the copy are filled in here.
 
         Raises:
             UnavailableError: the coordinator has lost its state again.
-            DiskError: the disk refuses.
+            DiskError: the copy can't be written.
         """
         key = OFFERS + self._node_id.encode()
         while True:
@@ -128,7 +125,7 @@ class StoreRecovery:
                 if offered is None:
                     own = Put(key, msgspec.msgpack.encode(await self._with_copy(offer)))
                     await put_all(self._coordinator, [*logged.puts(), own], [unchanged(record)])
-                elif offered.lacks_secret != self._lacks_secret():  # the store has other secrets by now
+                elif offered.lacks_secret != self._lacks_secret():  # the store's secrets have changed
                     offered = msgspec.structs.replace(offered, lacks_secret=not offered.lacks_secret)
                     own = Put(key, msgspec.msgpack.encode(offered))
                     await put_all(self._coordinator, [own], [unchanged(record)])
@@ -172,7 +169,7 @@ class StoreRecovery:
     async def _write_back(self, record: KeyValue, offers: Sequence[Offer], *, uses_copy: bool) -> None:
         coordinator = self._coordinator
         recovery = msgspec.structs.replace(decode_value(Recovery, record), writer=self._node_id)
-        # Each attempt writes the record, so that no delayed transaction of an earlier attempt takes effect.
+        # Each attempt rewrites the recovery's record, which fences off delayed transactions of earlier attempts.
         claimed = await coordinator.txn(
             [unchanged(record)], [Put(RECOVERY, msgspec.msgpack.encode(recovery))]
         )

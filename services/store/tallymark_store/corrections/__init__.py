@@ -1,20 +1,25 @@
-"""Runs corrections at the leader of a partition (ADR 28).
+"""Runs corrections and recounts at the leader of a partition (ADR 28).
 
-    calls             handles the calls, and keeps long work running between them
-    adjustment_lists  lists adjustments, and finds them by id; `month_accounts` lists the accounts with month
-                      records
-    work              drives a correction from the selection of events to the last step
-    event_reader      reads raw events for a correction
-    selection         which events a correction selects, and which events of derived metrics belong to them
-    plans             what changes in events and grants
-    totals, amounts   the totals with and without the correction; the same for metrics over time
-    unsealed          an account's totals as if no period were sealed
-    awaited_lines     sealed corrections that wait for the end of their bill's line
-    recounts          recounts cells up to the end of the log
-    metrics           the metrics that a correction affects
-    ledger_recounts   recounts the ledger; `usage_rows` measures raw events for it, and `event_costs` prices
-                      them
-    whole_days        the days of a measurement that cells have
+    calls                  handles the calls, and keeps long corrections running between calls
+    work                   drives one correction, from the selection of events to its last step
+    metrics                the metrics that a correction affects
+    event_reader           reads raw events for a correction
+    selection              selects events, and finds their copies in derived metrics
+    plans                  plans the changes to events and to the ledger
+    legacy_grants          the changes to features from before recounts
+    settled_events         finds the reservation properties by which caps counted settled usage
+    totals, amounts        compute totals with and without a correction; `amounts` for metrics over time
+    unsealed_totals        computes an account's totals as if no period were sealed
+    postponed_adjustments  adjustments that must wait until their bill line is closed or sealed
+    recounts               recounts cells up to the end of the log
+    adjustment_lists       lists adjustments, and finds them by id
+    month_accounts         lists the accounts that have month records
+    ledger_recounts        schedules and runs the recounts of the ledger
+    usage_rows             builds the ledger's usage rows from raw events
+    event_costs            computes what raw events cost of a feature
+    whole_days             reads the cost of whole days from day cells, to avoid scanning their events
+    leadership             checks that a store has led a partition throughout a task
 
-`fold.corrections` holds the state, and `fold.correction_steps` defines the records.
+A **step** is one log record of a correction. A correction **covers** the events that it voids or amends.
+`fold.corrections` holds the state of corrections, and `fold.correction_steps` defines their records.
 """

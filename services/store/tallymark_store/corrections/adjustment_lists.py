@@ -1,4 +1,7 @@
-"""Lists a metric's adjustments, and finds them by id: open ones in memory, and settled ones in the month of their creation."""
+"""Lists a metric's adjustments, and finds them by id.
+
+Open adjustments are in memory. Settled adjustments are in the month records of the month of their creation.
+"""
 
 from __future__ import annotations
 
@@ -17,22 +20,21 @@ from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
-PAGE_ADJUSTMENTS: Final = 2_000  # after which a page takes those of no further log record
+PAGE_ADJUSTMENTS: Final = 2_000  # a soft limit: a page never splits a log record
 _ACCOUNTS_AT_ONCE: Final = 1_000
-# A cursor is a month, counted from 1, times this number, plus an offset. A smaller cursor is the number of
-# earlier adjustments, which is all that a store of an older release understands.
+# A cursor is a month (counted from 1) times this number, plus a log offset. A smaller cursor is the number of adjustments to skip, which is the only form that a store of an older release understands.
 _OFFSETS: Final = 1 << 51
 
 
 def shown(partition: Partition, line: AdjustmentLine, due_ns: int = 0) -> AdjustmentLine:
-    """Return an adjustment as answers have it."""
+    """Return an adjustment with the fields that a response adds, such as the account's name."""
     (change,) = named(partition.judged.names, [line.change])
     is_after_terms = change.end_ns > partition.fold.rules.terms_ns
     return msgspec.structs.replace(line, change=change, due_ns=due_ns, is_after_terms=is_after_terms)
 
 
 class AdjustmentLists:
-    """Reads the adjustments of the metric with some uid, of one account or of all.
+    """Reads the adjustments of one metric, for one account or for all accounts.
 
     Methods raise MonthFileDamagedError.
     """
@@ -47,12 +49,12 @@ class AdjustmentLists:
         self._turns = Turns()
 
     async def page(self, call: AdjustmentList) -> tuple[list[AdjustmentLine], int]:
-        """Return a page, the oldest first, and the cursor of the next page; 0: there is none."""
+        """Return a page of adjustments, oldest first, and the next page's cursor, or 0 at the end."""
         cursor, end = max(call.cursor, 0), self._fold.applied
         is_counted = not self._adjustments.has_records or 0 < cursor < _OFFSETS
         skipped, (first_month, offset) = (cursor, (0, 0)) if is_counted else (0, divmod(cursor, _OFFSETS))
         count = skipped + PAGE_ADJUSTMENTS
-        # Memory comes first: an adjustment that is settled meanwhile is then found twice, instead of never.
+        # Read memory before files. An adjustment that is settled in between moves to a month record, and is then found twice instead of never.
         found, recorded = self._in_memory(offset, count), 0
         for month in self._months() if is_counted or not call.only_open else ():
             if month >= FIRST_MONTH + first_month - 1 and recorded <= count:
@@ -71,7 +73,7 @@ class AdjustmentLists:
         return [shown(self._partition, one) for one in lines], cursor
 
     async def by_id(self, ids: Collection[str]) -> dict[str, AdjustmentLine]:
-        """Return those of some adjustments that exist. The newest months are searched first."""
+        """Return the adjustments with the given ids, omitting unknown ids. Searches newest months first."""
         found = {name: line for name in ids if (line := self._adjustments.in_memory(name)) is not None}
         missing = set(ids).difference(found)
         for month in reversed(self._months()):
@@ -87,9 +89,9 @@ class AdjustmentLists:
         return line.uid == self._uid and self._account in {None, line.change.account_id}
 
     def _in_memory(self, offset: int, count: int) -> dict[str, AdjustmentLine]:
-        """Return more than `count` adjustments of the log records from an offset on, or all.
+        """Return the adjustments in memory whose log records are at `offset` or later.
 
-        No record is cut.
+        Stops at the end of the first log record that brings their number above `count`.
         """
         known, last = self._fold.corrections.adjustments, -1
         found: dict[str, AdjustmentLine] = {}

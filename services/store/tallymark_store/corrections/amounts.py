@@ -1,8 +1,6 @@
 """Computes the totals of a metric over time with and without a correction.
 
-The raw events of the affected billing periods give the difference between the totals. If amounts carry over,
-all later periods up to the current one differ too, and earlier periods contribute their amounts. These totals
-are therefore read by a normal query, and the difference is added.
+The difference between the two totals comes from the raw events of the affected billing periods. If the metric's amounts carry over, every later period up to the current one changes too, and each total also depends on earlier periods. Those totals are therefore read by a normal query, and the difference is added.
 """
 
 from __future__ import annotations
@@ -40,19 +38,19 @@ from tallymark_store.queries.time_weighted_totals import stats_of_total
 
 Bounds = tuple[int, int]
 Key = tuple[int, Bounds]  # an account and a billing period
-_PERIODS_A_READ: Final = 500  # of one account
+_PERIODS_A_READ: Final = 500  # for a single account
 
 
 async def amounts_of(
     reader: Reader, slot: int, keys: list[Key], plan: CorrectionPlan
 ) -> tuple[dict[Key, Stats], dict[Key, Stats]]:
-    """Return the totals that a plan may change, without it and with it.
+    """Return the totals that a correction plan changes: first without the plan, then with it.
 
-    `keys` are the accounts and periods of its events.
+    `keys` are the accounts and billing periods of the plan's events.
     """
     schemas, now_ns = reader.metrics.schemas, reader.now_ns
     record, touched = schemas.record(slot), sorted({period for _, period in keys})
-    periods, months = touched, reader.metrics.months_of(keys[0][0])  # all accounts have the same
+    periods, months = touched, reader.metrics.months_of(keys[0][0])  # the same for all accounts in `keys`
     period_of = partial(reader.metrics.period_of, slot, keys[0][0])
     parts = schemas.parts_for(slot, months)
     if record.schema.carries_over:
@@ -90,9 +88,9 @@ async def amounts_of(
 async def unsealed_amounts(
     reader: Reader, slot: int, call: StoreTotals, stored: list[Row], standing: Standing
 ) -> list[Row]:
-    """Return the rows of a question about one account with the difference that a standing makes.
+    """Return the rows of a one-account query, updated by the corrections of sealed periods.
 
-    Amounts that go on have no sealed corrections.
+    A metric whose amounts carry over can't be corrected in sealed periods, so its rows stay unchanged.
     """
     account, schemas = call.account_id or 0, reader.metrics.schemas
     record, months = schemas.record(slot), reader.metrics.months_of(account)
@@ -124,7 +122,7 @@ async def unsealed_amounts(
 
 
 class _Counting:
-    """Counts what the changes of some billing periods come to in a timeline's periods."""
+    """Computes the totals of a metric over time in a timeline's periods, by scanning raw events."""
 
     def __init__(
         self,
@@ -135,7 +133,7 @@ class _Counting:
         parts: Sequence[SlotPart],
         spans: Sequence[int] = ALWAYS,
     ) -> None:
-        self._spans = list(spans)  # in which the metric's own changes count
+        self._spans = list(spans)  # the time ranges in which the metric's own events count
         self._parts = parts
         self._reader = reader
         self._slot = slot
@@ -145,7 +143,7 @@ class _Counting:
     async def totals(
         self, accounts: list[int], touched: list[Bounds], standing: Standing
     ) -> dict[Key, Total]:
-        """Return the totals of some accounts, from the raw events that are timed in the `touched` periods."""
+        """Return the accounts' totals, counting only the events whose time is in the `touched` periods."""
         reader, timeline = self._reader, self._timeline
         periods = await listed(
             reader.metrics.period_of(self._slot, accounts[0], start) for start, _ in timeline.pieces
@@ -183,7 +181,7 @@ class _Counting:
 
 
 async def _as_read(reader: Reader, code: str, keys: list[Key], now_ns: int) -> dict[Key, Total]:
-    """Return the totals of some accounts and periods, and perhaps of other accounts."""
+    """Query the current totals of the given accounts and periods. The result may have further pairs."""
     accounts, number = {account for account, _ in keys}, reader.partition.partition
     periods, turns, found = sorted({period for _, period in keys}), Turns(), dict[Key, Total]()
     if len(accounts) == 1:

@@ -1,7 +1,6 @@
-"""Finds the corrected events of sealed periods whose adjustment a review makes from the bill's whole line.
+"""Finds the corrections of sealed periods whose adjustment must wait for the end of the bill line.
 
-A month's line of a daily maximum is an example. The line can be compared once it is closed or sealed: until
-then, later events may change what the correction means for it.
+Some bill lines span several billing periods, such as the monthly line of a daily maximum. Until such a line is closed or sealed, later events may still change the correction's effect on it. A review of the bill therefore creates the adjustment afterwards, from the whole line.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from tallymark_store.corrections.metrics import Concerned, Held
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.correction_steps import LinesFinal
 
-_REVIEW_NS: Final = DAY_NS  # within which a review follows
+_REVIEW_NS: Final = DAY_NS  # the longest delay until a review runs
 
 
 def awaited_of(metrics: Concerned, events: Iterable[Held]) -> list[tuple[int, int, int, int]]:
-    """Return `Step.awaited`.
+    """Return the lines whose adjustments must be postponed, as rows of `Step.awaited`.
 
-    Raises InvalidRequestError where a review would lack the raw events of a line.
+    Raises InvalidRequestError if a line's raw events would be deleted before the review reads them.
     """
     slots = {slot for slot in metrics.slots if spans_periods(metrics.schemas.record(slot).schema)}
     times: dict[tuple[int, int], tuple[int, int]] = {}
@@ -65,7 +64,10 @@ def _check_kept(record: MetricRecord, line: Period, now_ns: int) -> None:
 
 
 def final_lines(fold: Fold, accounts: Iterable[int] | None, sealing_ns: int) -> LinesFinal | None:
-    """Return the record for the awaited lines of some accounts, or of all, that are closed or sealed by now."""
+    """Return the log record that reports which lines with postponed adjustments are now closed or sealed.
+
+    `accounts` limits the search; None means all accounts. Returns None if there is no such line.
+    """
     awaited, found = fold.bills.awaited, set()
     for account in awaited if accounts is None else awaited.keys() & accounts:
         months = fold.billings.months_of(account)

@@ -45,19 +45,19 @@ from tallymark_store.partition.partition import Partition
 
 T = TypeVar("T")
 
-_WAIT_S: Final = 1.0  # for which a call waits for its work
-_KEPT_S: Final = 60.0  # for which the effect of finished work waits for its caller
-_JOBS_MAX: Final = 1_024  # under way, or waiting for their callers
-_PAGE: Final = 200  # corrections in an answer
+_WAIT_S: Final = 1.0  # how long a call waits for its job before it answers "not done"
+_KEPT_S: Final = 60.0  # how long a finished job's result is kept for its caller
+_JOBS_MAX: Final = 1_024  # running, queued, or finished with an uncollected result
+_PAGE: Final = 200  # corrections per response
 
 
 class _Job:
-    """Work that a caller has asked for."""
+    """One preview, application or revert of a correction, which runs in the background."""
 
     def __init__(self) -> None:
         self.result: CorrectionEffect | Exception = CorrectionEffect(is_done=False)
         self.ended = asyncio.Event()
-        self.awaited_s = 0.0  # until when the caller has waited for it, or waits; on the loop's clock
+        self.awaited_s = 0.0  # the event loop time at which the caller stopped waiting, or will stop
 
 
 class CorrectionCalls:
@@ -68,15 +68,15 @@ class CorrectionCalls:
         self._tools = tools
         self._store = tools.store
         self._jobs: dict[tuple[int, int], _Job] = {}  # by partition and token
-        # By partition: one work at a time.
+        # By partition, the locks that serialise jobs, and those that serialise changes to adjustments.
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._settling: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @handles
     async def answer(self, asked: StoreCorrections) -> Message:
-        """Answer a call.
+        """Answer a call about corrections or adjustments.
 
-        Raises as `Work.run`, and NotFoundError where there is no such metric or adjustment.
+        Raises NotFoundError for an unknown metric or adjustment, and the errors of `CorrectionRun.run`.
         """
         call = asked.call
         partition = self._store.leading(call.partition)
@@ -99,7 +99,10 @@ class CorrectionCalls:
 
     @asynccontextmanager
     async def turn(self, partition: Partition) -> AsyncIterator[None]:
-        """Let a block alone change a partition's adjustments and closed bills, while the fold has all earlier changes."""
+        """Hold the lock on a partition's adjustments and closed bills.
+
+        The block starts after the fold has applied all earlier log records.
+        """
         async with self._settling[partition.partition]:
             await self.wait_folded(partition)
             if self._store.leading(partition.partition) is not partition:
@@ -113,7 +116,7 @@ class CorrectionCalls:
         return record.uid
 
     async def wait_folded(self, partition: Partition) -> None:
-        """Wait until the fold has all that the log has now, while this store leads the partition."""
+        """Wait until the fold has applied the whole current log. Raises if the leadership ends first."""
         store, generation = self._store, self._store.generation(partition.partition)
         store.leading(partition.partition)
         await store.wait_committed(partition, partition.log_end, generation)
@@ -142,7 +145,7 @@ class CorrectionCalls:
         return job.result
 
     async def _run(self, job: _Job, call: CorrectionPreview, asked: StoreCorrections) -> None:
-        """Do a job when its turn comes, unless its caller has given up by then."""
+        """Run a job once the partition's earlier jobs are done, unless its caller has stopped polling."""
         loop = asyncio.get_running_loop()
         async with self._turns[call.partition]:
             try:
@@ -167,7 +170,7 @@ class CorrectionCalls:
         lists = AdjustmentLists(partition, self._tools.offload, uid, call.account_id)
         generation = self._store.generation(call.partition)
         known, open_ids = await lists.by_id(call.ids), []
-        # Another leader may have settled some while files were read.
+        # Another leader may have settled some of the adjustments while the month files were being read.
         if self._store.generation(call.partition) != generation:
             raise UnavailableError("the partition's leadership has changed", code=ErrorCode.NOT_LEADER)
         for name in call.ids:
@@ -193,7 +196,7 @@ class CorrectionCalls:
 
 
 def _with_advice(error: Exception) -> Exception:
-    """Return the error of some work; where raw events are gone, with what helps."""
+    """Return a job's error, with advice added if the cause is that raw events were deleted."""
     if (
         not isinstance(error, InvalidRequestError)
         or error.code != ErrorCode.EVENTS_DROPPED
@@ -218,7 +221,7 @@ def _page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]
 
 
 def _is_due(partition: Partition, account: int | None) -> bool:
-    """Return whether a review may find further adjustments of an account, or of any."""
+    """Return whether a pending review may create more adjustments for an account (None: any account)."""
     marks, ledger = partition.fold.bills.flags, partition.judged.ledger
     if (awaited := partition.fold.bills.awaited) and (account is None or account in awaited):
         return True
@@ -230,7 +233,10 @@ def _is_due(partition: Partition, account: int | None) -> bool:
 
 
 def _without_conditions(terms: CorrectionTerms) -> CorrectionTerms:
-    """Return a correction of all accounts as one account may see it: its conditions may name other customers."""
+    """Return a correction's terms without filters and properties, which may name other customers.
+
+    This is how a single account sees a correction of all accounts.
+    """
     choice, amendment = terms.choice, terms.amendment
     return msgspec.structs.replace(
         terms,

@@ -1,6 +1,6 @@
-"""Computes what raw events have cost of a feature, as columns.
+"""Computes how much of a feature raw events have used (their cost), vectorised over columns. Pure.
 
-`Versions.charge_of` runs once for each kind of event. Pure.
+Events with the same rate are grouped, so that `Versions.charge_of` runs only once per group.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from tallymark_store.queries.scan.value_pages import Values
 
 
 class Costs(NamedTuple):
-    """What some events have cost. The last three columns are as in `Charge`."""
+    """The costs of events, with one array element per event. See `Charge` for the last three columns."""
 
-    accounts: Ints  # as signed words
-    times_ns: Ints  # at which the events draw
+    accounts: Ints  # account numbers, reinterpreted as int64
+    times_ns: Ints  # when each event draws on the feature
     amounts: Ints
     sources: Ints
     precedes_feature: Ints
 
     def only(self, chosen: npt.NDArray[np.bool_] | Ints | slice) -> Costs:
-        """Return some of the events."""
+        """Return the events that a mask, an index array or a slice selects."""
         return Costs._make(column[chosen] for column in self)
 
     def where(self, is_chosen: npt.NDArray[np.bool_]) -> Costs:
-        """Return `only`, without copies where all events are chosen."""
+        """Return the events that a mask selects, without copying if it selects all of them."""
         return self if is_chosen.all() else self.only(is_chosen)
 
 
 def as_counted(events: Values, standing: Standing) -> Values:
-    """Return the events that count by all corrections, with the values by which they count."""
+    """Apply corrections to events: drop the excluded events, and substitute amended values."""
     skipped = _between(standing.skipped, events.offsets)
     if not len(skipped):
         return events
@@ -58,7 +58,7 @@ def as_counted(events: Values, standing: Standing) -> Values:
 
 
 def _between(ascending: Ints, numbers: Ints) -> Ints:
-    """Return those of some ascending numbers that lie from the lowest to the highest of others."""
+    """Return the elements of `ascending` between the minimum and the maximum of `numbers`, inclusive."""
     if not len(ascending) or not len(numbers):
         return ascending[:0]
     return ascending[
@@ -67,9 +67,9 @@ def _between(ascending: Ints, numbers: Ints) -> Ints:
 
 
 def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) -> Costs:
-    """Return the costs of those of a slot's events that have used a feature.
+    """Return the costs of a slot's events, omitting the events that don't draw on the feature.
 
-    Their choices are those of `Versions.rated_values`.
+    `events.choices` must have been scanned with the dimension values of `Versions.rated_values`.
     """
     times_ns, prices = (
         np.minimum(events.times_ns, events.stored_ns).clip(0),
@@ -80,7 +80,7 @@ def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) ->
         if len(within := _between(np.array(bounds, np.int64), numbers)):
             traits.append(within.searchsorted(numbers, side="right"))
     kinds, samples = _kinds(traits, len(times_ns))
-    charges = np.zeros((3, len(samples)), np.int64)  # by kind: the rate, and the last two fields of `Costs`
+    charges = np.zeros((3, len(samples)), np.int64)  # rows: rate, source, precedes_feature
     for kind, sample in enumerate(samples.tolist()):
         when = events.offsets.item(sample), events.times_ns.item(sample), events.stored_ns.item(sample)
         chosen = zip(prices.items(), events.choices[:, sample].tolist(), strict=True)
@@ -101,9 +101,9 @@ def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) ->
 
 
 def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
-    """Give events with the same traits, which are small numbers, the same number.
+    """Group the events that are equal in all `traits`, which are columns of small integers.
 
-    Return these numbers, and an event of each.
+    Returns each event's group number, and the index of one sample event per group.
     """
     kinds, samples = np.zeros(count, np.int64), np.zeros(min(count, 1), np.int64)
     for trait in traits if count else ():
@@ -111,7 +111,7 @@ def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
         size = int(keys.max()) + 1
         if size > count:
             _, samples, kinds = np.unique(keys, return_index=True, return_inverse=True)
-        else:  # without sorting
+        else:  # few possible keys: a lookup table avoids the sort
             last = np.full(size, -1, np.int64)
             last[keys] = np.arange(count)
             samples, kinds = last[last >= 0], ((last >= 0).cumsum() - 1)[keys]
@@ -119,7 +119,7 @@ def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
 
 
 def voided_costs(versions: Versions, place: int, slot: UsageSlot, copies: Sequence[EventRecord]) -> Costs:
-    """Return the opposites of the costs of a slot's voided events, given the copies that void them."""
+    """Return the negated costs of a slot's voided events, given the copies that void them."""
     found = []
     for copy in copies:
         if isinstance(copy.value, int) and (voided := voided_place(copy.properties)) is not None:
@@ -142,7 +142,7 @@ def voided_costs(versions: Versions, place: int, slot: UsageSlot, copies: Sequen
 
 
 def by_account(costs: Costs, times: Mapping[int, Period]) -> Iterator[tuple[int, Costs]]:
-    """Yield some accounts with their costs within a range, in no order."""
+    """Yield each account in `times` with its costs within its time range. The order is unspecified."""
     for account, own in runs_of(costs, costs.accounts):
         if (period := times.get(account & limits.ACCOUNT_ID_MAX)) is not None:
             is_within = (own.times_ns >= period.start_ns) & (own.times_ns < period.end_ns)
@@ -150,7 +150,7 @@ def by_account(costs: Costs, times: Mapping[int, Period]) -> Iterator[tuple[int,
 
 
 def runs_of(costs: Costs, keys: Ints) -> Iterator[tuple[int, Costs]]:
-    """Yield each key with the costs of the events that have it."""
+    """Group costs by `keys`, which has one element per event, and yield each key with its costs."""
     if (keys[1:] < keys[:-1]).any():
         order = keys.argsort(kind="stable")
         costs, keys = costs.only(order), keys[order]
@@ -160,14 +160,14 @@ def runs_of(costs: Costs, keys: Ints) -> Iterator[tuple[int, Costs]]:
 
 
 def by_interval(costs: Costs, end_at: Callable[[int], int]) -> Iterator[tuple[int, int, int]]:
-    """Yield the first time, the last time and the sum of the costs in each interval.
+    """Yield the first event time, the last event time and the total cost of each interval with events.
 
-    `end_at` returns an instant's interval's end.
+    `end_at` returns the end of the interval that contains an instant.
     """
     if not len(costs.times_ns):
         return
     first_ns, last_ns = int(costs.times_ns.min()), int(costs.times_ns.max())
-    if last_ns < end_at(first_ns):  # as in most pages of a busy account
+    if last_ns < end_at(first_ns):  # fast path: a busy account's page is usually within one interval
         yield first_ns, last_ns, _sum_of(costs.amounts)
         return
     order = costs.times_ns.argsort()
@@ -179,5 +179,5 @@ def by_interval(costs: Costs, end_at: Callable[[int], int]) -> Iterator[tuple[in
 
 
 def _sum_of(amounts: Ints) -> int:
-    """Return a sum that may need more than 64 bits."""
+    """Sum int64 amounts exactly, even if the sum overflows 64 bits."""
     return (int((amounts >> 32).sum()) << 32) + int((amounts & 0xFFFFFFFF).sum())

@@ -28,13 +28,13 @@ Answer = TypeVar("Answer")
 
 
 class StoreReads(Protocol):
-    """The reads of a store's partitions."""
+    """What corrections need of `calls.partition_reads.PartitionReads`."""
 
     def of(self, partition: Partition) -> Reads:
-        """Return the reads of a partition's present fold."""
+        """Return the query planner for a partition's current fold."""
 
     def now_ns(self, partition: Partition) -> int:
-        """Return the present by a partition's log."""
+        """Return the current time, but no earlier than the log's last append time."""
 
     def run(
         self,
@@ -42,26 +42,29 @@ class StoreReads(Protocol):
         plan: Callable[[], SteppedRead[Answer]],
         first: SteppedRead[Answer] | None = None,
     ) -> Awaitable[Answer]:
-        """Run a read in steps.
+        """Run a read in steps, yielding to the event loop between steps.
 
-        `plan` makes it unless `first` is given, and again after an archive's file was found damaged.
+        `plan` creates the read unless `first` is given, and creates it again after a damaged archive file.
         """
 
 
 def times_of(events: Iterable[Held]) -> tuple[int, int]:
-    """Return the half-open range of the times of some events."""
+    """Return the half-open range that spans the events' times."""
     times = [held.event.event_time_ns for held in events]
     return min(times, default=0), max(times, default=-1) + 1
 
 
 def account_of(events: Iterable[Held]) -> int | None:
-    """Return the account of some events; None where they are of several."""
+    """Return the account to which all the events belong, or None if there isn't exactly one."""
     accounts = {held.event.account_id for held in events}
     return accounts.pop() if len(accounts) == 1 else None
 
 
 def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]]:
-    """Return the rows of a scan that are of some accounts, with their numbers; `only` is the account of a scan over one."""
+    """Return a scan's rows for the given accounts, with unsigned account numbers.
+
+    If the scan covered a single account, `only` is that account, because such rows don't name it.
+    """
     if only is None:
         rows = rows[np.isin(rows[:, ScanRow.ACCOUNT].view(np.uint64), np.array(accounts, np.uint64))]
     found: list[list[int]] = rows.tolist()
@@ -71,11 +74,11 @@ def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]
 
 
 class Reader:
-    """Reads the events below an offset.
+    """Reads a partition's events below the offset `end`.
 
     Attributes:
-        offload: runs functions that look at each event.
-        erased: the accounts whose events are left out; their totals stay as they are.
+        offload: runs per-event work in a thread.
+        erased: the erased accounts. Their events are omitted, so corrections don't change their totals.
     """
 
     def __init__(
@@ -90,16 +93,16 @@ class Reader:
 
     @property
     def raw(self) -> RawReads:
-        """The partition's reads."""
+        """The partition's planner of raw event scans."""
         return self._reads.of(self.partition).raw
 
     @property
     def now_ns(self) -> int:
-        """The present by the partition's log."""
+        """The current time, but no earlier than the log's last append time."""
         return self._reads.now_ns(self.partition)
 
     async def totals(self, request: StoreTotals, now_ns: int) -> TotalsResult:
-        """Return totals as a caller would get them."""
+        """Run a normal totals query."""
         return await self.run(lambda: self._reads.of(self.partition).plan_totals(request, now_ns))
 
     async def run(self, plan: Callable[[], SteppedRead[Answer]]) -> Answer:
@@ -107,7 +110,7 @@ class Reader:
         return await self._reads.run(self.partition, plan)
 
     async def each_page(self, slot: int, window: Window, take: Callable[[list[EventRecord]], object]) -> None:
-        """Have a thread take the events of a window, page by page."""
+        """Pass a window's events to `consume`, one page at a time. `consume` runs in a thread."""
         first: int | None = window.offsets[0]
         while first is not None:
             rest = window._replace(offsets=(first, min(window.offsets[1], self.end)))
@@ -118,7 +121,7 @@ class Reader:
     async def events(
         self, slot: int, window: Window, is_wanted: Callable[[EventRecord], bool]
     ) -> list[EventRecord]:
-        """Return some events of a window, by offset."""
+        """Return a window's events that satisfy `is_wanted`, in offset order."""
         found: list[EventRecord] = []
 
         def take(events: list[EventRecord]) -> None:
@@ -129,7 +132,7 @@ class Reader:
         return found
 
     async def reserved(self, events: Sequence[Held], keys: set[str]) -> dict[int, dict[str, str]]:
-        """Return by offset the properties with some keys that settled usage had from its reservations."""
+        """Return, by event offset, the properties in `keys` that settled usage inherited from reservations."""
         found: dict[int, dict[str, str]] = {}
         for code, settled in (
             await self.offload(settled_among, [held.event for held in events], keys)
@@ -141,7 +144,7 @@ class Reader:
         return found
 
     async def at(self, slots: Iterable[int], window: Window, offsets: Collection[int]) -> list[Held]:
-        """Return the events of a window that have some offsets."""
+        """Return the events at the given offsets, searching the given slots within a window."""
         found: list[Held] = []
         for slot in slots if offsets else ():
             narrow = window._replace(offsets=(min(offsets), max(offsets) + 1))
@@ -153,7 +156,7 @@ class Reader:
         return [part for slot in self.metrics.slots for part, _ in self.metrics.parts(slot, subtract=True)]
 
     async def voided(self, window: Window) -> set[int]:
-        """Return the offsets of a window's events that are voided by themselves."""
+        """Return the offsets of a window's events that were voided individually, by a subtracted copy."""
         found: set[int] = set()
         for slot in self._voids():
             later = window._replace(offsets=(window.offsets[0], self.end))
@@ -161,15 +164,12 @@ class Reader:
         return found
 
     async def voided_later(self, window: Window) -> set[int]:
-        """Return the offsets of the events whose voiding copies lie in a window beyond the reader's end."""
+        """Return the offsets of the events that were voided within a window of offsets after `end`."""
         later = Reader(self._reads, self.partition, self.metrics, window.offsets[1], self.offload)
         return await later.voided(window)
 
     def voided_just_now(self, window: Window) -> set[int]:
-        """Return `voided_later` at once, for a window of the log's newest records.
-
-        No file of the archive is read.
-        """
+        """Do `voided_later` synchronously, for the log's newest records. Reads no archive file."""
         found: set[int] = set()
         for slot in self._voids():
             first: int | None = window.offsets[0]
@@ -181,7 +181,7 @@ class Reader:
         return found
 
     async def copies(self, events: Sequence[Held]) -> dict[int, list[Held]]:
-        """Return by the offset of an event of the corrected metric its copies in the second metrics."""
+        """Return the copies that derived metrics have of the given events, by the original's offset."""
         slot, *seconds = self.metrics.slots
         own = [held for held in events if held.slot == slot] if seconds else []
         found: dict[int, list[Held]] = {held.event.offset: [] for held in own}

@@ -1,4 +1,7 @@
-"""Runs the leader's recounts of the ledger, in the background and on demand for a read (ADR 35), and sheds ended months (ADR 50)."""
+"""Runs the leader's recounts of the ledger (ADR 35), and sheds the ledger's ended months (ADR 50).
+
+Recounts run in the background, and on demand before a read. A **chain** is the ledger's rows of one account and feature; it is **stale** while it needs a recount. If its stored usage rows are too coarse for the recount, its usage is first **measured** from raw events (`usage_rows`).
+"""
 
 from __future__ import annotations
 
@@ -29,35 +32,33 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
-_ACCOUNTS_A_TURN: Final = 25  # a few milliseconds of the loop's time
-_WORK_A_TURN: Final = 300  # `Replay.work`, for accounts with long histories
-# A request takes several turns of the loop. After a recount of so much work, a pause lets requests finish
-# before the next recount.
+_ACCOUNTS_A_TURN: Final = 25  # takes a few milliseconds on the event loop
+_WORK_A_TURN: Final = 300  # in units of `Replay.work`; bounds accounts with long histories
+# A request needs several iterations of the event loop. After a recount of this much work, a pause lets requests finish before the next recount.
 _LONG_WORK: Final = 1_000
 _PAUSE_S: Final = 0.05
 _SHED_POLL_S: Final = 1.0
 _SHED_INTERVAL_NS: Final = (
     3_600 * SECOND_NS
-)  # between two searches for months that late events or loads have brought
-_SHED_A_TURN: Final = 5  # chains: a few milliseconds of the loop's time
-_SHED_A_COMMIT: Final = 500  # chains, after which shedding waits for the fold
+)  # between searches for old months that late events added
+_SHED_A_TURN: Final = 5  # takes a few milliseconds on the event loop
+_SHED_A_COMMIT: Final = 500  # shedding waits for the fold after this many chains
 
 
 class LedgerRecounts:
-    """Recounts the accounts that are due, in the partitions that a store leads."""
+    """Recounts the stale chains of the partitions that a store leads."""
 
     def __init__(self, tools: Tools) -> None:
         self.tools = tools
         self._store = tools.store
         self._measuring: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
         self._shedding = asyncio.Lock()
-        # By partition, of its last complete shedding: the leadership's generation, the last UTC month, and
-        # the time.
+        # By partition, the last complete shedding: the leadership's generation, the last UTC month that was shed, and the time at which it ran.
         self._shed: dict[int, tuple[int, int, int]] = {}
         self._store.ledger_keeper.catch_up = self.catch_up
 
     async def run(self) -> None:
-        """Make a pass whenever a recount is due, until the store stops."""
+        """Recount stale chains in the background whenever there are any, until the store stops."""
         store, loop = self._store, asyncio.get_running_loop()
         while True:
             await store.ledger_keeper.recounts_due.wait()
@@ -70,15 +71,15 @@ class LedgerRecounts:
                             partition,
                             store.ledger_keeper.claim_for_background(partition.judged.ledger.stale()),
                         )
-                except TallymarkError as error:  # no room, no leadership, or damage
+                except TallymarkError as error:  # a full log, a lost leadership, or damaged data
                     _log.info("partition %d: recounts are delayed: %s", number, error)
                     store.ledger_keeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
     async def _recount_undamaged(self, partition: Partition, chains: Sequence[Chain]) -> None:
-        """Recount accounts.
+        """Recount chains, and isolate those with a damaged month file by bisection.
 
-        An only replica serves on with a damaged month file, which must not hold up other accounts.
+        A partition's only replica keeps serving despite such a file, which must not block other accounts.
         """
         try:
             await self._recount(partition, chains)
@@ -88,14 +89,14 @@ class LedgerRecounts:
                 await self._recount_undamaged(partition, chains[1::2])
 
     async def run_shedding(self) -> None:
-        """Shed ended months as they come of age, until the store stops."""
+        """Shed ended months once they are old enough, until the store stops."""
         while True:
             await asyncio.sleep(_SHED_POLL_S)
             for number, partition in sorted(self._store.partitions.items()):
                 try:
                     with refusing_damage(self._store):
                         await self.shed(partition)
-                except TallymarkError as error:  # no room, no leadership, or damage
+                except TallymarkError as error:  # a full log, a lost leadership, or damaged data
                     _log.info(
                         "partition %d: shedding the ledger's ended months is delayed: %s", number, error
                     )
@@ -131,13 +132,13 @@ class LedgerRecounts:
             self._shed[number] = generation, last_month, now_ns
 
     async def catch_up(self, partition: Partition, chains: Sequence[Chain]) -> None:
-        """Recount those of some accounts' features that are due.
+        """Recount the stale chains among the given ones.
 
-        The work goes on if the caller gives up. Raises TallymarkError.
+        The recount continues if the caller is cancelled. Raises TallymarkError.
         """
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
-        if len(due) <= _ACCOUNTS_A_TURN:  # most reads are of one account, and wait for nothing
+        if len(due) <= _ACCOUNTS_A_TURN:  # fast path without a task: most reads are for one account
             unmeasured, rest, _, unread = self._write(partition, due)
             due = [*unmeasured, *rest, *unread]
         if due:
@@ -174,7 +175,10 @@ class LedgerRecounts:
         skips_measuring: bool = False,
         last_month: int = NO_MONTH,
     ) -> dict[Chain, Period]:
-        """Recount accounts while others have their turns. Return those that have to be measured."""
+        """Recount chains in batches, yielding to the event loop between batches.
+
+        Returns the chains whose usage must be measured first, each with the time range to measure.
+        """
         generation, unmeasured = self._store.generation(partition.partition), dict[Chain, Period]()
         for first in range(0, len(chains), _ACCOUNTS_A_TURN):
             rest, loaded = chains[first : first + _ACCOUNTS_A_TURN], set[Chain]()
@@ -216,18 +220,18 @@ class LedgerRecounts:
                         unmeasured = await self._measure(partition, unmeasured)
 
     async def _measure(self, partition: Partition, unmeasured: Mapping[Chain, Period]) -> dict[Chain, Period]:
-        """Measure and recount the accounts of one feature.
+        """Measure and recount the chains of one of the features in `unmeasured`.
 
-        Return the accounts that have yet to be measured.
+        Returns the chains that still have to be measured.
         """
         generation = self._store.generation(partition.partition)
         _, place = next(iter(unmeasured))
         times = {account: period for (account, own), period in unmeasured.items() if own == place}
         others = {chain: period for chain, period in unmeasured.items() if chain[1] != place}
-        while partition.judged.taken_out:  # a step of a correction isn't folded yet
+        while partition.judged.taken_out:  # the fold hasn't applied a correction's step yet
             await self._wait_folded(partition, generation)
         erased = [account for account in times if partition.judged.erased.offset_of(account) >= 0]
-        # A measurement subtracts only the rows in the tables, and a later recount may have shed some.
+        # A measurement can subtract only the usage rows in memory, and a recount may have shed some of them since the range was determined.
         ledger = partition.judged.ledger
         is_shed = any(
             period.start_ns < ledger.shed.of(one, place).point.time_ns for one, period in times.items()
@@ -245,7 +249,7 @@ class LedgerRecounts:
         except (InvalidRequestError, UnavailableError) as error:
             if not self._means_lost_events(error):
                 raise
-            if len(times) > 1:  # the raw events of some accounts may be there
+            if len(times) > 1:  # bisect: other accounts may still have their raw events
                 for half in (chains[::2], chains[1::2]):
                     others |= await self._measure(partition, {chain: unmeasured[chain] for chain in half})
                 return others
@@ -261,9 +265,12 @@ class LedgerRecounts:
     async def measure_draft(
         self, partition: Partition, terms: AccountGrants, times: Period
     ) -> list[UsageRow] | None:
-        """Return an account's usage in a range as rows of some other grants' intervals; None if its raw events are gone."""
+        """Measure an account's usage in a time range, split at the intervals of a what-if draft's grants.
+
+        Returns None if the raw events were deleted or lost.
+        """
         generation = self._store.generation(partition.partition)
-        while partition.judged.taken_out:  # a step of a correction isn't folded yet
+        while partition.judged.taken_out:  # the fold hasn't applied a correction's step yet
             await self._wait_folded(partition, generation)
         measurement = DraftMeasurement(self.tools, partition, terms, times)
         await self._wait_folded(partition, generation)

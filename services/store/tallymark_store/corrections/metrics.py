@@ -1,4 +1,4 @@
-"""A point-in-time view of the metrics that a correction affects in a partition. Safe to use from threads."""
+"""A point-in-time view of the metrics that a correction affects in a partition. Thread-safe."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from tallymark_store.fold.metrics.parts import counts_at
 
 
 class Held(NamedTuple):
-    """A stored event, and the slot that has it."""
+    """A stored event, with the slot of the metric or part that it was stored for."""
 
     slot: int
     event: EventRecord
 
 
 class Concerned:
-    """A metric, the metrics that count its events as well, and the parts of all of these.
+    """The corrected metric, its derived metrics, and the parts of all of them.
 
     Args:
-        schemas: of the partition; they are copied.
-        slots: of the corrected metric, then of the second ones.
-        uids: of further slots, which have events that a correction has covered.
-        sealing_ns: the time by which periods are sealed.
-        months_of: returns the months of an account, as `BillingDays.snapshot` does.
+        schemas: the partition's metric definitions, which are copied.
+        slots: the slot of the corrected metric, followed by the slots of its derived metrics.
+        uids: further metrics that have events which an earlier correction covered.
+        sealing_ns: the time that decides which periods are sealed.
+        months_of: returns an account's billing months, as `BillingDays.snapshot` does.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Concerned:
         self.months_of = months_of
         self.sealing_ns = sealing_ns
         self._open_ns = self._open_from(schemas, sealing_ns)
-        self._own_open_ns: dict[int, dict[int, int]] = {}  # by account with a billing day
+        self._own_open_ns: dict[int, dict[int, int]] = {}  # `_open_ns` of each account with a billing day
 
     def _open_from(
         self, schemas: SchemaTable, sealing_ns: int, months: AccountMonths = NO_BILLINGS
@@ -61,7 +61,7 @@ class Concerned:
         }
 
     def is_current(self, schemas: SchemaTable, sealing_ns: int) -> bool:
-        """Return whether the metrics are still the same, and no further period is sealed."""
+        """Return whether no metric has changed and no period was sealed since this view was made."""
         return self._open_ns == self._open_from(schemas, sealing_ns) and all(
             (self.schemas.record(slot), self.schemas.parts_of(slot))
             == (schemas.record(slot), schemas.parts_of(slot))
@@ -71,7 +71,7 @@ class Concerned:
     def are_current(
         self, accounts: Iterable[int], months_of: Callable[[int], AccountMonths], sealing_ns: int
     ) -> bool:
-        """Return whether some accounts still have the same months, of which no further one is sealed."""
+        """Return whether the accounts' billing months are unchanged, and none of them was sealed since."""
         return all(
             (months := months_of(account)).billings == self.months_of(account).billings
             and (
@@ -88,7 +88,10 @@ class Concerned:
         return self._own_open_ns.get(account, self._open_ns)
 
     def period_of(self, slot: int, account: int, time_ns: int) -> tuple[int, int]:
-        """Return an account's billing period of a metric; of a month that is sealed in part, the part that has the instant."""
+        """Return the billing period that contains an instant, for an account and a metric.
+
+        If a billing month is partly sealed, returns only its sealed or its open portion.
+        """
         months, record = self.months_of(account), self.schemas.record(slot)
         if not months.billings:
             return self.schemas.billing_period_of(slot, time_ns)
@@ -102,20 +105,20 @@ class Concerned:
         return self.schemas.record(slot).schema.aggregation
 
     def parts(self, slot: int, *, subtract: bool) -> list[tuple[int, Part]]:
-        """Return a metric's loads, or the part with its voided events."""
+        """Return the slots and parts of a metric's loads, or with `subtract` those of its voided events."""
         return [(one.slot, one.part) for one in self.schemas.parts_of(slot) if one.part.subtracts == subtract]
 
     def backfills(self, slot: int) -> list[int]:
-        """Return the loads of a second metric that have copies of the corrected metric's earlier events."""
+        """Return the slots of a derived metric's loads that were backfilled from the corrected metric."""
         name = BACKFILL_PREFIX + self.schemas.record(self.slots[0]).schema.code
         return [one for one, part in self.parts(slot, subtract=False) if part.name == name]
 
     def owner(self, held: Held) -> int:
-        """Return the slot of the metric for which an event counts; -1 where its load doesn't count at its time."""
+        """Return the slot of the metric that an event counts for; -1 if its load doesn't count at its time."""
         return self.owner_at(held.slot, held.event.account_id, held.event.event_time_ns)
 
     def owner_at(self, slot: int, account: int, time_ns: int) -> int:
-        """Return `owner` for a slot's events of some time."""
+        """Return `owner` for an event with the given slot, account and event time."""
         if slot in self._open_ns:
             return slot
         owner, part = self._parts.get(slot, (-1, None))
@@ -124,11 +127,11 @@ class Concerned:
         return owner if part is not None and counts_at(part, time_ns) else -1
 
     def load(self, slot: int) -> str:
-        """Return the name of the load that a slot has; "" for a metric's own events."""
+        """Return the name of the load in a slot, or "" if the slot holds a metric's own events."""
         return self._parts[slot][1].name if slot in self._parts else ""
 
     def check_adjustable(self, held: Held, time_ns: int) -> None:
-        """Refuse to correct a change of some time whose amount has gone on from a sealed period.
+        """Refuse to correct an event in a sealed period if the metric's amounts carry over.
 
         Raises InvalidRequestError.
         """
@@ -137,14 +140,14 @@ class Concerned:
             raise sealed_change_error()
 
     def is_sealed(self, slot: int, account: int, time_ns: int) -> bool:
-        """Return whether an account's period of a slot is sealed at some event time."""
+        """Return whether an event time lies in a sealed period, for a slot and an account."""
         owner = self._parts[slot][0] if slot in self._parts else slot
         return time_ns < self._open_for(account).get(owner, 0)
 
     def has_days(self, slot: int) -> bool:
-        """Return whether a slot's periods are days.
+        """Return whether the billing periods of a slot's metric are days.
 
-        These are sealed long before the bill's line, which covers a month.
+        Such periods are sealed long before the end of their bill line, which covers a month.
         """
         owner = self._parts[slot][0] if slot in self._parts else slot
         return self.schemas.record(owner).schema.period_type is PeriodType.DAY

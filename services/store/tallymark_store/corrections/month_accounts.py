@@ -1,4 +1,4 @@
-"""Lists the accounts that have month records, without holding the event loop."""
+"""Lists the accounts that have month records, without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _ACCOUNTS_A_STEP: Final = 200
 async def recorded_accounts(
     records: MonthRecords, offload: Offload, kind: RecordKind, month: int, *, after: int, count: int
 ) -> list[int]:
-    """Return the first `count` accounts above one that have records of a kind and a month.
+    """Return the first `count` accounts above `after` that have month records of a kind and a month.
 
-    Their records are loaded then.
+    Also loads the records of these accounts into memory.
     """
     await records.load(offload, kind, [month], after + 1, count=count)
     found: list[int] = []

@@ -41,10 +41,10 @@ from tallymark_store.ledger.updates.cap_corrections import capped_properties
 
 
 class Change(msgspec.Struct):
-    """What a correction does to one account. The fields are those of a `Step`."""
+    """A correction's planned changes to one account. The fields without a comment are those of `Step`."""
 
-    events: list[Held] = []  # all that are concerned
-    chosen: int = 0  # how many of these are the metric's own
+    events: list[Held] = []  # all affected events, including copies in derived metrics
+    chosen: int = 0  # the number of selected events of the corrected metric itself
     covered: list[int] = []
     values: list[list[int]] = []
     due: list[int] = []
@@ -54,50 +54,50 @@ class Change(msgspec.Struct):
 
 
 class Standing(NamedTuple):
-    """How events count by all corrections, as if no period were sealed."""
+    """The combined effect of all corrections on stored events, as if no period were sealed."""
 
-    skipped: Ints  # ascending offsets of stored events that don't count as they are stored
-    values: list[list[int]]  # `SealedValue`: the events that count in place of some of them
+    skipped: Ints  # ascending offsets of the events that are voided or amended
+    values: list[list[int]]  # rows of `SealedValue`: the amended values that count instead
 
     def out(self) -> set[int]:
-        """Return the offsets of the events that count in no way."""
+        """Return the offsets of the skipped events that have no amended value."""
         return set(self.skipped.tolist()) - {row[SealedValue.OFFSET] for row in self.values}
 
 
 class Counting:
-    """Says with which value stored events count by a standing."""
+    """Looks up the value with which a stored event counts under an overlay."""
 
     def __init__(self, standing: Standing) -> None:
         self._skipped = set(standing.skipped.tolist())
         self._values = {row[SealedValue.OFFSET]: row[SealedValue.VALUE] for row in standing.values}
 
     def value_of(self, event: EventRecord) -> int | None:
-        """Return the value of an event with a number; None where the event doesn't count."""
+        """Return a numeric event's corrected value, or None if the event doesn't count."""
         return self._values.get(event.offset) if event.offset in self._skipped else int(event.value)
 
 
 class CorrectionPlan(NamedTuple):
-    """What a correction does to a partition."""
+    """A correction's planned changes to one partition."""
 
     changes: dict[int, Change]  # by account
     before: Standing
-    after: Standing  # with the events that are due
-    times: tuple[int, int] | None = None  # of events of earlier corrections that this one covers as well
-    uids: tuple[int, ...] = ()  # of their metrics
+    after: Standing  # includes the replacement events that have yet to be stored
+    times: tuple[int, int] | None = None  # the time range of the covered ancestors (`_cover_ancestors`)
+    uids: tuple[int, ...] = ()  # the metrics of those ancestors
     reverted: Correction | None = None
 
 
 class Planner:
-    """Makes plans.
+    """Plans the application or the revert of one correction.
 
     Args:
-        terms: of the correction.
-        metrics: that it concerns.
-        corrections: of the partition. The correction itself is among them once it has a step.
-        rules: of the log.
+        terms: the correction's definition.
+        metrics: the metrics that the correction affects.
+        corrections: the partition's corrections, including this one if it has a step already.
+        rules: the log's rules.
 
     Attributes:
-        standing: without the correction's further steps.
+        overlay: the effect of all steps that are already in the log.
     """
 
     def __init__(
@@ -110,20 +110,19 @@ class Planner:
         self._wanted, self._covered = excluded_offsets(corrections), _covered_by(corrections)
         self._values = _values_of(corrections)
         self.standing = _standing(self._wanted, self._covered, self._values)
-        self._same: list[int] = []  # offsets of amended events whose sets stay as they are
-        # By the offset of an event that a correction has stored: the event in whose place it came, and that
-        # correction.
+        self._same: list[int] = []  # offsets of amended events whose distinct value stays the same
+        # By the offset of a replacement event: the offset of the event that it replaced, and the correction that stored it.
         self._parents = {new: (old, one) for one in corrections for old, new in one.pairs.tolist()}
 
     def applied(
         self, chosen: Sequence[Held], copies: Mapping[int, list[Held]], voided: Container[int]
     ) -> CorrectionPlan:
-        """Return the plan that covers the chosen events and their copies in second metrics.
+        """Return the plan that covers the selected events and their copies in derived metrics.
 
         Raises InvalidRequestError.
         """
         changes: defaultdict[int, Change] = defaultdict(Change)
-        new: list[list[int]] = []  # the events that are due, as `SealedValue`
+        new: list[list[int]] = []  # the replacement events to store, as rows of `SealedValue`
         for held in chosen:
             change = changes[held.event.account_id]
             change.chosen += 1
@@ -151,9 +150,9 @@ class Planner:
         )
 
     def _cover(self, change: Change, held: Held, original: Held) -> list[list[int]]:
-        """Note that an event is covered; `original` is the event itself, or the event that it copies.
+        """Add a covered event to `change`. `original` is the event itself, or the event that it is a copy of.
 
-        Return the event that is due.
+        Returns the row of its replacement event in a list, which is empty if no replacement changes a total.
         """
         amendment, event = self._terms.amendment, held.event
         time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
@@ -199,7 +198,7 @@ class Planner:
         if self._metrics.aggregation(held.slot).counts_distinct:
             self._same.append(event.offset)
             return []
-        row[SealedValue.OFFSET] += 2**62  # the new event is stored after all others
+        row[SealedValue.OFFSET] += 2**62  # the replacement will be stored after all existing events
         row[SealedValue.ORDER_TIME] = time_ns
         return [row]
 
@@ -215,9 +214,9 @@ class Planner:
         return [event.offset, held.slot, signed(event.account_id), time_ns, order_ns, value]
 
     def sealed_meanwhile(self, refused: Sequence[Held], copies: Mapping[int, list[Held]]) -> CorrectionPlan:
-        """Return the plan that counts amended events by adjustments, because their period was sealed before they were stored.
+        """Return a plan that turns amendments into adjustments, because their period was sealed meanwhile.
 
-        `refused` are the covered events. The plan leaves out the events that an adjustment can't stand for.
+        `refused` are the covered events whose replacements the leader refused. The plan omits the amendments that an adjustment can't express.
         """
         changes: defaultdict[int, Change] = defaultdict(Change)
         amendment = self._terms.amendment or Amendment()
@@ -237,9 +236,9 @@ class Planner:
         return CorrectionPlan(changes, self.standing, _standing(self._wanted, covered, self._values | values))
 
     def _cover_parents(self, offsets: Iterable[int], found: list[int]) -> list[Correction]:
-        """Add to `found` the events in whose place some events came: these stand for the same usage.
+        """Append to `found` the offsets of the events that the given events replaced, transitively.
 
-        Return the corrections concerned.
+        These ancestors record the same usage. Returns the corrections that replaced them.
         """
         corrections = {}
         for offset in offsets:
@@ -251,7 +250,10 @@ class Planner:
         return list(corrections.values())
 
     def _flip(self, changes: Iterable[Change], wanted: Ints) -> None:
-        """Find the events of open periods that cells have to lose, or to get back."""
+        """Fill in `taken_out` and `put_back`: the events of open periods that leave or rejoin the cells.
+
+        `wanted` are the offsets that are to be excluded afterwards.
+        """
         for change in changes:
             states = zip(
                 change.events,
@@ -268,7 +270,7 @@ class Planner:
     def reverted(
         self, correction: Correction, events: Sequence[Held], voided: Container[int]
     ) -> CorrectionPlan:
-        """Return the plan that ends a correction; `events` are those that `left_of` names."""
+        """Return the plan that reverts a correction. `events` are the events at `offsets_to_revert`."""
         changes: defaultdict[int, Change] = defaultdict(Change)
         own_values = {row[0]: row for row in correction.sealed_values.tolist()}
         for held, is_covered in zip(events, _are_among(events, correction.covered), strict=True):
@@ -280,7 +282,7 @@ class Planner:
                 change.values += [own_values[offset]] if offset in own_values else []
             elif offset not in voided:
                 change.kept_out.append(offset)
-            else:  # its copy subtracts it, and the void holds for the event in whose place it came
+            else:  # a voided replacement: the void must also exclude the event that it replaced
                 self._cover_parents([offset], change.kept_out)
                 continue
             change.events.append(held)
@@ -297,7 +299,7 @@ class Planner:
 
 
 def left_of(correction: Correction) -> set[int]:
-    """Return the offsets of the events that the revert of a correction has yet to deal with."""
+    """Return the offsets of the events that a correction's revert has not handled yet."""
     new = correction.pairs[:, 1]
     return {
         *correction.covered.tolist(),
@@ -307,7 +309,7 @@ def left_of(correction: Correction) -> set[int]:
 
 
 def amended(terms: CorrectionTerms, event: EventRecord) -> Event:
-    """Return the event that a correction stores in place of another one."""
+    """Return the replacement event that an amendment stores for an event."""
     amendment = terms.amendment or Amendment()
     changes_value = amendment.value is not None or amendment.factor is not None
     properties = event.properties | amendment.properties
@@ -325,23 +327,24 @@ def amended(terms: CorrectionTerms, event: EventRecord) -> Event:
 
 
 def check_amended(terms: CorrectionTerms, events: Sequence[Held]) -> None:
-    """See that the events can be stored that take the place of others. Raises InvalidRequestError."""
+    """Check that the replacements for the events are valid. Raises InvalidRequestError."""
     for bad in encode_events([amended(terms, held.event) for held in events], 0, 0, 0).bad:
         raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
 
 
 def standing_of(corrections: Corrections) -> Standing:
-    """Return how events count by some corrections."""
+    """Return the combined effect of a partition's corrections."""
     return _standing(excluded_offsets(corrections), _covered_by(corrections), _values_of(corrections))
 
 
 class Charging:
-    """Says what a plan changes in the ledger. It has the features as of its making, and threads may use it.
+    """Computes a correction plan's effect on the ledger, from a snapshot of the features. Thread-safe.
 
     Attributes:
-        versions: of the features.
-        capped_properties: that caps name; None if corrections change no count.
-        reserved: by the offset of settled usage, the properties that it had from its reservation.
+        versions: the snapshot of the features' versions.
+        legacy: computes the effect on features from before recounts.
+        capped_properties: the property keys that caps use; None if corrections change no cap's count.
+        reserved: by event offset, the properties that settled usage inherited from its reservation.
     """
 
     def __init__(
@@ -368,7 +371,7 @@ class Charging:
 
     @functools.cached_property
     def _cap_countings(self) -> list[tuple[Counting, int]]:
-        """`_countings` for caps, which still count the events that a correction under earlier rules has covered."""
+        """Like `_signed_values`, for caps: corrections from before rules version 13 don't affect caps."""
         plan, countings = self._plan, []
         remaining = [one for one in self._earlier if one is not plan.reverted]
         for standing, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
@@ -378,13 +381,13 @@ class Charging:
 
     @functools.cached_property
     def _uids(self) -> list[int]:
-        """The uids of the features, by place."""
+        """The uids of the features, by feature index."""
         return list({record.uid: None for _, record in self._features})
 
     def _charges(
         self, events: Iterable[Held], countings: list[tuple[Counting, int]]
     ) -> Iterator[tuple[EventRecord, Charge]]:
-        """Yield each change of an event's cost: negative for the value that it had, and positive for the value that it gets."""
+        """Yield the changes to each event's cost: a negative charge for its old value, a positive for its new."""
         for slot, event in events:
             if slot not in self._slots:
                 continue
@@ -395,7 +398,7 @@ class Charging:
                     yield event, charge._replace(cost=sign * charge.cost)
 
     def with_charges(self, step: Step, events: Sequence[Held]) -> Step:
-        """Add to a step what events of the plan change in recounted features, and in the counts of caps."""
+        """Return a step with the events' effect on recounted features and on the counts of caps added."""
         charges = list(self._charges(events, self._countings))
         charged = [
             (signed(event.account_id), self._uids[place], source, time_ns, precedes, cost)
@@ -458,18 +461,21 @@ def _offsets(lists: Iterable[list[int]]) -> Ints:
 
 
 def _values_of(corrections: Iterable[Correction]) -> dict[int, list[int]]:
-    """Return by offset the value that the newest correction gives an event of a sealed period."""
+    """Return, by offset, the newest amended value of each event in a sealed period."""
     return {row[SealedValue.OFFSET]: row for one in corrections for row in one.sealed_values.tolist()}
 
 
 def _covered_by(corrections: Iterable[Correction]) -> Ints:
-    """Return the events that some correction has covered without giving them a sealed value."""
+    """Return the offsets that any correction covers without giving them a `SealedValue`."""
     covered = [without(one.covered, one.sealed_values[:, SealedValue.OFFSET]) for one in corrections]
     return sorted_distinct(NO_OFFSETS, *covered)
 
 
 def _standing(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Standing:
-    """An event's sealed value counts as an event in its place would: also where the correction that has stored the event is reverted."""
+    """Build an overlay from excluded offsets (`wanted`), covered offsets and amended values.
+
+    An amended value counts like a replacement event: until a correction covers it, and even if the correction that stored the underlying event is reverted.
+    """
     offsets = np.array(list(values), np.int64)
     counting = offsets[~are_among(offsets, covered)]
     return Standing(sorted_distinct(wanted, offsets), [values[offset] for offset in counting.tolist()])

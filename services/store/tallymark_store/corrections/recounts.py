@@ -29,15 +29,15 @@ from tallymark_store.fold.metrics.billing_days import OWN_MONTH
 from tallymark_store.fold.tables.cells import NO_COMBO, PERIOD, signed
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 
-_MEMBER: Final = 1  # the state of a scan's entry whose value is in the set
+_MEMBER: Final = 1  # `ScanUnique.STATE` of a value that is in the set
 _STATISTICS: Final = slice(ScanRow.COUNT, ScanRow.UNIQUES)
 
-# Tells an event's combination: its dimension values, and an offset at which the same values are declared.
+# Identifies an event's combination: its dimension values, and an offset at which the same values were declared.
 Values = tuple[tuple[tuple[str, str], ...], int]
 
 
 class _Touched(NamedTuple):
-    """The cells and the entries of sets that have some events of one slot; each by account."""
+    """The cells and set members that one slot's corrected events contribute to, each by account."""
 
     periods: defaultdict[int, set[Bounds]]
     days: defaultdict[int, set[tuple[Bounds, Values]]]
@@ -45,17 +45,17 @@ class _Touched(NamedTuple):
 
 
 class _Scanned(NamedTuple):
-    """A scan, and the numbers of its buckets."""
+    """A scan, with the index of each of its time buckets."""
 
     scan: TotalsScan
     buckets: dict[Bounds, int]
 
 
 class Recount:
-    """Recounts the cells of one slot; with `is_own`, the cells of one billing month of some accounts."""
+    """Recounts the affected cells of one slot; with `is_own`, those of one billing month."""
 
     def __init__(self, slot: int, touched: _Touched, fold: Fold, *, is_own: bool = False) -> None:
-        self._mark = OWN_MONTH if is_own else 0  # of the starts of cells
+        self._mark = OWN_MONTH if is_own else 0  # added to a period's start to address its cell
         self._is_set = fold.schemas.record(slot).schema.aggregation.counts_distinct
         self._slot = slot
         self._touched = touched
@@ -64,7 +64,7 @@ class Recount:
         values = {values for days in touched.days.values() for _, values in days}
         self._combinations = {
             one: _combination(fold, slot, width, one) for one in values
-        }  # -1: its days had no room
+        }  # -1: a combination without day cells
         known = sorted(set(self._combinations.values()) - {-1})
         self._groups = {combination: number for number, combination in enumerate(known)}
         self._group_keys = [
@@ -73,7 +73,7 @@ class Recount:
             )
             for combination in (known if width else ())
         ]
-        self._scans: list[_Scanned] = []  # of periods, and of days where the slot has such cells
+        self._scans: list[_Scanned] = []  # the scan of periods, then that of days if there are day cells
 
     async def count(self, reader: Reader, skipped: Ints) -> None:
         """Count the events below the reader's end."""
@@ -88,11 +88,11 @@ class Recount:
 
     @property
     def scans(self) -> list[TotalsScan]:
-        """The scans, which the caller has go on up to the log's end."""
+        """The scans, which the caller must extend to the end of the log."""
         return [one.scan for one in self._scans]
 
     def result(self, accounts: list[int], offset: int) -> tuple[list[list[int]], list[list[int]]]:
-        """Return the cells and the entries of sets of some accounts, for the record at an offset."""
+        """Return the accounts' recounted cells and set members, for the step that is written at `offset`."""
         periods, *days = self._scans
         if self._touched.periods.keys().isdisjoint(accounts):
             return [], []
@@ -172,7 +172,7 @@ class Recount:
 
 
 async def recounts_of(reader: Reader, events: Sequence[Held], skipped: Ints) -> list[Recount]:
-    """Count the cells again that have some events, without the events at the offsets `skipped`."""
+    """Recount the cells that contain the given events, ignoring the events at the offsets `skipped`."""
     found = []
     for (slot, month), touched in (await reader.offload(_touched_by, reader.metrics, events)).items():
         found.append(Recount(slot, touched, reader.partition.fold, is_own=month is not None))
@@ -181,7 +181,7 @@ async def recounts_of(reader: Reader, events: Sequence[Held], skipped: Ints) -> 
 
 
 def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> tuple[Ints, Ints]:
-    """Return the tables of cells and of entries of sets for the step at an offset."""
+    """Return the tables `Step.cells` and `Step.members` for the step that is written at `offset`."""
     results = [recount.result(accounts, offset) for recount in recounts]
     return (
         np.array([row for cells, _ in results for row in cells], np.int64).reshape(-1, Cell.WORDS),
@@ -192,13 +192,13 @@ def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> 
 
 
 def _touched_by(metrics: Concerned, events: Sequence[Held]) -> dict[tuple[int, Bounds | None], _Touched]:
-    """Return what some events have touched: by slot, and by each own month or None for the metric's calendar."""
+    """Return the cells that events contribute to, by slot and billing month (None: the metric's periods)."""
     found: defaultdict[tuple[int, Bounds | None], _Touched] = defaultdict(
         lambda: _Touched(defaultdict(set), defaultdict(set), defaultdict(set))
     )
     schemas = metrics.schemas
     for slot in sorted({held.slot for held in events}):
-        touched, months = found[slot, None], dict[int, Bounds]()  # the last one of each account
+        touched, months = found[slot, None], dict[int, Bounds]()  # `months` caches each account's last month
         record, period, day = schemas.record(slot), (0, 0), (0, 0)
         keys, is_set = [one.key for one in record.schema.filters], record.schema.aggregation.counts_distinct
         declared = sorted({0, *(since for values in schemas.declared(slot) for since in values.values())})
@@ -226,7 +226,7 @@ def _touched_by(metrics: Concerned, events: Sequence[Held]) -> dict[tuple[int, B
 
 
 def _member_of(event: EventRecord, uid: int) -> tuple[int, int]:
-    """Return the two words by which sets know an event's value."""
+    """Return the 128-bit key under which a set stores an event's value, as two words."""
     if isinstance(event.value, int):
         return signed(event.value), 0
     key, text = np.empty(2, np.int64), encode_text(event.value)

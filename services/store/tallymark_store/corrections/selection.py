@@ -14,12 +14,12 @@ from tallymark_store.corrections.metrics import Concerned, Held
 
 
 def id_text(event: EventRecord) -> str:
-    """Return an event's id as lists show it; "" for none."""
+    """Return an event's id as text, or "" if the event has no id."""
     return "" if event.event_id is None else text_of_event_id(decode_event_id(event.event_id))
 
 
 def check_count(events: int) -> None:
-    """Refuse to hold more events in memory. Raises InvalidRequestError."""
+    """Raise InvalidRequestError if a correction would hold too many events in memory."""
     if events > limits.CORRECTION_EVENTS_MAX:
         raise InvalidRequestError(
             f"the correction affects more than {limits.CORRECTION_EVENTS_MAX:,} events of one partition: "
@@ -30,17 +30,16 @@ def check_count(events: int) -> None:
 
 
 class Chooser:
-    """Gathers the events that a choice covers. The events of one slot come in the order of their offsets.
+    """Collects the events that match an `EventChoice`. Feed it each slot's events in offset order.
 
     Args:
-        choice: without its range and account, which all events have.
-        metrics: the corrected one is the first.
-        voided: offsets of events that are voided by themselves, for good. No choice covers them.
-        out: offsets of events that other corrections keep from counting. No repeat is among them, and none is
-            repeated.
+        choice: the filter. The caller has already applied its time range and its account.
+        metrics: the affected metrics, of which the first is the corrected one.
+        voided: offsets of the events that were voided individually, and so permanently. None is selected.
+        excluded: offsets of the events that other corrections exclude. The search for repeats ignores them.
 
     Attributes:
-        firsts: for a choice of repeats, the first event with each content.
+        firsts: the first event with each content, if the choice selects repeats.
     """
 
     def __init__(
@@ -53,13 +52,13 @@ class Chooser:
         self._out = out
         self._where = [(item.key, frozenset(item.values)) for item in choice.where]
         self._has_values = metrics.aggregation(metrics.slots[0]).has_values
-        # Offsets of events whose id has the prefix, or stands for such an id.
+        # Offsets of the events whose id has the choice's prefix, and of the replacements of such events.
         self._with_prefix: set[int] = set()
         self._chosen: list[Held] = []
 
     @property
     def chosen(self) -> list[Held]:
-        """The covered events, by offset."""
+        """The selected events, in offset order."""
         return sorted(self._chosen, key=lambda held: held.event.offset)
 
     def content(self, event: EventRecord) -> Hashable:
@@ -68,7 +67,7 @@ class Chooser:
         return event.account_id, event.event_time_ns, value, event.operation, *event.properties.items()
 
     def take(self, slot: int, events: Iterable[EventRecord]) -> None:
-        """Look at further events. Raises InvalidRequestError where there are too many."""
+        """Examine more events. Raises InvalidRequestError if too many are selected."""
         for event in events:
             if self._choice.id_prefix:
                 self._note_id(event)
@@ -88,7 +87,7 @@ class Chooser:
             self._with_prefix.add(event.offset)
 
     def _repeat(self, held: Held) -> Held | None:
-        """Return the later one of an event and the first known event with its content; None where there is no such event."""
+        """If a known event has the same content as this event, return the later of the two; else None."""
         if held.event.offset in self._out:
             return None
         content = self.content(held.event)
@@ -108,12 +107,12 @@ class Chooser:
 
 
 def storing_of(event: EventRecord) -> tuple[int, int, int]:
-    """Return the account, the time and the append time, which an event shares with its copies in second metrics."""
+    """Return the fields that an event shares with its copies in derived metrics: account and both times."""
     return event.account_id, event.event_time_ns, event.append_time_ns
 
 
 def backfilled_offset(copy: EventRecord) -> int:
-    """Return the offset of the event that an event of a backfill copies; -1 for any other event."""
+    """Return the offset of a backfilled event's original, or -1 if the event wasn't backfilled."""
     offset = id_text(copy).partition(":")[2]
     return int(offset) if offset.isascii() and offset.isdecimal() else -1
 
@@ -121,14 +120,14 @@ def backfilled_offset(copy: EventRecord) -> int:
 def copies_in_second(
     originals: Sequence[EventRecord], counted: Sequence[EventRecord], *, has_values: bool
 ) -> dict[int, EventRecord]:
-    """Return by the offset of an event its copy in a second metric, where that has one.
+    """Match events to their copies in a derived metric, and return the copies by the original's offset.
 
-    Equal events are stored in the same order for both metrics. The second metric may lack the first of them.
+    Equal events are stored in the same order for both metrics, but the derived metric may lack the earliest ones. They are therefore matched from the end.
 
     Args:
-        originals: by offset; with each event all that were stored with it.
-        counted: by offset, the second metric's events that were stored with them.
-        has_values: whether the second metric counts values.
+        originals: the source metric's events in offset order, with all others that share their `copy_key`.
+        counted: the derived metric's events with the same keys, in offset order.
+        has_values: whether the derived metric counts values.
     """
 
     def content(event: EventRecord) -> Hashable:
@@ -136,7 +135,7 @@ def copies_in_second(
 
     copies: defaultdict[Hashable, list[EventRecord]] = defaultdict(list)
     for event in counted:
-        if event.event_id is None or id_text(event).startswith(AMENDS):  # a copy has no id of a program's
+        if event.event_id is None or id_text(event).startswith(AMENDS):  # a copy never has a sender's id
             copies[content(event)].append(event)
     return {
         event.offset: equal.pop() for event in reversed(originals) if (equal := copies.get(content(event)))

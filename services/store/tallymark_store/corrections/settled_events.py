@@ -1,7 +1,6 @@
-"""Finds the properties by which caps counted settled usage that lacks them: those of its reservation. Pure.
+"""Finds the properties that settled usage inherited from its reservation, by which caps counted it. Pure.
 
-The ledger forgets a reservation at its end, so the leader reads the event that made it. The id of settled
-usage names that event.
+The ledger forgets a reservation when it ends, so the leader reads the event that created the reservation. The id of the settled usage contains that event's id.
 """
 
 from __future__ import annotations
@@ -21,23 +20,23 @@ _SETTLED_ID: Final = re.compile(r"([^/]+)/(.+)/settled(?:/[0-9a-f]{16,32})?(?:/[
 
 
 class Settled(NamedTuple):
-    """Usage that has settled reservations of one feature, and lacks a property that caps name."""
+    """Usage events that settled reservations of one feature, and lack a property that caps use."""
 
-    events: dict[tuple[int, str], list[EventRecord]]  # by account, and id of the reservation's event
-    keys: set[str]  # of the properties that caps name
+    events: dict[tuple[int, str], list[EventRecord]]  # by account and the reservation's event id
+    keys: set[str]  # the property keys that caps use
 
     @property
     def times(self) -> tuple[int, int]:
-        """The half-open range of time in which the reservations were made."""
+        """The half-open time range in which the reservations can have been made."""
         stored = [event.append_time_ns for events in self.events.values() for event in events]
         return max(min(stored) - limits.RESERVED_SECONDS_MAX * SECOND_NS, 0), max(stored) + 1
 
     def is_reservation(self, event: EventRecord) -> bool:
-        """Return whether an event of the feature's grants has made one of the reservations."""
+        """Return whether an event of the feature's grants metric created one of these reservations."""
         return (event.account_id, id_text(event)) in self.events
 
     def properties_from(self, reservations: Iterable[EventRecord]) -> dict[int, dict[str, str]]:
-        """Return by offset the properties that the usage had from some reservations."""
+        """Return, by the usage event's offset, the properties that it inherited from its reservation."""
         found = {}
         for made in filter(self.is_reservation, reservations):
             if (hold := hold_of(made.properties)) is None:
@@ -52,7 +51,7 @@ class Settled(NamedTuple):
 
 
 def settled_among(events: Iterable[EventRecord], keys: set[str]) -> dict[str, Settled]:
-    """Return by the feature's code the settled usage that lacks some of the properties that caps name."""
+    """Return, by feature code, the events that settled a reservation and lack a property in `keys`."""
     found = defaultdict[str, Settled](lambda: Settled({}, keys))
     for event in events:
         is_complete = all(map(event.properties.get, keys))

@@ -1,4 +1,4 @@
-"""Computes billing period totals with and without a correction from raw events, for previews and adjustments."""
+"""Computes totals with and without a correction from raw events, for previews and adjustments."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ async def changes_of(reader: Reader, plan: CorrectionPlan) -> list[tuple[int, To
 def _scanned_together(
     metrics: Concerned, slot: int, keys: list[tuple[int, Bounds]]
 ) -> list[list[tuple[int, Bounds]]]:
-    """Return accounts and periods in groups for one scan each: the own months of different accounts overlap."""
+    """Split accounts and periods into groups that one scan can count.
+
+    A scan's time buckets must not overlap, but the billing months of different accounts do.
+    """
     groups: defaultdict[object, list[tuple[int, Bounds]]] = defaultdict(list)
     is_apart = metrics.aggregation(slot).is_over_time or any(
         part.switches for _, part in metrics.schemas.parts_of(slot)
@@ -59,7 +62,7 @@ def _scanned_together(
 
 
 def _periods_of(metrics: Concerned, plan: CorrectionPlan) -> dict[int, list[tuple[int, Bounds]]]:
-    """Return by the slot of a metric the accounts and periods that a plan concerns."""
+    """Return the accounts and billing periods that a plan affects, by the metric's slot."""
     found: defaultdict[int, set[tuple[int, Bounds]]] = defaultdict(set)
     periods = {slot: _Periods(metrics, slot) for slot in metrics.slots}
     for account, change in plan.changes.items():
@@ -67,7 +70,7 @@ def _periods_of(metrics: Concerned, plan: CorrectionPlan) -> dict[int, list[tupl
             if (slot := metrics.owner(held)) >= 0:
                 found[slot].add((account, periods[slot].of(account, held.event.event_time_ns)))
     for row in plan.after.values:
-        # An amended event may have another time, in another period.
+        # An amendment may move an event into another period.
         if row[SealedValue.OFFSET] >= 2**62 and (slot := row[SealedValue.SLOT]) in periods:
             account = row[SealedValue.ACCOUNT] & limits.ACCOUNT_ID_MAX
             found[slot].add((account, periods[slot].of(account, row[SealedValue.TIME])))
@@ -75,14 +78,14 @@ def _periods_of(metrics: Concerned, plan: CorrectionPlan) -> dict[int, list[tupl
 
 
 class _Periods:
-    """Finds the billing periods of a metric's events, of which most have the period of the event before."""
+    """Looks up a metric's billing periods, and caches the last one, which consecutive events often share."""
 
     def __init__(self, metrics: Concerned, slot: int) -> None:
         self._find = partial(metrics.period_of, slot)
         self._account, self._last = -1, (0, 0)
 
     def of(self, account: int, time_ns: int) -> Bounds:
-        """Return an account's period of an instant."""
+        """Return the account's billing period that contains an instant."""
         if account != self._account or not self._last[0] <= time_ns < self._last[1]:
             self._account, self._last = account, self._find(account, time_ns)
         return self._last
@@ -91,7 +94,7 @@ class _Periods:
 async def counted_totals(
     reader: Reader, slot: int, keys: list[tuple[int, Bounds]], standing: Standing, rules: LogRules
 ) -> Totals:
-    """Return some totals of a metric with its parts."""
+    """Count a metric and its parts from raw events under an overlay, for the given accounts and periods."""
     metrics = reader.metrics
     totals = {key: CountedTotals(rules) for key in keys}
     accounts, periods = sorted({account for account, _ in keys}), sorted({period for _, period in keys})
@@ -125,7 +128,7 @@ async def counted_totals(
 def _add_values(
     metrics: Concerned, slot: int, standing: Standing, totals: dict[tuple[int, Bounds], CountedTotals]
 ) -> None:
-    """Add the events that count in place of stored ones."""
+    """Add the overlay's amended values to the totals."""
     by_account: defaultdict[int, list[Bounds]] = defaultdict(list)
     for account, bounds in totals if standing.values else ():
         by_account[account].append(bounds)

@@ -21,9 +21,9 @@ from tallymark_store.partition.partition import Partition
 async def unsealed(
     reads: StoreReads, offload: Offload, partition: Partition, call: StoreTotals, stored: TotalsResult
 ) -> TotalsResult:
-    """Return the answer to a question about one account's whole totals, given the usual answer.
+    """Return the result of a one-account totals query as if no period were sealed.
 
-    Raises InvalidRequestError.
+    `stored` is the query's normal result. Raises InvalidRequestError.
     """
     fold, account = partition.fold, call.account_id
     slot = fold.schemas.slot_of_uid(stored.metric_uid)

@@ -1,11 +1,8 @@
-"""Measures raw events as ledger usage rows, for a recount whose rows span a change of a grant (ADR 35).
+"""Builds the ledger's usage rows from raw events, when a grant changes within a stored row (ADR 35).
 
-Only the events from the change on are read. What a row has beyond these is its **head**, and lies before the
-change. A change that is dated back by a minute therefore reads a minute's events. Whole days come from their
-cells where that is exact (`whole_days`).
+Only the events from the change on are read. The rest of the stored row, before the change, is its **head**, and is computed by subtraction. A change that is backdated by a minute therefore reads one minute of events. Whole days come from their day cells where that is exact (`whole_days`).
 
-A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and
-subtracts the rows as they were at that offset.
+A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and subtracts the stored rows as they were at that offset.
 """
 
 from __future__ import annotations
@@ -48,16 +45,16 @@ from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.value_pages import Values
 from tallymark_store.queries.stepped_reads import SteppedRead
 
-_ALONE_MAX: Final = 16  # accounts whose events are read one by one; for more, one scan reads everybody's
+_ALONE_MAX: Final = 16  # up to this many accounts get a scan each; more share one scan
 _ACCOUNTS_A_TURN: Final = 50
 
-_Amounts = list[tuple[int, int, Costs]]  # an account, a source, and its events
+_Amounts = list[tuple[int, int, Costs]]  # account, `Charge.source`, and the costs of their events
 
 
 class Measurement:
-    """Measures some accounts' use of a feature, each in a range of event time.
+    """Measures how much of a feature some accounts used, each in its own range of event time.
 
-    The fold has all corrections of the log.
+    The fold must have applied all of the log's corrections before a measurement is created.
     """
 
     def __init__(self, tools: Tools, partition: Partition, place: int, times: Mapping[int, Period]) -> None:
@@ -75,20 +72,22 @@ class Measurement:
             for one in schemas.parts_of(slot)
             if one.part.subtracts
         }
-        # Those of the overage and of its withheld part; -1 before the metric's first event.
+        # The slots of the overage metric and of the withheld overage metric; -1 before a metric's first event.
         self._tracking_slots = [
             schemas.slot_of_uid(uid) for uid in ledger.features[place].tracking_uids or ()
         ]
         self._stored = _rows_of(ledger.tables, list(times), place)
         self._measured_ns = {account: ledger.measured_ns(account, place) for account in times}
         self._rows: defaultdict[int, list[UsageRow]] = defaultdict(list)
-        self._heads: dict[int, dict[int, int]] = {}  # by account and source, where a head starts
+        self._heads: dict[int, dict[int, int]] = {}  # the start of each head, by account and source
 
     async def run(self) -> Mapping[int, list[UsageRow]]:
-        """Return by account the rows to add to the ledger's. Call it once the fold has reached the offset.
+        """Return, by account, the usage rows to add to the ledger's rows.
+
+        Call it after the fold has reached the offset at which the measurement was created.
 
         Raises:
-            InvalidRequestError, UnavailableError: raw events are gone, or the copy is.
+            InvalidRequestError, UnavailableError: raw events were deleted, or the replica was discarded.
         """
         offload = self._tools.offload
         await offload(self._subtract_stored)
@@ -108,7 +107,7 @@ class Measurement:
         return self._rows
 
     def _terms(self, account: int) -> AccountGrants:
-        """Return the grants whose intervals the rows have."""
+        """Return the account's grants, which define the intervals of the measured rows."""
         return AccountGrants(self._partition.judged.ledger, account, self._place)
 
     async def _load_days(self) -> None:
@@ -121,7 +120,7 @@ class Measurement:
                 await self._tools.offload(units.load)
 
     async def _measure_posted(self, standing: Standing) -> None:
-        """Move the overage of the subtracted rows to the times of its events."""
+        """Add back the overage of the subtracted rows, at the times of the logged overage events."""
         times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
         for slot, field in zip(self._tracking_slots, ("over", "withheld"), strict=True):
             if times and slot >= 0:
@@ -130,11 +129,11 @@ class Measurement:
                     await self._add(await self._tools.offload(_posted, page, times), field)
 
     def _windows(self, times: Mapping[int, Period]) -> Iterator[Window]:
-        """Yield windows that have the events in some accounts' ranges, and perhaps other events."""
+        """Yield scan windows that contain all events in the accounts' time ranges, and possibly more."""
         periods = times.values()
         everybody = {None: Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))}
         for account, period in (times if len(times) <= _ALONE_MAX else everybody).items():
-            # An event that is timed ahead draws at the time of its storing.
+            # An event with a future time draws at its append time, so later event times may draw in the range.
             bounds = period.start_ns, min(period.end_ns + limits.TIME_FUTURE_NS_MAX, TIME_END_NS)
             yield Window(account, bounds, (0, self._end))
 
@@ -148,9 +147,9 @@ class Measurement:
         source: int,
         field: str,
     ) -> Iterator[Window]:
-        """Add rows for the whole days that cells have, in one field.
+        """Add a row for each whole day that day cells can answer, with the amount in `field`.
 
-        Yield the windows of all other events.
+        Yields the windows whose raw events must still be scanned.
         """
         partition = self._partition
         for window in self._windows(times):
@@ -177,7 +176,7 @@ class Measurement:
             yield from (*windows, window._replace(times=(start_ns, end_ns)))
 
     def _are_cells_current(self, standing: Standing) -> bool:
-        """Return whether the cells have the events that count for the measurement, and only later records besides."""
+        """Return whether the cells count exactly the measurement's events, apart from later log records."""
         partition = self._partition
         return (
             self._place in partition.judged.ledger.versions.recount_starts
@@ -209,16 +208,16 @@ class Measurement:
                 first = page.next_offset
 
     def _subtract_stored(self) -> None:
-        """Widen each account's range until no row ends behind it, and subtract the rows that reach into it."""
+        """Subtract the stored rows that overlap each account's range, and extend the range to their ends."""
         stored: defaultdict[int, list[UsageRow]] = defaultdict(list)
         for number, account in enumerate(self._stored["account"].tolist()):
             start_ns, _, last_ns, source, cost, over, withheld = read_usage_row(self._stored, number)
-            # A row without a cost counts too: the void of another row's event may have cancelled its cost.
+            # A row with a cost of 0 counts too: the void of another row's event may have cancelled its cost.
             if cost or over or start_ns <= last_ns:
                 stored[account].append(UsageRow(start_ns, start_ns, last_ns, source, -cost, -over, -withheld))
         for account, rows in stored.items():
             period, within = self._times[account], list[UsageRow]()
-            # Events from before the feature are in no row, so subtracting them would give a wrong head.
+            # No row has the events from before the feature existed, so subtraction would give a wrong head.
             may_have_heads = all(row.source != UNMEASURED for row in rows)
             while len(within) < len(
                 met := [
@@ -240,7 +239,7 @@ class Measurement:
             }
 
     def _add_heads(self) -> None:
-        """Add the rows that have what the subtracted rows had beyond the measured events."""
+        """Add the heads: the amounts of the subtracted rows minus the measured amounts."""
         for account, heads in self._heads.items():
             rows, period, costs = self._rows[account], self._times[account], Sums[int]()
             for row in rows:
@@ -251,7 +250,7 @@ class Measurement:
                 UsageRow(start_ns, last_ns + 1, last_ns, one, costs[one]) for one, start_ns in heads.items()
             ]
             if over or withheld:
-                # Even without a head, a recount may have timed a row's overage by the events of another row.
+                # Overage can remain even without a head: a recount may have dated it by another row's events.
                 time_ns = last_ns if heads else period.end_ns - 1
                 rows.append(UsageRow(time_ns, time_ns, time_ns, OWN_EVENTS, 0, over, withheld))
 
@@ -259,7 +258,7 @@ class Measurement:
         return self._within(costs_of(self._versions, self._place, usage, as_counted(page, standing)))
 
     def _within(self, costs: Costs) -> _Amounts:
-        """Return the costs in the accounts' ranges that belong into usage rows."""
+        """Return the costs that lie in the accounts' ranges and belong in usage rows, grouped by source."""
         found: _Amounts = []
         for account, own in by_account(costs, self._times):
             measured_ns = self._measured_ns[account] or TIME_END_NS
@@ -270,21 +269,21 @@ class Measurement:
         return found
 
     async def _add(self, found: _Amounts, field: str) -> None:
-        """Add amounts up by interval, in one field of new rows."""
+        """Sum costs per interval, and add a row for each sum, with the amount in `field`."""
         for number, (account, source, costs) in enumerate(found, 1):
             if not number % _ACCOUNTS_A_TURN:
                 await asyncio.sleep(0)
             if self._place not in self._partition.judged.ledger.versions.recount_starts:
-                return  # the feature is deleted
+                return  # the feature was deleted meanwhile
             for first_ns, last_ns, total in by_interval(costs, partial(_interval_end, self._terms(account))):
                 row = UsageRow(first_ns, last_ns + 1, last_ns, source, 0)
                 self._rows[account].append(row._replace(**{field: total}))
 
 
 class DraftMeasurement(Measurement):
-    """Measures all of an account's usage in a range, in the intervals of other grants than it has.
+    """Measures all of an account's usage in a range, in the intervals of a what-if draft's grants.
 
-    No stored row counts.
+    The ledger's stored rows are ignored.
     """
 
     def __init__(self, tools: Tools, partition: Partition, terms: AccountGrants, times: Period) -> None:
@@ -302,12 +301,12 @@ def _interval_end(terms: AccountGrants, time_ns: int) -> int:
 
 
 def _give_up() -> NoReturn:
-    """Stand for a new plan, which a scan can't have after some of its pages: the whole measurement has to be repeated."""
+    """Raise instead of planning a scan again after damage: the scan's earlier pages are already counted."""
     raise UnavailableError("a file of the archive was damaged while usage was being measured: try again")
 
 
 def _rows_of(tables: Tables, accounts: Sequence[int], place: int) -> Rows:
-    """Return a copy of some accounts' usage rows."""
+    """Return a copy of the accounts' usage rows for one feature."""
     usages = tables.usages
     if len(accounts) > _ALONE_MAX:
         is_own = np.isin(usages["account"], np.array(accounts, np.uint64))
@@ -321,7 +320,7 @@ def _rows_of(tables: Tables, accounts: Sequence[int], place: int) -> Rows:
 
 
 def _posted(events: Values, times: Mapping[int, Period]) -> _Amounts:
-    """Return the amounts of postings within their accounts' ranges."""
+    """Return the amounts of the overage events that lie within their accounts' ranges."""
     zeros = np.zeros_like(events.values)
     posted = Costs(events.accounts, events.times_ns, events.values, zeros, zeros).only(events.values != 0)
     return [(account, OWN_EVENTS, own) for account, own in by_account(posted, times)]

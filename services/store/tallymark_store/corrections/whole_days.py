@@ -1,8 +1,6 @@
-"""Takes a measurement's whole days from day cells, where a cell says exactly what its events have cost (ADR 35).
+"""Reads the cost of whole days from day cells instead of raw events, where that is exact (ADR 35).
 
-An event costs its value times its rate, but nothing for a negative value, and it draws at the earlier of
-event time and append time. A day is left to its raw events unless its cells rule out a difference. The rows
-are those that the events would give, except that a row starts as early as one of its events could have drawn.
+An event costs its value times its rate, or nothing if its value is negative. It draws at the earlier of its event time and its append time. A day's cells are used only if they prove that none of this can make a difference. The rows equal those from raw events, except that a row starts at the earliest time at which one of its events could have drawn.
 """
 
 from __future__ import annotations
@@ -21,21 +19,21 @@ from tallymark_store.fold.reads.account_totals import DayRow, day_rows
 from tallymark_store.ledger.features.versions import Usage, UsageSlot, Versions
 
 _AHEAD_NS: Final = limits.TIME_FUTURE_NS_MAX
-REACH_NS: Final = 62 * DAY_NS  # the days of a longer range are left to their events, but for the last ones
-_RUNS_MAX: Final = 6  # of days that follow each other; the events between two runs take a scan
-_OTHER: Final = 2  # the kind of a `GroupValue` that stands for all undeclared values
+REACH_NS: Final = 62 * DAY_NS  # only this many last days of a range are read from cells
+_RUNS_MAX: Final = 6  # of consecutive days; each gap between two runs costs a scan
+_OTHER: Final = 2  # `GroupValue.kind` of the group of all undeclared values
 
 Amount = Callable[
     [Period, DayRow], int | None
-]  # returns what a day's cell adds; None: its events have to say
+]  # None: the day needs its raw events
 
 
 class WholeDay(NamedTuple):
-    """What the events that are timed in a day add up to."""
+    """The total amount of the events whose event time lies in one day."""
 
     day: Period
-    first_ns: int  # none of them has drawn earlier
-    last_ns: int  # when the last one has drawn
+    first_ns: int  # a lower bound on the time at which they drew
+    last_ns: int  # when the last event drew
     amount: int
 
 
@@ -48,18 +46,19 @@ def whole_days(
     amount_of: Amount,
     end_at: Callable[[int], int],
 ) -> list[list[WholeDay]]:
-    """Return runs of days that follow each other, within a range of the times at which events draw.
-
-    Raises DamagedError.
+    """Return the runs of consecutive days whose amounts the day cells give exactly.
 
     Args:
-        fold: has the cells.
-        account: whose days.
-        slot: of the metric.
-        period: the range.
-        dimensions: by which the cells are grouped for `amount_of`.
-        amount_of: prices a cell.
-        end_at: returns the end of an instant's interval.
+        fold: holds the cells.
+        account: the account's number.
+        slot: the metric's slot.
+        period: the range of times at which the events draw.
+        dimensions: the dimensions by which cells are grouped for `amount_of`.
+        amount_of: computes the amount of one group of cells.
+        end_at: returns the end of the usage interval that contains an instant.
+
+    Raises:
+        DamagedError: a cell file is damaged.
     """
     schemas, floors = fold.schemas, fold.state.floors
     kept_ns = floors.item(slot, Floors.DAYS) if slot < len(floors) else 0
@@ -86,7 +85,10 @@ def whole_days(
 
 
 def posted_amount(_day: Period, row: DayRow) -> int | None:
-    """Return the `Amount` of postings. A posting of 0 makes no row, so it must not be a cell's last one."""
+    """Return the sum of a day's overage events, as an `Amount`.
+
+    An event with the value 0 creates no row, so a cell that ends with one doesn't give the row's last time.
+    """
     stats = row.stats
     if stats.min == stats.max == 0:
         return 0
@@ -94,10 +96,10 @@ def posted_amount(_day: Period, row: DayRow) -> int | None:
 
 
 class DayCosts:
-    """The `Amount` of a slot's events that may use a feature.
+    """An `Amount` function: computes from a day cell what a slot's events cost of a feature.
 
     Attributes:
-        dimensions: the positions of the dimensions that rates depend on.
+        dimensions: the indexes of the dimensions that rates depend on.
     """
 
     def __init__(self, fold: Fold, versions: Versions, place: int, slot: int, usage: UsageSlot) -> None:
@@ -105,13 +107,13 @@ class DayCosts:
         self._prices = versions.rated_values(usage.metric_uid)
         self.dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in self._prices]
         declared, (first, _) = fold.schemas.declared(slot), fold.schemas.offsets_of(slot)
-        # By dimension, whether the cell of undeclared values may have events with a rate of their own.
+        # By dimension, whether the cell of undeclared values may contain events that have their own rate.
         self._hides_prices = [
             any(declared[dimension].get(value, first + 1) > first for value in values)
             for dimension, values in zip(self.dimensions, self._prices.values(), strict=True)
         ]
         self._instants: Sequence[int] = versions.bounds(usage.metric_uid)[0]
-        # Events that were stored before these records cost what their offsets say.
+        # When recounts began. The cost of an event that was stored earlier depends on its offset, which cells don't have.
         self._begun_ns = max(
             one.append_ns
             for own, one in versions.recount_starts.items()
@@ -119,7 +121,7 @@ class DayCosts:
         )
 
     def __call__(self, day: Period, row: DayRow) -> int | None:
-        """Return what a cell's events have cost of the feature; None where that takes the events."""
+        """Return what a cell's events cost of the feature, or None if only the raw events can tell."""
         stats, first_ns = row.stats, day.start_ns - _AHEAD_NS
         if first_ns <= self._begun_ns or any(first_ns < one < day.end_ns for one in self._instants):
             return None

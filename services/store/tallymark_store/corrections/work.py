@@ -1,7 +1,6 @@
-"""Drives one correction at the leader of a partition. Read `Work` from top to bottom.
+"""Drives one correction at the leader of a partition. Read `CorrectionRun` from top to bottom.
 
-Appends continue during the work. The work restarts if they invalidate it: when a selected event is voided, a
-metric changes, or a period is sealed. Interrupted work resumes with the accounts that have no step yet.
+Appends continue during the run. The run restarts if they invalidate its plan: when a selected event is voided, a metric changes, or a period is sealed. An interrupted run resumes with the accounts that have no step yet.
 """
 
 from __future__ import annotations
@@ -61,18 +60,18 @@ from tallymark_store.queries.scan.erased_events import check_not_erased
 from tallymark_store.queries.stepped_reads import SteppedRead
 
 _ATTEMPTS_MAX: Final = 8
-_STEP_ACCOUNTS: Final = 200  # the fold and the ledger take a step in one turn of the loop
-_STEP_EVENTS: Final = 100_000  # a step takes no further account beyond them
+_STEP_ACCOUNTS: Final = 200  # the fold and the ledger apply a step without yielding
+_STEP_EVENTS: Final = 100_000  # a soft limit: a step never splits an account
 _CHANGES_SHOWN: Final = 1_000
 _EXAMPLES: Final = 5
 
 
 class _DisturbedError(Exception):
-    """The log has changed under the work."""
+    """New log records have invalidated the plan, so the attempt must restart."""
 
 
 class Tools(NamedTuple):
-    """The parts of a store that the work needs."""
+    """The parts of a store that corrections and recounts use."""
 
     store: Store
     reads: StoreReads
@@ -81,7 +80,7 @@ class Tools(NamedTuple):
 
 
 class Work:
-    """Carries out one call. No other work on the partition's corrections runs meanwhile."""
+    """Previews, applies or reverts one correction. A partition has at most one run at a time."""
 
     def __init__(
         self,
@@ -102,12 +101,12 @@ class Work:
         self._generation = tools.store.generation(call.partition)
 
     async def run(self) -> CorrectionEffect:
-        """Do the work, and return its effect.
+        """Carry out the call, and return the correction's effect.
 
         Raises:
-            InvalidRequestError: the events can't be corrected so, or raw events are gone.
-            AlreadyExistsError: another correction has the name.
-            UnavailableError: the leadership has ended, or the work was disturbed again and again; call again.
+            InvalidRequestError: the correction is invalid for these events, or raw events were deleted.
+            AlreadyExistsError: another correction has the same name.
+            UnavailableError: the leadership ended, or concurrent changes invalidated every attempt. Retry.
         """
         for _ in range(_ATTEMPTS_MAX):
             try:
@@ -133,8 +132,7 @@ class Work:
         if isinstance(self._call, CorrectionApply) and known is not None:
             if known.reverted_ns:
                 raise reverted_error(self._terms.name)
-            # The first answer with this error may have been lost. Nothing has to take the place of an erased
-            # account's events.
+            # Repeat the error, because the first response may have been lost. The events of an erased account need no replacements, so their refusal is no error.
             if known.refused and all(reader.erased.offset_of(account) < 0 for account in known.accounts):
                 raise _refused_error(known.refused, "in an earlier call", known.terms.name)
             if known.is_finished:
@@ -143,7 +141,10 @@ class Work:
         return await self._apply(reader, known if isinstance(self._call, CorrectionApply) else None)
 
     async def _begin(self) -> Reader | None:
-        """Have the fold reach the log's end, and return a reader of that state; None where the partition has no event of the metric."""
+        """Wait until the fold reaches the log's end, and return a reader at that offset.
+
+        Returns None if the partition has no event of the metric.
+        """
         store, partition = self._store, self._partition
         await store.catalog.catch_up()
         self._check_leading()
@@ -193,10 +194,10 @@ class Work:
         )
         return planner
 
-    # ------------------------------------------------------------ planned
+    # ------------------------------------------------------------ planning
 
     async def _apply(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
-        """Plan the correction for the accounts that have no step yet; write the steps, unless this is a preview."""
+        """Plan the correction for the accounts that have no step yet, and write the steps unless previewing."""
         terms, choice, metrics = self._terms, self._terms.choice, reader.metrics
         is_preview = not isinstance(self._call, CorrectionApply)
         until = reader.end if is_preview else min(terms.until.get(self._call.partition, 0), reader.end)
@@ -216,14 +217,14 @@ class Work:
             held for held in chooser.chosen if known is None or held.event.account_id not in known.accounts
         ]
         if terms.amendment is not None:
-            chosen = [held for held in chosen if held.event.offset not in out]  # nothing takes their place
+            chosen = [held for held in chosen if held.event.offset not in out]  # excluded events get no replacement
             await reader.offload(check_amended, terms, chosen)
         copies = await reader.copies(chosen)
         plan = await reader.offload(planner.applied, chosen, copies, voided)
         self._check_room(plan, len(out))
         self._check_unsealed(plan)
         events = (held for change in plan.changes.values() for held in change.events)
-        await reader.offload(self._awaited, metrics, events)  # refuses before the first step
+        await reader.offload(self._awaited, metrics, events)  # only validates, before any step is written
         changes = await changes_of(reader, plan)
         if not is_preview and not self._call.is_dry_run:
             await self._write(reader, plan, changes)
@@ -238,10 +239,10 @@ class Work:
         )
 
     async def _revert(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
-        """Plan the end of the correction for the accounts that still have it, and write the steps."""
+        """Plan the revert for the accounts that are still corrected, and write the steps."""
         if known is not None and known.reverted_ns and known.is_finished:
             return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
-        # A correction that has yet to arrive here is noted as reverted, so that it never comes into force.
+        # A correction that hasn't reached this partition is recorded as reverted, so that it can't apply later.
         known = known or Correction(self._uid(reader), self._terms, 0)
         self._terms = known.terms
         if known.times is not None:
@@ -260,7 +261,7 @@ class Work:
         return msgspec.structs.replace(self._effect(plan, changes), uncorrected=uncorrected)
 
     def _check_unsealed(self, plan: CorrectionPlan) -> None:
-        """Refuse a plan with events that retention has sealed, or whose amendment would move events there."""
+        """Refuse a plan that changes events in months that retention has sealed, or moves events there."""
         announced, amendment = self._partition.judged.rules.announced, self._terms.amendment
         if announced.sealed_ns and (events := [held for one in plan.changes.values() for held in one.events]):
             announced.check_change(times_of(events)[0], "the correction")
@@ -288,12 +289,12 @@ class Work:
         )
 
     def _as_billed(self, change: TotalChange) -> TotalChange:
-        """Return a change that says whether it is an adjustment, also of a closed bill."""
+        """Return a change with `is_sealed` also set if its bill is closed, since it is then an adjustment."""
         fold, account = self._partition.fold, change.account_id
         if change.is_sealed or change.end_ns > fold.bills.flags.until_ns:
             return change
         months = fold.billings.months_of(account)
-        # The calendar month of a zone may end after that of its bill.
+        # In the metric's time zone, a calendar month may end after its bill's month does.
         last_ns = (
             change.end_ns - 1
             if months.billing_at(change.end_ns)
@@ -304,9 +305,9 @@ class Work:
         )
 
     def _deferred(self, metrics: Concerned, events: Iterable[Held]) -> list[int]:
-        """Return the joined accounts with sealed events among some.
+        """Return the joined accounts that have events in sealed periods among `events`.
 
-        A review finds what changes on the bill that has them.
+        A later review creates their adjustments, on the bill of the account that they are joined to.
         """
         if not self._joined or self._partition.judged.rules.version < V12_PLANS_AND_BILLS:
             return []
@@ -326,7 +327,10 @@ class Work:
     def _own_adjustments(
         self, metrics: Concerned, changes: list[tuple[int, TotalChange]], deferred: list[int]
     ) -> list[tuple[int, TotalChange]]:
-        """Return the changes of sealed periods that no review makes: sums of days, and those that no join concerns."""
+        """Return the changes of sealed periods that the step itself records as adjustments.
+
+        A later review handles the others: lines that span several periods, and joined usage of metrics whose periods aren't days.
+        """
 
         def is_joined(uid: int, change: TotalChange) -> bool:
             if metrics.has_days(metrics.schemas.slot_of_uid(uid)):
@@ -356,7 +360,7 @@ class Work:
     async def _write(
         self, reader: Reader, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]
     ) -> None:
-        """Write a step for some accounts at a time, and wait until all steps are committed."""
+        """Write one step per batch of accounts, and wait until all steps are committed."""
         partition = self._partition
         taken = [held for change in plan.changes.values() for held in change.taken_out]
         back = [held for change in plan.changes.values() for held in change.put_back]
@@ -385,7 +389,7 @@ class Work:
             await self._wait_folded()
 
     def _append(self, step: Step, accounts: Container[int]) -> None:
-        """Write a step that concerns some accounts, and its effect on their grants."""
+        """Append a step for the given accounts, followed by the records of its effect on their grants."""
         partition, records = self._partition, self._store.control_records
         refunded = partition.fold.corrections.refunded
         own = [(*key, amount) for key, amount in refunded.items() if key[0] in accounts]
@@ -403,7 +407,7 @@ class Work:
         changes: list[tuple[int, TotalChange]],
         charging: Charging,
     ) -> Step:
-        """Return the step of some accounts, without the recount."""
+        """Return the step for a batch of accounts, still without the recounted cells."""
         own, metrics = [plan.changes[account] for account in accounts], reader.metrics
         events = [held for change in own for held in change.events]
         taken, back = (
@@ -443,9 +447,9 @@ class Work:
     async def _reach_log_end(
         self, reader: Reader, recounts: list[Recount], events: list[Held], counted: int
     ) -> int:
-        """Have the recounts go on from the offset `counted` to the log's end, and return that.
+        """Extend the recounts from the offset `counted` to the log's end, and return that end.
 
-        The caller writes in the same turn.
+        The caller must append its step without an `await` in between.
         """
         partition, scans = self._partition, [scan for recount in recounts for scan in recount.scans]
         window, offsets = (
@@ -454,8 +458,7 @@ class Work:
         )
         accounts = {held.event.account_id for held in events}
         voided: set[int] = set()
-        # The first round reads in steps what has come during the long scans; the second one reads the little
-        # rest at once.
+        # The first round reads, in steps, the records that arrived during the long scans. The second round reads the few remaining records without yielding.
         for is_last in (False, True):
             self._check_leading()
             end = partition.log_end
@@ -484,10 +487,10 @@ class Work:
             raise _DisturbedError
         return counted
 
-    # ------------------------------------------------------------ amended
+    # ------------------------------------------------------------ replacement events
 
     async def _store_due(self, reader: Reader, correction: Correction) -> None:
-        """Store the events that a correction was about to store when its work was cut off."""
+        """Store the replacement events that an interrupted run of a correction didn't store."""
         window = Window(correction.terms.choice.account_id, correction.times or (0, 0), (0, reader.end))
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in correction.uids]
         events = await reader.at(slots, window, set(correction.due.tolist()))
@@ -499,12 +502,12 @@ class Work:
         await self._replace(reader, step, events)
 
     async def _replace(self, reader: Reader, step: Step, events: list[Held]) -> None:
-        """Store events in place of those that a step has covered, and write where they lie.
+        """Store the replacements for a step's amended events, and write a step that records their offsets.
 
-        Their ids let them be stored once.
+        A replacement's id is deterministic, so a retry can't store it twice.
 
         Raises:
-            InvalidRequestError: the leader has refused some of them, and no adjustment stands for these.
+            InvalidRequestError: the leader refused replacements that no adjustment can substitute for.
         """
         if not events:
             return
@@ -544,14 +547,14 @@ class Work:
         lacking = {old for old, new in pairs if new < 0}
         adjusted: list[Held] = []
         if lacking and self._partition.judged.rules.version >= V11_LATE_AMENDMENTS:
-            # Without the period's raw events there is no adjustment, and the caller learns of the refusal.
+            # An adjustment needs the period's raw events. Without them, the refusal is reported to the caller.
             with contextlib.suppress(InvalidRequestError):
                 refused = [held for held in events if held.event.offset in lacking]
                 link, adjusted = await self._with_adjustments(link, refused, copies)
         lacking -= {held.event.offset for held in adjusted}
         self._check_leading()
         if self._partition.judged.erased.end != reader.erased.end:
-            raise _DisturbedError  # the record would bring the texts of the terms back
+            raise _DisturbedError  # after an erasure, the step would bring erased text back in its terms
         self._append(link, {held.event.account_id for held in adjusted})
         if lacking:
             await self._wait_folded()
@@ -563,10 +566,9 @@ class Work:
     async def _with_adjustments(
         self, link: Step, refused: list[Held], copies: Mapping[int, list[Held]]
     ) -> tuple[Step, list[Held]]:
-        """Add adjustments to a step for the amended events that a seal has refused.
+        """Add adjustments to a step for the replacements that were refused because their period was sealed.
 
-        Also return the events that the adjustments stand for. The accounts end as if the correction had come
-        after the seal.
+        Returns the step, and the events that the adjustments cover. The result is the same as if the correction had started after the seal.
         """
         reader = await self._begin()
         if reader is None:
@@ -596,12 +598,12 @@ def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:
 
 
 def _backfilled_since(metrics: Concerned, correction: Correction) -> list[str]:
-    """Return the codes of the second metrics whose backfill has come after a correction, and so lacks its events."""
+    """Return the codes of the derived metrics that were backfilled after a correction, without its events."""
     schemas, since = metrics.schemas, min(correction.terms.until.values(), default=0)
     name = BACKFILL_PREFIX + correction.terms.metric_code
 
     def is_later(uid: int) -> bool:
-        load = schemas.slot_of_uid(uid)  # the partition has none of a load without events
+        load = schemas.slot_of_uid(uid)  # -1 if the load has no events in this partition
         return uid not in correction.uids and (load < 0 or schemas.offsets_of(load)[0] >= since)
 
     records = map(schemas.record, metrics.slots[1:])
@@ -613,7 +615,7 @@ def _backfilled_since(metrics: Concerned, correction: Correction) -> list[str]:
 
 
 def _following(step: Step, **fields: Any) -> Step:
-    """Return a step that adds something to the step before."""
+    """Return a follow-up step of the same correction, with only the given fields."""
     return Step(step.uid, step.terms, step.is_revert, step.is_last, **fields)
 
 
@@ -624,9 +626,9 @@ def _pairs(
     old: dict[int, list[Held]],
     new: dict[int, list[Held]],
 ) -> list[tuple[int, int]]:
-    """Return `Step.replaced`.
+    """Return the pairs of `Step.replaced`: each covered offset with its replacement's offset, or -1.
 
-    `parents` has the covered offsets by the new ids; `old` and `new` have the copies in second metrics.
+    `parents` maps the replacements' ids to the covered offsets. `old` and `new` are the copies, in derived metrics, of the covered events and of the replacements.
     """
     own = {parents[id_text(held.event)]: held.event.offset for held in stored}
     pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]
@@ -641,7 +643,7 @@ def _offsets(events: list[Held]) -> Ints:
 
 
 def _batches(changes: dict[int, Change]) -> Iterator[list[int]]:
-    """Yield the accounts of each step. There is one step at least."""
+    """Yield the accounts of each step. Yields at least one batch, which may be empty."""
     accounts: list[int] = []
     events = 0
     for account in sorted(changes):

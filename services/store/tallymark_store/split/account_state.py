@@ -1,4 +1,4 @@
-"""Splits the accounts' state but for totals: names, the ledger, refusals, corrections and erasures. Pure."""
+"""Splits the accounts' state other than totals: names, ledger, refusals, corrections, erasures. Pure."""
 
 from __future__ import annotations
 
@@ -26,22 +26,21 @@ from tallymark_store.partition.refusals import Refusals
 from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
 from tallymark_store.split.totals import gathered_texts
 
-# The numbers that one name can have lie closer together than this. The numbers of different names hardly ever
-# do.
+# The candidate numbers of one name's hash differ by less than this. Unrelated names' numbers rarely do.
 _NEIGHBOURS: Final = 1 << 20
 
 
 class AccountState:
-    """Takes one partition's state apart.
+    """Splits one partition's account state among its successors.
 
     Args:
-        successors: of the partition.
+        successors: the partition's successors.
         owners: the successor of each event.
-        parts: of the partition's checkpoint.
-        fold: the partition's, at the same offset.
+        parts: the parts of the partition's checkpoint.
+        fold: the partition's fold, at the checkpoint's offset.
 
     Raises:
-        InvalidRequestError: a name couldn't be found by the new number of partitions.
+        InvalidRequestError: a name wouldn't resolve to its number with the new number of partitions.
     """
 
     def __init__(self, successors: Successors, owners: Owners, parts: Mapping[str, Any], fold: Fold) -> None:
@@ -59,7 +58,7 @@ class AccountState:
         self._places = {name: successors.of(accounts) for name, accounts in tables.items()}
 
     def share(self, place: int) -> dict[str, Section | None]:
-        """Return the parts that a successor has otherwise than the partition; None for a part that it lacks."""
+        """Return a successor's checkpoint parts that differ from the source's. None marks a part to omit."""
         erased = self._fold.erased.table()[self._places["erased"] == place]
         corrections = self._corrections_of(place)
         bills = self._fold.bills.subset(
@@ -167,10 +166,7 @@ class AccountState:
         )
 
     def _correction_of(self, place: int, old: Correction) -> Correction:
-        """Return a correction with a successor's events.
-
-        Its terms name every partition that has it from now on.
-        """
+        """Return a correction restricted to a successor's events, with `terms.until` by the new partitions."""
         successors, until = self._successors, old.terms.until
         numbers = (
             range(successors.new_count)
@@ -199,23 +195,23 @@ class AccountState:
         )
 
     def _has(self, place: int, offsets: Ints) -> Mask:
-        """Return which events may be a successor's."""
+        """Return a mask of the offsets whose events belong to a successor, or whose owner is unknown."""
         return np.isin(self._owners.of(offsets), (place, UNKNOWN))
 
 
-# The ledger's tables that name accounts.
+# The ledger's tables that have an `account` column.
 _OF_ACCOUNTS: Final = frozenset(
     {"grants", "months", "usages", "postings", "billings", "counts", "opening_grants", "opening_months"}
 )
 
 
 def _renumber(rows: Rows, field: str, is_kept: Mask) -> None:
-    """Have a field that is one plus a row of a table, or 0, count the kept rows of that table only."""
+    """Renumber a field of row references (row + 1, or 0 for none) for a table reduced to its kept rows."""
     rows[field] = np.concatenate(([0], is_kept.cumsum()))[rows[field]]
 
 
 def _check_second_choices(names: AccountNames, new_count: int) -> None:
-    """See that every name which shares its hash with another one finds its number among more partitions, too."""
+    """Check that names with colliding hashes still resolve to their numbers with `new_count` partitions."""
     numbers = names.table().numbers
     for number in numbers[1:][np.diff(numbers) < _NEIGHBOURS].tolist():
         name = names.name_of(number).encode()

@@ -19,19 +19,19 @@ from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE, ENTRY_WORDS, Id
 from tallymark_store.partition.dedup.id_index import stored_offsets
 from tallymark_store.split.successors import UNKNOWN, Owners, Successors
 
-_MERGED_FILES = 8  # the newest files are joined, so many at a time, where a successor has too many
+_MERGED_FILES = 8  # how many of its newest files are merged if a successor has too many
 
 
 class IdSplit:
     """Splits one partition's event ids.
 
     Args:
-        successors: of the partition.
+        successors: the partition's successors.
         disks: the folder of each successor's checkpoint.
         owners: the successor of each event.
 
     Attributes:
-        files: of each successor, as its manifest lists them.
+        files: each successor's id files, as entries for its manifest.
     """
 
     def __init__(self, successors: Successors, disks: Sequence[Disk], owners: Owners) -> None:
@@ -41,8 +41,8 @@ class IdSplit:
         self._owners = owners
 
     def add(self, file: IdFile) -> None:
-        """Split the next file, whose events the archive has. Raises IdFileError, DiskError."""
-        counts = np.zeros(1 + len(self._disks), np.int64)  # first the ids that every successor gets
+        """Split the next id file. Its events must be split already. Raises IdFileError, DiskError."""
+        counts = np.zeros(1 + len(self._disks), np.int64)  # element 0: the ids that every successor gets
         for words in file.pieces():
             places = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
             counts += np.bincount(places - UNKNOWN, minlength=len(counts))
@@ -67,7 +67,7 @@ class IdSplit:
                 self.files[place].append((name, file.start, file.end))
 
     def limit_files(self) -> None:
-        """Join files where a successor has more than a checkpoint lists.
+        """Merge the files of any successor that has reached the most id files that a checkpoint can list.
 
         Raises CheckpointError, DiskError.
         """

@@ -1,4 +1,4 @@
-"""Splits a partition's month records: each successor gets its accounts' share of each month file, under the same name."""
+"""Splits a partition's month files: each successor gets its accounts' records under the same file name."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class MonthsSplit:
     """Splits one partition's month records.
 
     Args:
-        successors: of the partition.
+        successors: the partition's successors.
         disks: the folder of each successor's checkpoint.
     """
 
@@ -25,10 +25,10 @@ class MonthsSplit:
         self._disks = disks
         self._has_share: dict[
             str, list[bool]
-        ] = {}  # by the name of a file that was split, for each successor
+        ] = {}  # by split file: whether each successor got records
 
     def split(self, fold: Fold, folder: Disk) -> list[list[str]]:
-        """Write the fold's new records to files in its folder, and split the files that earlier calls haven't split.
+        """Flush the fold's new month records to `folder`, and split all files that aren't split yet.
 
         Returns:
             The names of each successor's files.

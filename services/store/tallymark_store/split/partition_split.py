@@ -1,18 +1,15 @@
-"""Splits one source partition: keeps a replica that follows its log, and writes the successors' files from that replica.
+"""Splits one source partition: keeps a replica that follows its log, and writes the successors' files.
 
 Each step may take long. Run the steps in a thread, one at a time:
 
     add_archived    once for each file of the source archive
     begin           starts from the source checkpoint
-    take            applies log records; called repeatedly
+    apply           applies log records; called repeatedly
     split_cold      once: writes the cells of past periods and days to the successors
-    flush           writes raw events and event ids to the successors; `take` also does this when many are
-                    pending
-    finish          writes the successors' checkpoints and manifests at the log's end; repeat it after further
-                    records
+    flush           writes raw events and event ids to the successors; `apply` calls it when many are pending
+    finish          writes the successors' checkpoints and manifests; repeat it after further records
 
-`finish` therefore writes only the active state, however old the partition is. A successor gets no records of
-the source log: its own log begins at the end of the checkpoint.
+`finish` therefore writes only the active state, however old the partition is. A successor gets no records of the source log: its own log begins at the end of the checkpoint.
 """
 
 from __future__ import annotations
@@ -57,10 +54,9 @@ from tallymark_store.verify.scratch_files import spill_ended_time
 from tallymark_store.wal import RecordMeta, WalConfig, open_wal
 
 _WAL: Final = WalConfig(segment_bytes=8 * 1024 * 1024)
-_SYNC_BYTES: Final = 4 * 1024 * 1024  # of the log between two syncs
+_SYNC_BYTES: Final = 4 * 1024 * 1024  # log bytes written between two syncs
 _FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # bounds the ids in memory, and the log on the disk
-# The parts of a checkpoint that every successor gets as they are. A part that is in no list would be lost or
-# doubled.
+# The checkpoint parts that every successor gets unchanged. `finish` asserts that all others are split.
 _COMMON: Final = (
     "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "fold.cell_floors",
     "ledger.features", "ledger.posted", "ledger.zones",
@@ -71,7 +67,7 @@ _COMMON: Final = (
 class RecordEnd(NamedTuple):
     """An offset at which a record ends, with that record's epoch and append time.
 
-    Two logs that agree in these are equal below.
+    Two logs that agree in these three values are identical below the offset.
     """
 
     offset: int
@@ -80,19 +76,19 @@ class RecordEnd(NamedTuple):
 
 
 class PartitionSplit:
-    """Splits one partition. Close it at the end.
+    """Splits one partition. Call `close` at the end.
 
     Args:
-        successors: of the partition.
-        scratch: an empty folder for the copy.
-        store: the new store's folder, which has no files of these successors.
-        dedup_window_ns: of the cluster.
-        rng: for ids and names.
+        successors: the partition's successors.
+        scratch: an empty folder for the temporary replica of the source partition.
+        store: the new store's folder, which has no files of these successors yet.
+        dedup_window_ns: the cluster's deduplication window.
+        rng: generates ids and names.
 
     Attributes:
-        archive_folder: takes a file of the old archive, for `add_archived`.
-        checkpoint_folder: takes the files of the old checkpoint, for `begin`.
-        partition: the copy.
+        archive_folder: where the caller puts each source archive file before `add_archived`.
+        checkpoint_folder: where the caller puts the source checkpoint's files before `begin`.
+        partition: the temporary replica.
     """
 
     def __init__(
@@ -116,11 +112,11 @@ class PartitionSplit:
         self._ids = IdSplit(successors, self._checkpoints, self._owners)
         self._totals = TotalsSplit(successors, self._checkpoints)
         self._months = MonthsSplit(successors, self._checkpoints)
-        self._archive = archives.Manifest(number, "")  # its end says how far events were split
-        self._split_ids_end = 0  # exclusive; the successors have the ids of the events below
+        self._archive = archives.Manifest(number, "")  # events are split up to its end offset
+        self._split_ids_end = 0  # the successors have the event ids below this offset
 
     def close(self) -> None:
-        """Close the copy's files."""
+        """Close the temporary replica's files."""
         self._owners.close()
         self._wal.close()
 
@@ -153,14 +149,14 @@ class PartitionSplit:
 
     @property
     def log_end(self) -> RecordEnd:
-        """The end of the log that was taken."""
+        """The end of the log records that were applied so far."""
         index = self.partition.index
         return RecordEnd(index.log_end, index.last_epoch(), index.last_append_ns())
 
     def take(self, records: Iterable[tuple[RecordMeta, bytes]]) -> None:
-        """Take the next committed records.
+        """Apply the next committed records.
 
-        Raises RemoteProtocolError where they don't follow the log, DiskError.
+        Raises RemoteProtocolError if they don't continue the log, and DiskError.
         """
         partition, waiting = self.partition, 0
         for meta, payload in records:
@@ -184,7 +180,7 @@ class PartitionSplit:
         return min(self._archive.end_offset, self._split_ids_end)
 
     def split_cold(self) -> None:
-        """Give the successors the cells, alert records and month records of ended time.
+        """Write the cells, alert records and month records of past periods and days to the successors.
 
         Raises DamagedError, DiskError.
         """
@@ -192,14 +188,14 @@ class PartitionSplit:
         spill_ended_time(self.partition, self._scratch.at("checkpoints"))
         self._totals.split_files(fold, self._scratch)
         self._months.split(fold, self.checkpoint_folder)
-        for file in fold.alerts.files.files:  # the heir keeps all alerts
+        for file in fold.alerts.files.files:  # the first successor keeps all alerts
             records = (rows for _, rows in file.pieces(file.start, file.end))
             write_alerts(
                 self._checkpoints[0], file.name, fold.partition, file.start, records, file.end - file.start
             )
 
     def flush(self) -> None:
-        """Give the successors the raw events and the ids up to the log's end.
+        """Write the raw events and the event ids up to the log's end to the successors.
 
         Raises DamagedError, DiskError.
         """
@@ -246,10 +242,10 @@ class PartitionSplit:
     # ------------------------------------------------------------ the successors' checkpoints
 
     def finish(self, copies: Mapping[int, Member]) -> None:
-        """Make the successors whole as of the log's end.
+        """Write the successors' checkpoints and archive manifests, as of the log's end.
 
         Args:
-            copies: the only copy of each new partition.
+            copies: the only replica of each new partition.
 
         Raises:
             InvalidRequestError: a name would lose its number.
@@ -276,7 +272,7 @@ class PartitionSplit:
                 format_version=checkpoint.CELLS_FORMAT_VERSION,
                 partition=number,
                 state_file=checkpoint.state_name(manifest.offset),
-                # Without members, no other store takes the checkpoint.
+                # Another store accepts a checkpoint as a snapshot only if it lists members.
                 memberships=[(-1, [(copy.node_id, copy.copy_id)])],
                 id_files=self._ids.files[place],
                 cell_files=share.cell_files,
@@ -290,14 +286,13 @@ class PartitionSplit:
             self._raw_events.publish(place, self._archive, copy.copy_id)
 
     def _fold_parts(self, number: int, share: Share, snapshot: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a successor's parts of the fold's snapshot, but for those of `AccountState`."""
+        """Return a successor's parts of the fold's snapshot, except the parts that `AccountState` splits."""
         fold = self.partition.fold
         predecessors = (*fold.rules.predecessors, Predecessor(fold.partition, fold.applied))
         rules = msgspec.structs.replace(fold.rules, predecessors=predecessors)
         alerts, positions, filed_alerts = snapshot["alerts"], fold.alerts.positions, fold.alerts.files.end
         if number != fold.partition:
-            # A history of its own: another move of the same old cluster must not give its alerts the same
-            # ids.
+            # Start a new alert history with a random name, so that two moves of the same source cluster never give their alerts the same ids.
             alerts, positions, filed_alerts = alerts[:0], AlertPositions(), 0
             positions.begin(new_name(self._rng), self.partition.judged.last_append_ns, 0)
         return share.tables | {

@@ -1,4 +1,4 @@
-"""Splits a partition's archive: each source file becomes one file per successor, with the same offset range."""
+"""Splits a partition's archive: each file becomes one file per successor, with the same offset range."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ class ArchiveSplit:
     """Splits one partition's archive.
 
     Args:
-        successors: of the partition.
+        successors: the partition's successors.
         disks: the folder of each successor's archive.
-        owners: learns the successor of each event.
+        owners: is filled with the successor of each event.
     """
 
     def __init__(self, successors: Successors, disks: Sequence[Disk], owners: Owners) -> None:
@@ -45,8 +45,7 @@ class ArchiveSplit:
                 owners[group.column("offset").to_numpy() - start] = places
                 for writer, rows in zip(writers, self._successors.rows(places), strict=True):
                     if len(rows):
-                        # An erasure clears only the files of the account's own partition, so no word of
-                        # another account may stay.
+                        # Compact the dictionaries: an erasure clears only the files of the account's own partition, so no text of another successor's account may remain.
                         writer.add(compacted(group.take(rows), also_small=True))
             for files, writer in zip(self._files, writers, strict=True):
                 if (made := writer.finish()) is not None:
@@ -54,13 +53,13 @@ class ArchiveSplit:
         self._owners.note(start, owners)
 
     def publish(self, place: int, old: manifests.Manifest, copy_id: str) -> None:
-        """Write a successor's manifest. `old` says where the archive begins and ends, and what it lacks."""
+        """Write a successor's manifest, with the offset range and the gaps of the source manifest `old`."""
         manifest = msgspec.structs.replace(
             old,
             partition=self._successors.numbers[place],
             copy_id=copy_id,
             files=tuple(self._files[place]),
-            # Nobody knows whose events were dropped.
+            # The owners of dropped events are unknown, so the counts become upper bounds.
             dropped=tuple(msgspec.structs.replace(item, is_at_most=True) for item in old.dropped),
         )
         manifests.publish(self._disks[place], manifest)

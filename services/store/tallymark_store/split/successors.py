@@ -1,6 +1,6 @@
 """The successors of a partition, and which of them owns an account or an event.
 
-A successor is identified by its index.
+A successor is identified by its index in `Successors.numbers`.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from tallymark_store.partition.prepared import Ints
 
 Mask = npt.NDArray[np.bool_]
 
-UNKNOWN: Final = -1  # in place of a successor
+UNKNOWN: Final = -1  # the successor of an event that the archive doesn't have
 _OWNERS: Final = "owners"
-_OWNER: Final = np.dtype("<i2")  # one plus a successor's place; 0: not known
+_OWNER: Final = np.dtype("<i2")  # the successor's index + 1; 0 if unknown
 
 
 class Successors:
-    """The partitions that share one old partition's accounts.
+    """The new partitions among which one old partition's accounts are divided.
 
     Attributes:
         partition: the old partition's number.
-        old_count: of partitions before the move.
-        new_count: after it.
-        numbers: of the successors, the heir first.
+        old_count: the number of partitions before the move.
+        new_count: the number of partitions after the move.
+        numbers: the successors' partition numbers. The first equals `partition`.
     """
 
     def __init__(self, partition: int, *, old_count: int, new_count: int) -> None:
@@ -46,7 +46,7 @@ class Successors:
         return len(self.numbers)
 
     def of(self, accounts: npt.NDArray[Any]) -> Ints:
-        """Return the successor of each account; the accounts may be signed numbers with the same bits."""
+        """Return the successor of each account. The account numbers may be uint64, or reinterpreted as int64."""
         homes = mixed(accounts.astype(np.uint64)) % np.uint64(self.new_count)
         return homes.astype(np.int64) // self.old_count
 
@@ -55,9 +55,9 @@ class Successors:
         return partition_of(account, self.new_count) // self.old_count
 
     def rows(self, places: Ints) -> Iterator[Ints]:
-        """Yield for each successor its rows, ascending, given each row's successor.
+        """Yield each successor's row indexes in ascending order, given each row's successor.
 
-        A row with UNKNOWN belongs to all.
+        A row whose successor is UNKNOWN goes to all successors.
         """
         order = np.argsort(places.astype(np.int16), kind="stable")
         edges = np.searchsorted(places[order], np.arange(len(self) + 1))
@@ -67,14 +67,14 @@ class Successors:
 
 
 class Owners:
-    """The successor of each archived event, by its offset, in a file: an old cluster has more events than memory has bytes."""
+    """Maps each archived event's offset to its successor. Kept in a file, since it may not fit in memory."""
 
     def __init__(self, disk: Disk) -> None:
         self._file = disk.create(_OWNERS)
         self._mapped: npt.NDArray[np.int16] | None = np.zeros(0, _OWNER)
 
     def note(self, start: int, places: npt.NDArray[np.int16]) -> None:
-        """Note the successors of the offsets from `start` on."""
+        """Record the successors of consecutive offsets from `start` on."""
         self._file.write(start * _OWNER.itemsize, [(places + 1).astype(_OWNER).view(np.uint8)])
         self._mapped = None
 

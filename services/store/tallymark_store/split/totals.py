@@ -1,10 +1,8 @@
-"""Splits a partition's totals: cells, sets and thresholds, in files and in memory, with the dimension values that they use.
+"""Splits a partition's totals: cells, sets, thresholds, and the dimension values that they use.
 
-The source partition's cell files are split once, while the source cluster is still serving. The cutover
-splits only the cells in memory, which supersede older cells in the files, as in any store.
+The source partition's cell files are split once, while the source cluster is still serving. The cutover splits only the cells in memory, which supersede older cells in the files, as in any store.
 
-An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in
-that successor, because a later erasure of the value's last account reaches only that account's partition.
+An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in that successor, because a later erasure of the value's last account reaches only that account's partition.
 """
 
 from __future__ import annotations
@@ -42,12 +40,12 @@ _NO_COMBOS: Final = np.zeros(0, np.int64)
 
 
 class _Filed(NamedTuple):
-    """A successor's files of cells."""
+    """A successor's cell files."""
 
     names: list[str]  # one for each month
-    # the old numbers of the combinations that the files have, ascending; their new numbers count from 1
+    # The source's numbers of the combinations in these files, ascending. The new number is the index + 1.
     combos: Ints
-    combos_of_others: Ints  # the same, of accounts that aren't erased
+    combos_of_others: Ints  # those of `combos` that accounts which aren't erased use
     cells: int
     members: int
 
@@ -55,16 +53,16 @@ class _Filed(NamedTuple):
 class Share(NamedTuple):
     """A successor's totals."""
 
-    tables: dict[str, npt.NDArray[Any]]  # parts of a snapshot
+    tables: dict[str, npt.NDArray[Any]]  # parts of the fold's snapshot
     cell_files: list[str]
-    spilled: tuple[int, int]  # the cells and the entries of sets that only files have
+    spilled: tuple[int, int]  # the numbers of cells and of set members that are only in files
 
 
 class TotalsSplit:
     """Splits one partition's totals.
 
     Args:
-        successors: of the partition.
+        successors: the partition's successors.
         disks: the folder of each successor's checkpoint.
     """
 
@@ -72,14 +70,14 @@ class TotalsSplit:
         self._successors = successors
         self._disks = disks
         self._filed = [_Filed([], _NO_COMBOS, _NO_COMBOS, 0, 0) for _ in disks]
-        self._erased = NOBODY  # when the files were split
+        self._erased = NOBODY  # the erased accounts at the time when the files were split
 
     # ------------------------------------------------------------ files
 
     def split_files(self, fold: Fold, scratch: Disk) -> None:
-        """Give each successor its share of the fold's files, a file for each month.
+        """Split the fold's cell files into one file per successor and month.
 
-        The fold gets no further file.
+        The fold must not spill further files afterwards.
 
         Raises:
             DamagedError, DiskError: a file can't be read or written.
@@ -128,7 +126,7 @@ class TotalsSplit:
         cells, members = snapshot["cells"], snapshot["members"]
         places = self._successors.of(cells[:, Cell.ACCOUNT])
         hidden = _hidden_in_files(fold)
-        new_rows = np.zeros(len(cells), np.int64)  # of each cell at its successor
+        new_rows = np.zeros(len(cells), np.int64)  # each cell's row in its successor's table
         of_cells = self._successors.rows(places)
         of_members = self._successors.rows(places[members[:, Member.OWNER] & _LOW])
         for number, filed, rows, entries in zip(
@@ -161,7 +159,10 @@ class TotalsSplit:
 
 
 def _hidden_in_files(fold: Fold) -> Ints:
-    """Return by row of a snapshot how many cells and entries of sets the files have of the unit that begins there. Raises DamagedError."""
+    """Count the cells and set members in files that cell groups in memory supersede. Raises DamagedError.
+
+    The result has a pair of counts for each snapshot row, at the row at which a cell group begins.
+    """
     counts = np.zeros((fold.state.cell_rows, 2), np.int64)
     if fold.state.spilled.files and not core.count_hidden_groups(
         fold.state.arrays.native, len(counts), counts
@@ -172,7 +173,7 @@ def _hidden_in_files(fold: Fold) -> Ints:
 
 
 def _with_combos(cells: Ints, combos: Ints) -> Ints:
-    """Give cells the new numbers of their combinations; `combos` are the old numbers in the new order."""
+    """Renumber the cells' combinations in place. `combos` lists the old numbers in their new order."""
     old = cell_groups.combos_of(cells)
     rows = np.flatnonzero(cell_groups.has_combo(old))
     order = np.argsort(combos)
@@ -182,14 +183,14 @@ def _with_combos(cells: Ints, combos: Ints) -> Ints:
 
 
 def _relink_days(cells: Ints, new_rows: Ints) -> None:
-    """Have the chains of day cells name the new rows."""
+    """Update the links between day cells to their new row numbers, in place."""
     links = cells[:, Cell.LINKS]
     linked = np.flatnonzero((cell_groups.combos_of(cells) != PERIOD) & (links & _LOW != 0))
     links[linked] = links[linked] & ~_LOW | new_rows[(links[linked] & _LOW) - 1] + 1
 
 
 def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) -> dict[str, npt.NDArray[Any]]:
-    """Return the dimensions of a snapshot with some combinations only, and without the free values that these don't use."""
+    """Return a snapshot's dimension tables, reduced to the `used` combinations and their free values."""
     keys, values = snapshot["dimension_keys"].copy(), snapshot["dimension_values"]
     combos = snapshot["combos"][np.concatenate(([NO_COMBO], used))]
     is_kept = np.concatenate(
@@ -197,8 +198,7 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) ->
     )
     is_kept[combos[:, C_CODES:]] = True
     if is_heir:
-        # Replacements have the partition's number in their text, so the heir has to know them all, or it
-        # would give one out again.
+        # The text that replaces an erased value contains the partition's number. The first successor keeps that number, so it must keep all such values, or it would issue the same text again.
         is_kept[VALUES:] |= values[:, DimensionValue.SINCE] == REPLACED
     combos[:, C_CODES:] = (is_kept.cumsum() - 1)[combos[:, C_CODES:]]
     values = values[is_kept[VALUES:]]
@@ -213,7 +213,7 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) ->
 def _only_with_texts_of(
     combos: Ints, dimensions: dict[str, npt.NDArray[Any]], partition: int
 ) -> dict[str, npt.NDArray[Any]]:
-    """Return a successor's dimensions in which the free values of all other combinations are erased."""
+    """Return a successor's dimension tables, with the free values erased that `combos` don't use."""
     if len(combos) == len(dimensions["combos"]) - 1:
         return dimensions
     return without_erased_values(Dimensions.restore(dimensions), partition, lambda: combos).snapshot()
@@ -222,6 +222,6 @@ def _only_with_texts_of(
 def gathered_texts(
     pool: npt.NDArray[np.uint8], starts: Ints, lengths: Ints
 ) -> tuple[npt.NDArray[np.uint8], Ints]:
-    """Return some texts of a pool one after the other, and where each of them ends."""
+    """Concatenate the given slices of a text pool. Return the new pool, and the end of each text in it."""
     ends = lengths.cumsum()
     return pool[np.repeat(starts - (ends - lengths), lengths) + np.arange(lengths.sum())], ends

@@ -52,22 +52,22 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
 from tallymark_store.wal import DamagedError
 
-_PAGE_BILLS: Final = 200  # of a page of closed bills, which the fold takes in at once
-_PAGE_GROUPS: Final = 10_000  # after which such a page takes no further bill
-_FLAGS_MAX: Final = 2_000  # of an answer
+_PAGE_BILLS: Final = 200  # per log record of closed bills, which the fold applies without yielding
+_PAGE_GROUPS: Final = 10_000  # a soft limit on the dimension groups in such a record
+_FLAGS_MAX: Final = 2_000  # review flags per response
 
 
 class BillCalls:
     """Answers each `StoreBills`.
 
     Args:
-        store: whose partitions.
-        lease: of this store.
-        reads: of its partitions.
-        read_calls: confirms the leadership.
-        recounts: of the ledger.
-        corrections: has the changes of adjustments take turns.
-        levels: restores shifted ones.
+        store: hosts the partitions.
+        lease: this store's lease.
+        reads: computes totals.
+        read_calls: confirms the leadership for quorum reads.
+        recounts: recounts the ledger before a read.
+        corrections: has the lock on adjustments and closed bills.
+        levels: restores levels that a backdated change has shifted.
     """
 
     def __init__(
@@ -91,12 +91,11 @@ class BillCalls:
 
     @handles
     async def answer(self, asked: StoreBills) -> Message:
-        """Answer a call.
+        """Answer a call about bills.
 
         Raises:
-            NotFoundError, InvalidRequestError: a read names what bills don't have.
-            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an
-                older release.
+            NotFoundError, InvalidRequestError: a read names a metric or a feature that bills don't have.
+            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an older release.
         """
         store, number, call = self._store, asked.partition, asked.call
         partition, generation = store.serving(number), store.generation(number)
@@ -120,7 +119,7 @@ class BillCalls:
             raise
         await store.wait_committed(
             partition, partition.judged.end, generation
-        )  # the ledger stands at the log's end
+        )  # the ledger may reflect uncommitted records
         if (
             store.serving(number) is not partition
             or store.generation(number) != generation
@@ -133,14 +132,17 @@ class BillCalls:
         return found
 
     async def _follow_definitions(self, partition: Partition) -> None:
-        """Have the partition go by all metrics and features that the coordinator has now."""
+        """Write the coordinator's current metrics and features to the partition's log, if they changed."""
         await self._store.catalog.renew()
         await self._store.features.renew()
         if partition.schemas_stale:
             self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
 
     async def _catch_up(self, partition: Partition, accounts: list[int] | None) -> None:
-        """Make the recounts and marks that are due for some accounts, or for all, and have the fold know their results."""
+        """Run the due recounts, report the lines that became final, and wait until the fold has the results.
+
+        `accounts` limits the work; None means all accounts.
+        """
         ledger = partition.judged.ledger
         if accounts is None:
             chains = ledger.stale()
@@ -184,7 +186,7 @@ class BillCalls:
             raise UnavailableError("a metric or a load changed while the bills were being read: try again")
         if (
             min(partition.frozen_end, partition.log_end) > as_of
-        ):  # the ledger had a change that the fold lacked
+        ):  # the ledger was ahead of the fold
             raise UnavailableError("a subscription changed while closed bills were being read: try again")
         return found
 
@@ -194,7 +196,7 @@ class BillCalls:
         flags, months = fold.bills.flags, fold.bills.closed.months(fold.month_records)
         months = [
             month for month in months if month > fold.rules.horizons.daily_month
-        ]  # no change reaches others
+        ]  # older months can't change
         if accounts is None:
             accounts = heapq.nsmallest(_FLAGS_MAX, (one for one in flags.due_accounts if one > call.after))
             of_all = flags.of_all.flag if flags.of_all.is_due else None
@@ -229,7 +231,7 @@ class BillCalls:
     # ------------------------------------------------------------ changing
 
     async def _change(self, partition: Partition, call: BillsStore | BillsChange) -> BillsChanged:
-        """Write a change, while the fold has all earlier ones."""
+        """Append a change to bills. The caller holds the lock, so the fold has all earlier changes."""
         self._store.raise_rules(partition)
         if partition.judged.rules.version < V12_PLANS_AND_BILLS:
             raise UnavailableError("a store in the cluster doesn't support bills yet: finish the upgrade")
@@ -258,9 +260,9 @@ class BillCalls:
         return BillsChanged(partition.applied, refused, is_new, partition.judged.last_append_ns)
 
     def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
-        """Write the pages of some bills.
+        """Append the records that close the call's bills.
 
-        Return the accounts that have got a billing day since the read, or whose bills are closed.
+        Returns the skipped accounts: their billing day changed since the read, or their bill is already closed.
         """
         fold, judged = partition.fold, partition.judged
         rows = judged.ledger.billings.rows
@@ -293,7 +295,7 @@ class BillCalls:
 
 
 def _pages(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
-    """Yield the bills of each page; there is one page at least."""
+    """Yield the bills of each log record. Yields at least one list, which may be empty."""
     page: list[BillInfo] = []
     groups = 0
     for bill in bills:
@@ -306,7 +308,7 @@ def _pages(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
 
 
 def _allowed(partition: Partition, call: BillsAdjust, refused: set[int]) -> BillsAdjust:
-    """Return the record of a review: without some accounts, and without what may name an erased customer."""
+    """Return a review's record without the refused accounts, and without text that may name an erased one."""
     lines = []
     for line in call.adjustments:
         account = line.change.account_id

@@ -1,6 +1,6 @@
-"""Reads one account's usage line straight from its cells, for the lines that need no raw event.
+"""Reads one account's usage line directly from its cells, if the line needs no raw events.
 
-A query (`queries.reads`) gives the same line. It plans for any range, and costs about ten times as much.
+A query (`queries.reads`) returns the same line, but handles any range and costs about ten times as much.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ from tallymark_store.fold.reads.cell_stats import ChangeStats
 from tallymark_store.queries.time_weighted_totals import has_usage, stats_of_total
 from tallymark_store.queries.totals_with_parts import CountedTotals
 
-Slots = Sequence[tuple[int, bool]]  # of a metric and then of its parts, each with whether it is subtracted
+Slots = Sequence[tuple[int, bool]]  # the slots of a metric and its parts, each with whether it is subtracted
 
 
 class LineCells(NamedTuple):
-    """The cells that have a line."""
+    """Says which cells hold the usage of a bill line."""
 
     slots: Slots
     period: Period
-    start: int | None  # of the period cells that have the total; None: there are none
-    has_days: bool  # whether whole days make up the line
-    amounts: AmountCells | None = None  # of a metric over time
-    # The ranges of cells that files may have: 1 for periods or 0 for days, the first start, and the end.
+    start: int | None  # the start of the period cells that hold the total; None if no period matches
+    has_days: bool  # whether the line consists of whole days that have day cells
+    amounts: AmountCells | None = None  # set for a metric over time
+    # The ranges of these cells that may be spilled to files: the kind (1: periods, 0: days), start and end.
     filed: tuple[tuple[int, int, int], ...] = ()
 
     def has(self, keys: Sequence[object]) -> bool:
-        """Return whether the cells have the line with groups by some keys, unless an account is a special case."""
+        """Return whether cells can normally answer the line, grouped by `keys`. `read` may still return None."""
         return self.has_days or (self.start is not None and not keys)
 
     def read(self, fold: Fold, account: int, dimensions: list[int]) -> tuple[Stats | None, list[Row]] | None:
-        """Return an account's total, if one cell has it, and the rows of its groups or of the total; None where that takes a query.
+        """Return an account's total and its rows per group, or None if the line needs a query.
 
-        The rows are in the order of an answer, and may have no usage. Raises DamagedError.
+        The total is None if it must be summed from the rows. The rows are sorted as in a response, and may have no usage. Raises DamagedError.
         """
         slots, start, stats = self.slots, self.start, None
         if self.amounts is not None and start is not None:
@@ -83,7 +83,7 @@ class LineCells(NamedTuple):
 
 
 def _sum_of(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
-    """Return the sum of some statistics, each after whether it is subtracted."""
+    """Combine statistics, given as pairs of whether to subtract and the statistics."""
     total = CountedTotals(fold.rules)
     for subtracts, stats in parts:
         total.add(stats, subtracts=subtracts)
@@ -91,7 +91,10 @@ def _sum_of(fold: Fold, parts: Sequence[tuple[bool, Stats]]) -> Stats:
 
 
 def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now_ns: int) -> LineCells | None:
-    """Return the cells that have a metric's line for the accounts with some months; None where every account takes a query."""
+    """Return the cells that hold a metric's line for accounts with these billing months.
+
+    Returns None if every such account needs a query.
+    """
     schemas, start_ns, end_ns = fold.schemas, period.start_ns, period.end_ns
     schema, horizons = schemas.record(slot).schema, fold.rules.horizons
     if not 0 <= start_ns < end_ns or end_ns <= horizons.periods_ns(schema):
@@ -143,11 +146,12 @@ def _filed(fold: Fold, ranges: Sequence[tuple[int, int, int]]) -> tuple[tuple[in
 
 
 class AmountCells:
-    """Computes a billing period of a metric over time from its period cell, the level cell, and the cells of later periods.
+    """Computes one billing period's total of a metric over time from cells.
+
+    It uses the period's cell, the level cell, and the cells of later periods.
 
     Attributes:
-        is_one_piece: whether the period cell has the changes of one piece of the timeline. Otherwise `total`
-            is of no use.
+        is_one_piece: whether the period is a single piece of the `Timeline`. `total` requires that.
     """
 
     def __init__(self, fold: Fold, slot: int, months: AccountMonths, period: Period, now_ns: int) -> None:
@@ -159,14 +163,14 @@ class AmountCells:
         self._timeline = Timeline(
             record.schema, record.zone, [bucket], now_ns, months=months, is_first_long=self._carries_over
         )
-        self._piece = int(self._carries_over)  # that the period is; the one before it has all earlier time
+        self._piece = int(self._carries_over)  # the period's index in the timeline; piece 0 may be all earlier time
         self.is_one_piece = period.start_ns <= now_ns and self._timeline.pieces[self._piece] == (
             period.start_ns,
             min(period.end_ns, now_ns + 1),
         )
 
     def total(self, fold: Fold, account: int, slots: Slots, start: int) -> Stats | None:
-        """Return an account's total; None where it takes a query."""
+        """Return an account's total, or None if that needs a query."""
         total, flags, ends_ns = NO_TOTAL, 0, fold.amounts_end.get(account, TIME_END_NS)
         for slot, subtracts in slots:
             changes, cell = {}, period_cell_stats(fold, account, slot, start)
@@ -190,7 +194,7 @@ class AmountCells:
         return stats_of_total(total, flags)
 
     def _amount_at_end(self, fold: Fold, account: int, slot: int, *, is_own: bool) -> int | None:
-        """Return the sum of the changes before the period's end; None where a later month has no whole cell."""
+        """Return the level at the period's end, or None if a later month has no complete cell."""
         (amount, last_ns), start_ns = level_of(fold, account, slot), self._period.end_ns
         while start_ns <= last_ns:
             if not is_own:

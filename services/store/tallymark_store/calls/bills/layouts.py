@@ -34,39 +34,39 @@ from tallymark_store.calls.bills.cell_lines import LineCells, line_cells
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 
-_MONTHS_MAX: Final = 12  # calendar months that a question for all accounts may span
+_MONTHS_MAX: Final = 12  # calendar months that an all-accounts query may span
 _MONTH_NS_MAX: Final = 35 * DAY_NS
-_FORGOTTEN_NS: Final = 100 * DAY_NS  # what a billing was so long before a period makes no difference there
+_FORGOTTEN_NS: Final = 100 * DAY_NS  # a billing's start that long before a period is irrelevant
 
 
 class Subject(NamedTuple):
-    """A metric or a feature that bills have lines of."""
+    """A metric or a feature for which bills have lines."""
 
     source: LineSource
-    record: MetricRecord  # of a feature: the metric of its overage
+    record: MetricRecord  # for a feature: its overage metric
     base: Base
     zone: ZoneTable
-    number: int  # the metric's slot, or the feature's place in the ledger; -1: the partition has none
-    sealed_ns: int = 0  # of a feature: a grace time has closed the months that end before this instant
+    number: int  # the metric's slot or the feature's index; -1 if the partition doesn't know it
+    sealed_ns: int = 0  # for a feature: the months that end before this instant are sealed
 
 
 class Slot(NamedTuple):
-    """A line that a bill may have."""
+    """Describes one line that a bill may have: its subject, its time range, and how to read it."""
 
     subject: Subject
     start_ns: int
     end_ns: int
     is_sealed: bool
-    cells: LineCells | None = None  # None: the line takes a query
-    has_edges: bool = False  # whether a query reads raw events: it cuts a day of the metric, or counts a set
+    cells: LineCells | None = None  # None: the line needs a query
+    has_edges: bool = False  # whether the line needs raw events: for a partial day, or for distinct values
 
 
 class Layout:
-    """A bill without its figures. Its lines are worked out on first use: a closed bill needs none.
+    """The structure of a bill, without its figures. Lines are computed lazily: a closed bill needs none.
 
     Attributes:
-        has_adjustments: False: the lines are only some of a metric's, and not its last one.
-        is_before_signup: whether the account's first billing month follows under the same name.
+        has_adjustments: whether the response includes the bill's adjustments. False if the layout has only one of a metric's lines, and not its last.
+        is_before_signup: whether the account's first billing month follows, and belongs to the same calendar month.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Layout:
 
     @cached_property
     def filed(self) -> list[LineCells]:
-        """The cells of those lines that may need files."""
+        """The cells of the metrics' lines that may be spilled to files."""
         return [slot.cells for slot in self.usage if slot.cells is not None and slot.cells.filed]
 
     @cached_property
@@ -109,7 +109,7 @@ class Layout:
 
 
 def subjects_of(store: Store, partition: Partition) -> list[Subject]:
-    """Return all metrics, then all features with months."""
+    """Return all public metrics, followed by all features that track monthly usage."""
     records = sorted(store.catalog.all(), key=lambda record: record.schema.code)
     found = [metric_subject(partition, one) for one in records if not one.schema.is_internal]
     for feature in sorted(store.features.all(), key=lambda record: record.feature.code):
@@ -120,11 +120,10 @@ def subjects_of(store: Store, partition: Partition) -> list[Subject]:
 
 
 def metric_subject(partition: Partition, record: MetricRecord) -> Subject:
-    """Return a metric as a subject."""
+    """Return the `Subject` for a metric."""
     schema, fold = record.schema, partition.fold
     slot = fold.schemas.slot_of_uid(record.uid)
-    # Releases without bills have exported calendar months by name. Other periods would overlap what was
-    # invoiced.
+    # Releases without bills exported this metric by calendar month. Other periods would overlap usage that was already invoiced.
     is_earlier = slot >= 0 and fold.schemas.offsets_of(slot)[0] < fold.rules.bills_offset
     base = None if is_earlier else base_of(schema, record.zone)
     source = LineSource(
@@ -161,11 +160,9 @@ def is_wanted(source: LineSource, read: BillsRead) -> bool:
 async def wanted_subjects(
     store: Store, partition: Partition, read: BillsRead
 ) -> tuple[list[Subject], list[Subject]]:
-    """Return the subjects that a read asks for, and all subjects.
+    """Mark the coordinator as outdated if a store's copy proves that it was rolled back.
 
-    Raises:
-        NotFoundError: a metric or a feature that the read names doesn't exist.
-        InvalidRequestError: bills have no lines of it.
+    A copy from another cluster proves nothing. A copy from another store is compared with that store's `Saved` record. Raises UnavailableError.
     """
     others = []
     for code in read.asked.metrics or ():
@@ -186,7 +183,7 @@ async def wanted_subjects(
 
 
 def check_has_months(record: FeatureRecord | None, code: str) -> None:
-    """Check that a feature keeps months. Raises NotFoundError or InvalidRequestError."""
+    """Check that a feature exists and tracks monthly usage. Raises NotFoundError or InvalidRequestError."""
     if record is None:
         raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
     if record.tracking_uids is None and not record.feature.draws:
@@ -199,20 +196,20 @@ def check_has_months(record: FeatureRecord | None, code: str) -> None:
 
 
 class Layouts:
-    """Finds the layouts of one read. Raises InvalidRequestError where the period is none, or too long.
+    """Computes and caches the layouts of one read. Raises InvalidRequestError for a bad or too long period.
 
     Args:
-        partition: that is read.
+        partition: the partition to read.
         read: the call.
-        subjects: the wanted ones, and all.
-        now_ns: the present by the log.
-        sealing_ns: the time by which periods are sealed.
+        subjects: the requested subjects, and all subjects.
+        now_ns: the log's current time.
+        sealing_ns: the time that decides which periods are sealed.
 
     Attributes:
-        ends: the range in which the bills of all accounts end, but for the difference of their zones.
-        month: that names all bills, if the period is a month.
+        ends: the range in which all accounts' bills end, ignoring differences of time zones.
+        month: the month to which all the bills belong, if the requested period is a month.
         common: the layouts of accounts without a billing day.
-        is_long: whether the period has more months than a question for all accounts may.
+        is_long: whether the period has more months than an all-accounts query may span.
     """
 
     def __init__(
@@ -229,12 +226,12 @@ class Layouts:
         self._ended_ns = min(read.ended_ns or now_ns, now_ns)
         self._has_usage = read.view is not View.JOINED
         self._group_by = None if read.view else read.asked.group_by
-        # Nothing can change in earlier bills and lines, whose days retention may have deleted.
+        # A review skips earlier bills and lines: they can't change, and retention may have deleted their days.
         horizons = self._fold.rules.horizons
         self._first_ns = horizons.reviewed_ns if read.view is View.REVIEW else 0
         self._first_month = horizons.month if read.view is View.JOINED else 0
         self._spec = read.asked.period
-        self._line: Subject | None = None  # whose own periods the read means
+        self._line: Subject | None = None  # set if the period refers to this subject's own periods
         if read.asked.by_line and len(self._wanted) == 1:
             (subject,) = self._wanted
             month = named_month(self._spec, now_ns, subject.zone)
@@ -255,7 +252,7 @@ class Layouts:
         self.common = self._layouts(NO_BILLINGS)
 
     def of(self, months: AccountMonths) -> list[Layout]:
-        """Return the layouts of an account."""
+        """Return the layouts of an account with the given billing months."""
         if not months.billings:
             return self.common
         floor_ns = self._floor_ns
@@ -271,10 +268,7 @@ class Layouts:
         return found
 
     def check_kept(self, accounts: list[int] | None) -> None:
-        """Refuse a read of some accounts, or of all, that has a bill which retention has deleted.
-
-        Raises InvalidRequestError.
-        """
+        """Raise InvalidRequestError if retention has deleted a requested bill. None means all accounts."""
         horizons, months_of = self._fold.rules.horizons, self._fold.billings.months_of
         if not horizons.month:
             return
@@ -282,7 +276,7 @@ class Layouts:
             self.common if accounts is None else [one for own in accounts for one in self.of(months_of(own))]
         )
         for bill in (layout.bill for layout in found):
-            # A line of a period that no bill has is of no month.
+            # A line that belongs to no bill has the month -1.
             if bill.month < horizons.month if bill.month >= 0 else bill.end_ns <= horizons.start_ns:
                 raise horizons.deleted_error()
 
@@ -301,7 +295,10 @@ class Layouts:
         return found
 
     def filled(self, layout: Layout) -> Layout:
-        """Return a layout whose lines may be read. Those of a long period are kept for one bill at a time."""
+        """Return the layout to read lines from.
+
+        For a long period this is a copy, so that the cached lines of only one bill are in memory at a time.
+        """
         return copy.copy(layout) if self.is_long else layout
 
     def _slots(self, months: AccountMonths, bill: BillPeriod) -> list[Slot]:
@@ -314,16 +311,16 @@ class Layouts:
         ]
 
     def _ranges(self, months: AccountMonths, bill: BillPeriod, subject: Subject) -> list[Period]:
-        """Return the ranges of a bill's lines.
+        """Return the time ranges of a bill's lines for one subject.
 
-        The current bill has the running ones, though a 30-day window may end in the next month.
+        The current bill has the running line, even if that is a 30-day window which ends in the next month.
         """
         if self._spec.kind is PeriodKind.CURRENT_BILLING_PERIOD:
             return [months.month_at(self._now_ns, subject.base)]
         return line_ranges(months, bill, subject.base, subject.zone)
 
     def _has_ended(self, months: AccountMonths, bill: BillPeriod) -> bool:
-        """Return whether a bill and all lines that it may have are over."""
+        """Return whether a bill's period and all of its possible lines have ended."""
         if bill.is_bounded or not 0 <= self._ended_ns - bill.end_ns < MARGIN_NS:
             return bill.end_ns <= self._ended_ns
         ranges = (
@@ -334,7 +331,7 @@ class Layouts:
         return all(one.end_ns <= self._ended_ns for one in ranges)
 
     def _own_ranges(self, months: AccountMonths, subject: Subject) -> list[Period]:
-        """Return the ranges that a period which is no month's name means for a metric or a feature."""
+        """Resolve the requested period, which doesn't name a month, to a metric's or a feature's ranges."""
         spec, schema = self._spec, subject.record.schema
         if subject.source.is_feature:
             return months.named(spec, self._now_ns, subject.zone)
@@ -346,7 +343,7 @@ class Layouts:
         return months.named(spec, self._now_ns, subject.zone, base)
 
     def _of_range(self, months: AccountMonths, subject: Subject, period: Period) -> Layout:
-        """Return the layout with one line, of the bill that has this line, or of none."""
+        """Return a layout with a single line, under the bill that contains this line, or under a dummy bill."""
         slots = [self._slot(months, subject, period)]
         is_billed = subject.source.is_feature or not is_internal(subject.source.code)
         for shift_ns in (0, -MARGIN_NS, MARGIN_NS) if is_billed else ():

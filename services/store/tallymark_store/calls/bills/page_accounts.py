@@ -1,4 +1,4 @@
-"""Finds the next accounts of a partition that may have a plan, usage, a level or an adjustment in the bills of a period."""
+"""Finds the next page of accounts whose bills may have a plan, usage, a level or an adjustment."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from tallymark_store.ledger.reads.monthly_usage import users_of
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
 
-_JOINED_MAX: Final = 100  # of a page: the query node reads each of them by itself
-_EXAMINED_MAX: Final = 20_000  # subscribers that a page looks at for a plan
+_JOINED_MAX: Final = 100  # joined accounts per page: the query node reads each one separately
+_EXAMINED_MAX: Final = 20_000  # a soft limit on the accounts that a page checks for a plan
 _EXAMINED_A_STEP: Final = 500
 
 
 def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
-    """Return whether a read needs the present lines of some accounts without a billing day."""
+    """Return whether a read must compute current lines for accounts without a billing day."""
     closings = fold.bills.closed.closings.get(layout.bill.month, ())
     is_closed = any(one.end.has_calendar and not one.end.skipped for one in closings)
     return view is View.REVIEW or (not is_closed and (layout.has_ended or view is not View.CLOSING))
@@ -41,15 +41,14 @@ def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
 class PageAccounts:
     """Finds the accounts of one page. Call `run` once.
 
-    Each source of accounts gives its first ones above the cursor, and says from where on it may have left
-    some out.
+    Accounts come from several sources. Each source gives its first accounts above the cursor. The page ends at the lowest account at which a source was cut off.
 
     Args:
-        partition: that is read.
-        offload: reads files.
+        partition: the partition to read.
+        offload: reads files in a thread.
         read: the call.
-        layouts: of the call.
-        usage: of the call. It keeps the lines that it lists.
+        layouts: the call's layouts.
+        usage: the call's reader of usage lines, which caches the lines that it reads while listing accounts.
     """
 
     def __init__(
@@ -62,18 +61,18 @@ class PageAccounts:
         self._layouts = layouts
         self._usage = usage
         self._found: set[int] = set()
-        self._last = limits.ACCOUNT_ID_MAX  # up to which `_found` lacks no account
+        self._last = limits.ACCOUNT_ID_MAX  # `_found` is complete up to this account
 
     async def run(self, subjects: Sequence[Subject], *, has_plans: bool) -> tuple[list[int], bool]:
-        """Return the accounts, ascending, and whether further ones may follow.
+        """Return the page's accounts in ascending order, and whether more may follow.
 
-        `has_plans`: the bills have plan lines.
+        `has_plans` says whether the bills include plan lines.
         """
         read, fold, layouts = self._read, self._fold, self._layouts
         joined = sorted(account for account in read.joined if account > read.after)
         self._add(joined[:_JOINED_MAX], has_more=len(joined) > _JOINED_MAX)
         self._add_first_of(np.fromiter(fold.adjustments.by_account, np.uint64))
-        # Own months come first: the lines of calendar months can use the accounts of their wider range.
+        # Billing months come first: their range is wider, so the calendar months can reuse its cached accounts.
         if layouts.is_long:
             self._add_first_of(fold.billings.accounts)
         elif fold.billings.count:
@@ -103,14 +102,14 @@ class PageAccounts:
 
     @property
     def _count(self) -> int:
-        """How many accounts a source has to give: one more than the page may have."""
+        """How many accounts to fetch from each source: one more than the page size."""
         return self._read.asked.limit + 1
 
     def _add_first(self, accounts: list[int]) -> None:
         self._add(accounts, has_more=len(accounts) >= self._count)
 
     async def _users_of(self, place: int, starts: Period) -> npt.NDArray[np.uint64]:
-        """Return the next accounts that may have a month of a feature that starts within a range."""
+        """Return the next accounts that may have used a feature in a month that starts within `starts`."""
         if place < 0:
             return np.zeros(0, np.uint64)
         ended, after = EndedMonths(self._partition.judged.ledger, self._fold.month_records), self._read.after
@@ -120,7 +119,7 @@ class PageAccounts:
     # ------------------------------------------------------------ closed bills
 
     async def _add_stored(self, *, has_plans: bool) -> None:
-        """Add the accounts with stored bills or frozen plan lines, and for a review those with settled adjustments."""
+        """Add the accounts with stored bills or frozen plan lines, and in a review with settled adjustments."""
         closed, records, read = self._fold.bills.closed, self._fold.month_records, self._read
         months, ends = self._bill_months(), self._layouts.ends
         for month in months:
@@ -142,7 +141,7 @@ class PageAccounts:
             )
 
     def _bill_months(self) -> Sequence[int]:
-        """Return the months that may name a bill of the read."""
+        """Return the months to which the requested bills may belong."""
         ends = self._layouts.ends
         if self._layouts.month is not None:
             return [self._layouts.month]
@@ -183,7 +182,7 @@ class PageAccounts:
             self._found.update(found)
             count += len(found)
             if count >= self._count or start >= _EXAMINED_MAX:
-                # The page may be empty. Its last account is the cursor of the next one.
+                # Add the last examined account even without a plan: it is the next page's cursor.
                 self._add(some[-1:], has_more=True)
                 return
             await turns.step()

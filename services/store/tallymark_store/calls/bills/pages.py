@@ -56,22 +56,22 @@ from tallymark_store.ledger.reads.plan_usage import PlanUsage
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
 
-_ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
-_BILLS_A_TURN: Final = 3  # of one account
-_PAGE_S: Final = 1.0  # after which a page takes no further account
-_PAGE_BYTES: Final = 3 * 1024 * 1024  # of usage lines and adjustments; likewise
+_ACCOUNTS_A_TURN: Final = 50  # takes a few milliseconds on the event loop
+_BILLS_A_TURN: Final = 3  # for a single account
+_PAGE_S: Final = 1.0  # a soft limit per page, checked between accounts
+_PAGE_BYTES: Final = 3 * 1024 * 1024  # a soft limit on a page's usage lines and adjustments
 _ZERO: Final = int128.ZERO
 
 
 class BillsPage:
-    """One read. Call `run` once.
+    """Reads one page of bills. Call `run` once.
 
     Args:
-        partition: that this store leads.
-        reads: of the store.
+        partition: a partition that this store leads.
+        reads: computes totals.
         read: the call.
-        subjects: the wanted ones.
-        layouts: of the call.
+        subjects: the requested metrics and features.
+        layouts: the call's layouts.
     """
 
     def __init__(
@@ -95,8 +95,8 @@ class BillsPage:
         self._stored = StoredBillReader(partition, reads.offload, read.view, layouts.ends)
         self._stored_sources = self._stored.sources
         self._accounts: list[int] = []
-        self._months: dict[int, tuple[AccountMonths, list[Layout]]] = {}  # by account, from `_usage_slots`
-        self._bytes = 0  # as `_PAGE_BYTES` counts them
+        self._months: dict[int, tuple[AccountMonths, list[Layout]]] = {}  # cached by account
+        self._bytes = 0  # the page's size so far, for `_PAGE_BYTES`
         self._turns = Turns()
         ledger = partition.judged.ledger
         self._ended = EndedMonths(ledger, partition.fold.month_records)
@@ -109,9 +109,9 @@ class BillsPage:
         self._places = {one.source.uid: one.number for one in subjects if one.source.is_feature}
 
     async def run(self, as_of: int) -> StoredBills:
-        """Return the answer.
+        """Return the page. An account whose lines can't be read is listed as `Unanswered`.
 
-        Raises as `PartitionReads.compute`, but names the accounts whose lines can't be read.
+        Otherwise raises as `PartitionReads.compute`.
         """
         read, fold, loop = self._read, self._fold, asyncio.get_running_loop()
         self._accounts, has_more = (
@@ -161,7 +161,7 @@ class BillsPage:
         )
 
     def _shown_sources(self) -> list[LineSource]:
-        """Return the sources of the answer's lines, with the keys of their groups."""
+        """Return the metrics and features of the page's lines, each with the keys that it is grouped by."""
         deleted = [
             msgspec.structs.replace(source, is_deleted=True)
             for uid, source in self._stored_sources.items()
@@ -232,10 +232,9 @@ class BillsPage:
             self._bytes += len(encode(own))
 
     def _is_before_flag(self, account: int, layouts: list[Layout]) -> bool:
-        """Return whether all lines of some bills end before the change that an account is reviewed for.
+        """Return whether all lines of the bills end before the change that flagged the account for review.
 
-        A query node doesn't know the account's zone, so it also asks for the month before a change in a
-        month's first days.
+        A query node doesn't know the account's time zone. For a change in a month's first days, it therefore also asks for the month before.
         """
         flag = self._fold.bills.flags.due(account)
         if flag is None or flag.is_sealed or account in self._joined:
@@ -245,7 +244,7 @@ class BillsPage:
         )
 
     def _with_plans(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
-        """Return a bill with its plan lines, as it has them and as they would be now."""
+        """Return a bill with its plan lines added, both to the bill itself and to its `present` lines."""
         account, view, present = bill.account_id, self._read.view, bill.present
         if (view is View.CLOSING and bill.state != "ended") or (bill.keeps_plans and present is None):
             return bill
@@ -278,7 +277,7 @@ class BillsPage:
         return months, self._layouts.of(months)
 
     def _usage_slots(self, account: int) -> list[Slot]:
-        """Return the usage lines with edges that `_bill` will read for an account."""
+        """Return the usage lines that `_bill` will read for an account and that need raw events."""
         view, found = self._read.view, list[Slot]()
         _, layouts = self._months[account] = self._months_of(account)
         for layout in layouts:
@@ -310,7 +309,7 @@ class BillsPage:
         return msgspec.structs.replace(bill, usage=self._all_lines(bill.usage, layout), features=features)
 
     def _counts(self, bill: BillInfo, layout: Layout) -> bool:
-        """Return whether a closing tells of a bill that it leaves alone."""
+        """Return whether a closing reports a bill that it skips: a running bill, or a stored closed bill."""
         return bill.state == "running" or (
             bill.state == "closed" and self._stored.bill(bill.account_id, layout.bill) is not None
         )
@@ -372,7 +371,7 @@ class BillsPage:
                 usage = within_limit(usage)
         features, present = self._feature_lines(account, layout.features, keeps_empty=keeps_empty)
         if closed is not None:
-            first_ns = self._fold.rules.horizons.reviewed_ns  # the layout lacks earlier lines
+            first_ns = self._fold.rules.horizons.reviewed_ns  # the layout omits earlier lines
             compared = [line for line in closed.usage if not first_ns or line.start_ns >= first_ns]
             return msgspec.structs.replace(closed, usage=compared, present=Lines(usage, present))
         bill = BillInfo(account, period.month, period.start_ns, period.end_ns, state, usage, features, name)
@@ -382,7 +381,7 @@ class BillsPage:
         return msgspec.structs.replace(bill, present=Lines(usage, present)) if is_compared else bill
 
     def _corrected_lines(self, account: int, layout: Layout) -> set[tuple[int, int]]:
-        """Return the uids and starts of the lines whose sealed periods a correction may have changed without an adjustment."""
+        """Return the uids and starts of the lines that may have a postponed adjustment from a correction."""
         terms_ns = self._fold.rules.terms_ns
         return {
             (slot.subject.source.uid, slot.start_ns)
@@ -410,8 +409,8 @@ class BillsPage:
             )
         if read.view is View.CLOSING:
             return msgspec.structs.replace(stored, usage=[], features=[], plans=[])
-        # A question for one of a metric's own periods has that line alone.
-        is_partial = read.asked.by_line and not period.is_own  # all lines of a billing month have its range
+        # A query for one of a metric's own periods returns only that period's line.
+        is_partial = read.asked.by_line and not period.is_own  # in a billing month, all lines have the same range
         only = {slot.start_ns for slot in (*layout.usage, *layout.features)} if is_partial else None
         usage = []
         for line in stored.usage:
@@ -432,7 +431,7 @@ class BillsPage:
     def _feature_lines(
         self, account: int, slots: list[Slot], *, keeps_empty: bool
     ) -> tuple[list[FeatureLine], list[FeatureLine]]:
-        """Return an account's lines as its bill has them, and as they would be if no grace time had closed them."""
+        """Return an account's feature lines as billed, and as they would be if no month were sealed."""
         shown, present = [], []
         for subject, start_ns, end_ns, is_sealed, *_ in slots:
             uid, place = subject.source.uid, subject.number

@@ -1,4 +1,7 @@
-"""Has the closed bills and settled adjustments that rules 12 have kept in memory turned into month records, step by step."""
+"""Moves closed bills and settled adjustments from memory to month records, in small steps.
+
+Only a log from before rules version 13 has left them in memory.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +19,24 @@ from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
-STEP = ShedBills(pages=5, adjustments=300)  # about ten milliseconds of the loop's time
-_PENDING_BYTES_MAX: Final = 64 << 20  # of month records, above which the next step waits for a checkpoint
+STEP = ShedBills(pages=5, adjustments=300)  # about ten milliseconds on the event loop
+_PENDING_BYTES_MAX: Final = 64 << 20  # with more unsaved month records, wait for a checkpoint
 _PAUSE_S: Final = 1.0
 
 
 class BillShedding:
-    """Sheds in the partitions that a store leads.
+    """Moves old bills to month records in the partitions that a store leads.
 
-    Any call about bills starts it, so the hourly review does at the latest.
+    Any call about bills starts the work, so the hourly review starts it at the latest.
     """
 
     def __init__(self, store: Store, corrections: CorrectionCalls) -> None:
         self._store = store
         self._corrections = corrections
-        self._begun: weakref.WeakSet[Fold] = weakref.WeakSet()  # whose shedding is under way, or done
+        self._begun: weakref.WeakSet[Fold] = weakref.WeakSet()  # the folds that are being shed, or are done
 
     def start(self, partition: Partition) -> None:
-        """Begin in the background, if the partition has anything to shed."""
+        """Start shedding in the background, if the partition has anything to shed."""
         fold = partition.fold
         if fold not in self._begun and fold.adjustments.has_records:
             self._begun.add(fold)

@@ -1,4 +1,4 @@
-"""Reads what a partition has stored of bills: closed bills, their frozen plan lines, and adjustments."""
+"""Reads a partition's stored closed bills, their frozen plan lines, and their adjustments."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from tallymark_store.fold.billing.bill_pages import BillDecoder, encoded_bills
 from tallymark_store.fold.month_records import RecordKind
 from tallymark_store.partition.partition import Partition
 
-_LONGEST_NS: Final = 35 * DAY_NS  # of a bill or a line
-_FEW_ACCOUNTS: Final = 32  # of a read, whose records are loaded one by one: many others may lie between them
+_LONGEST_NS: Final = 35 * DAY_NS  # the longest possible bill or line
+_FEW_ACCOUNTS: Final = 32  # load so few accounts one by one: their range may span many others
 _CACHED_PAGES: Final = 16
 
 
 def reach_of(period: Period) -> Period:
-    """Return a range that has all bills that a period stands for, with all their lines."""
+    """Return a range that contains every bill that ends in a period, with all of its lines."""
     return Period(
         max(period.start_ns - _LONGEST_NS - MARGIN_NS, 0), min(period.end_ns + MARGIN_NS, TIME_END_NS)
     )
 
 
 def months_within(months: Iterable[int], period: Period) -> list[int]:
-    """Return those of some months that overlap a period."""
+    """Return the months among `months` that overlap a period."""
     first, last = month_number(period.start_ns), month_number(period.end_ns)
     return [month for month in months if first <= month <= last]
 
@@ -43,19 +43,19 @@ def last_closed(fold: Fold, account: int, months: AccountMonths) -> BillPeriod |
 
 
 class StoredBillReader:
-    """Serves one read.
+    """Reads stored bills and adjustments for one call.
 
     Call `load` for an account before the other methods, which raise MonthFileDamagedError.
 
     Args:
-        partition: that is read.
-        offload: reads files.
-        view: of the read.
-        period: of the read.
+        partition: the partition to read.
+        offload: reads files in a thread.
+        view: the call's view.
+        period: the range in which the requested bills end.
 
     Attributes:
-        sources: by uid, of the bills that were read.
-        accounts: of the read, ascending. Set them before the first `load`.
+        sources: by uid, the metrics and features of the bills that were read so far.
+        accounts: the call's accounts, ascending. Set them before the first `load`.
     """
 
     def __init__(self, partition: Partition, offload: Offload, view: View, period: Period) -> None:
@@ -68,15 +68,12 @@ class StoredBillReader:
         self._reach = reach_of(period)
         self._decoder = BillDecoder()
         self._encoded_bills = functools.lru_cache(_CACHED_PAGES)(encoded_bills)
-        self._loaded: set[tuple[RecordKind, int]] = set()  # each with a month
+        self._loaded: set[tuple[RecordKind, int]] = set()  # pairs of a kind and a month
         self.sources = self._decoder.sources
         self.accounts: Sequence[int] = ()
 
     async def load(self, account: int, bills: Iterable[BillPeriod]) -> None:
-        """Load the records of some bills of an account.
-
-        The load may include the records of the read's later accounts.
-        """
+        """Load the month records of an account's bills, and possibly those of the call's later accounts."""
         is_alone = len(self.accounts) <= _FEW_ACCOUNTS
         closed = [] if self._view is View.JOINED else self._closed_among(account, bills)
         if not closed and self._view < View.REVIEW:
@@ -97,14 +94,14 @@ class StoredBillReader:
         ]
 
     def _adjusted_months(self, bills: Iterable[BillPeriod]) -> list[int]:
-        """Return the months whose records have the settled adjustments that the read needs for some closed bills."""
+        """Return the months whose records hold the settled adjustments that the given closed bills need."""
         months = self._records.months(RecordKind.ADJUSTMENT)
         if self._view >= View.REVIEW:
             return months_within(months, self._reach)
         return sorted({bill.month for bill in bills}.intersection(months))
 
     def bill(self, account: int, period: BillPeriod) -> BillInfo | None:
-        """Return a closed bill; None where it is open, or was closed without lines."""
+        """Return a stored closed bill, or None if the bill is open or was closed without lines."""
         closed = self._fold.bills.closed
         if not self._closed_among(account, [period]):
             return None
@@ -119,9 +116,9 @@ class StoredBillReader:
     def adjustments(
         self, account: int, months: AccountMonths, bills: Iterable[BillPeriod]
     ) -> list[AdjustmentLine]:
-        """Return an account's adjustments, the oldest first: open ones, and at least those that some bills have settled.
+        """Return an account's open adjustments, and at least those that the given bills settled; oldest first.
 
-        A review also gets all those of the lines in the read's period.
+        A review also gets all adjustments of the lines in the requested period.
         """
         found: list[AdjustmentLine] = []
         closed = self._closed_among(account, bills)
@@ -129,7 +126,7 @@ class StoredBillReader:
             return found
         for line in self._adjustments.of(account, self._adjusted_months(closed)):
             start_ns, end_ns = line.change.start_ns, line.change.end_ns
-            # A month of a zone that is ahead ends before the calendar month of its bill does.
+            # In a time zone that is ahead of UTC, a month ends before its bill's calendar month does.
             is_month = end_ns - start_ns > 2 * DAY_NS and months.billing_at(end_ns) is None
             found.append(shown(self._partition, line, end_ns + DAY_NS * is_month))
         return found

@@ -1,4 +1,7 @@
-"""Computes the current usage lines of accounts: from their cells where possible, from all-accounts listings, or by one query each."""
+"""Computes the current usage lines of accounts.
+
+A line comes from cells if possible, else from an all-accounts query, else from a query of its own.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +27,10 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
-ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # after which a page takes no further account
-_ACCOUNTS_A_TURN: Final = 25  # a few milliseconds of the loop's time
-_LOADED_MAX: Final = 128  # accounts whose spilled cells are loaded together
-_PREPARE_S: Final = 1.0  # after which no further account is prepared
+ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # a soft limit per page, checked between accounts
+_ACCOUNTS_A_TURN: Final = 25  # takes a few milliseconds on the event loop
+_LOADED_MAX: Final = 128  # the most accounts whose spilled cells are loaded together
+_PREPARE_S: Final = 1.0  # a soft limit on the planning in `prepare`
 
 
 class UsageLines:
@@ -49,13 +52,12 @@ class UsageLines:
             one.source.uid: [one.source.keys.index(key) for key in self._keys_of[one.source.uid]]
             for one in subjects
         }
-        # By `LineCells.filed` of a bill: the last account that was loaded, and how many to load next.
+        # By a bill's `LineCells.spilled_ranges`: the last loaded account, and how many accounts to load next.
         self._loaded: dict[object, tuple[int, int]] = {}
-        self._active: dict[tuple[int, int], list[int]] = {}  # by range; one more than the page may have
-        # By the id of a slot that was listed: the lines of accounts; None for an account that has to be read
-        # by itself.
+        self._active: dict[tuple[int, int], list[int]] = {}  # cached by time range; up to the page size + 1
+        # The results of `list_accounts`, by `id(spec)` and account. None: the account needs a query of its own.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
-        # The queries of `prepare`, by account, the id of the slot, and whether they have groups.
+        # The queries that `prepare` planned, by account, `id(spec)`, and whether the query is grouped.
         self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
 
     def _keys(self, slot: Slot) -> list[str]:
@@ -64,7 +66,7 @@ class UsageLines:
     # ------------------------------------------------------------ all accounts
 
     async def active_accounts(self, start_ns: int, end_ns: int) -> tuple[list[int], bool]:
-        """Return the page's accounts that may have an event or a level within a range, and whether further ones may follow."""
+        """Return the page's accounts that may have an event or a level in a range, and whether more follow."""
         after, limit = self._read.after, self._read.asked.limit
         found = next(
             (own for (low, high), own in self._active.items() if low <= start_ns and end_ns <= high), None
@@ -77,9 +79,9 @@ class UsageLines:
         return found[:limit], len(found) > limit
 
     async def list_accounts(self, slot: Slot) -> tuple[list[int], bool]:
-        """Return the page's accounts without a billing day that may have a line, and whether further ones may follow.
+        """Return the page's accounts that may have a line, and whether more follow. Ignores billing days.
 
-        A line that needs raw events is read for all of them at once.
+        If the line needs raw events, one query reads it for all these accounts, and the results are cached.
         """
         keys, bounds = self._keys(slot), (slot.start_ns, slot.end_ns)
         if slot.subject.number < 0 or slot.start_ns >= slot.end_ns:
@@ -92,7 +94,7 @@ class UsageLines:
             rows, has_more = await self._list(slot, bounds, keys)
             for account, own in rows.items():
                 lines[account] = None if keys and is_set else self._line(slot, own, keys)
-        except InvalidRequestError:  # some account lacks raw events
+        except InvalidRequestError:  # the raw events of some account were deleted
             accounts, has_more = await self.active_accounts(*bounds)
             lines |= dict.fromkeys(accounts)
         return list(lines), has_more
@@ -123,9 +125,9 @@ class UsageLines:
     # ------------------------------------------------------------ many accounts with billing days
 
     async def prepare(self, accounts: Sequence[int], slots_of: Callable[[int], Sequence[Slot]]) -> int:
-        """Read the raw events that some accounts' lines need, in one scan for each metric.
+        """Read the raw events that the accounts' lines need, in one shared scan per metric.
 
-        Returns for how many of the accounts: at least one. Where a scan fails, `queried` reads each line.
+        Returns how many of the accounts were handled: at least one. If a scan fails, `queried` reads each line separately.
         """
         partition, loop = self._partition, asyncio.get_running_loop()
         reads, shared = self._reads.of(partition).sharing()
@@ -142,12 +144,12 @@ class UsageLines:
                 break
         with contextlib.suppress(
             InvalidRequestError
-        ):  # too many groups, or raw events that were just dropped
+        ):  # too many groups, or raw events were just deleted
             await self._reads.run(partition, shared.read)
         return count
 
     def _plan(self, reads: Reads, slot: Slot, account: int) -> int:
-        """Prepare the queries that `queried` makes. Return how many rows they have so far."""
+        """Plan the queries that `queried` needs for a line, and return their number of rows so far."""
         keys, size = self._keys(slot), 0
         is_set = slot.subject.record.schema.aggregation.counts_distinct
         for own in [keys, []] if keys and is_set else [keys]:
@@ -160,7 +162,7 @@ class UsageLines:
     # ------------------------------------------------------------ one account
 
     def at_once(self, slots: Sequence[Slot], account: int) -> list[UsageLine | Slot]:
-        """Return an account's lines with usage. A slot stands for a line that `queried` has to read."""
+        """Return an account's non-empty lines. A line that needs `queried` is returned as its `LineSpec`."""
         found: list[UsageLine | Slot] = []
         for slot in slots:
             if slot.subject.number < 0:
@@ -174,7 +176,7 @@ class UsageLines:
         return found
 
     def _from_cells(self, slot: Slot, account: int) -> UsageLine | Slot | None:
-        """Return a line of `at_once`; None where it has no usage."""
+        """Return a line from cells, its `LineSpec` if it needs a query, or None if it has no usage."""
         if slot.cells is None:
             return slot
         uid = slot.subject.source.uid
@@ -194,10 +196,9 @@ class UsageLines:
         return UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed, rows)
 
     async def load(self, slots: Sequence[LineCells], accounts: Sequence[int], account: int) -> None:
-        """Have a thread read the blocks of files that an account's lines need, unless they are in memory.
+        """Load the spilled cells that an account's lines need, in a thread, unless they are in memory.
 
-        Those of further `accounts`, which ascend, may come with them: the more, the more often the same cells
-        were asked for.
+        Reads ahead for the following `accounts`, which must be ascending. The read-ahead doubles each time.
         """
         starts = tuple(sorted({one for cells in slots for one in cells.filed}))
         last, count = self._loaded.get(starts, (-1, 1))
@@ -213,7 +214,7 @@ class UsageLines:
                 await self._reads.offload(units.load)
 
     async def queried(self, slot: Slot, account: int) -> UsageLine:
-        """Return a line, which may be empty. It has no groups where these need raw events that are gone."""
+        """Read a line by a query. The line may be empty, and has no groups if they need deleted raw events."""
         keys = self._keys(slot)
         if slot.start_ns >= slot.end_ns:
             return self.empty(slot)

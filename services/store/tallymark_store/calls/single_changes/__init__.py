@@ -6,6 +6,5 @@
     levels           sets the level of a metric over time
     shifted_levels   restores levels after a backdated change
 
-Released SDKs make the same changes by sending events. Both paths use the same event ids. If two changes read
-the same state, one is stored and the other has to read again.
+Older SDKs make the same changes by sending events themselves. Both paths derive the same event ids from the state that they read. Of two concurrent changes, one is therefore stored, and the other must read again.
 """

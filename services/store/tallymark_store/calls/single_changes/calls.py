@@ -47,8 +47,8 @@ class SingleChanges:
         metrics = [await self._metric(code) for code in (name.metric_code, *asked.derived_metrics)]
         async with self._turn(name.account_id, name.metric_code):
             partition = self._store.leading(asked.partition)
-            made_at = entry_offset(partition, asked.audit)  # the entry is in the record of the void
-            # A retry must not void the new usage that has come with the id since.
+            made_at = entry_offset(partition, asked.audit)  # the audit entry shares the void's record
+            # A retry must not void new usage that has reused the event id since the first attempt.
             _, until = self._latest.note(
                 call.order, (name.account_id, name.metric_code, *name.event_ids), partition.log_end
             )
@@ -62,7 +62,7 @@ class SingleChanges:
                     raise
                 found = VoidResult(
                     await events.named(name), call.reason
-                )  # others have changed the event since
+                )  # an earlier attempt succeeded, and the event has changed since
         return msgspec.structs.replace(found, until=call.until, is_new=found.is_new or made_at >= 0)
 
     @handles
@@ -83,7 +83,7 @@ class SingleChanges:
     async def restore_levels(
         self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
     ) -> None:
-        """As `Levels.restore`."""
+        """Run `Levels.restore` under the lock of the account and metric."""
         async with self._turn(account, metric.schema.code):
             await self._levels.restore(partition, metric, account, since_ns)
 

@@ -1,14 +1,10 @@
 """Sets levels by converting each level to a change (a delta) of a metric over time.
 
-A level holds until the next level of the same account and dimension values, and other changes are added to
-it. A late level therefore becomes two changes: one at its own time, and the opposite change at that next
-level. A level equal to the current amount is stored as a change of 0, because it ends every earlier level
-that arrives late.
+A level holds until the next level of the same account and dimension values, and other changes are added to it. A late level therefore becomes two changes: one at its own time, and the opposite change at the next level. A level equal to the current amount is stored as a change of 0, because it must end any earlier level that arrives late.
 
-A change carries its level as a property. If another, backdated change arrives later, `restore` sets the level
-again.
+A change carries its level as a property. If a backdated change arrives later, `restore` sets the level again.
 
-A change's id contains the number of changes from which it was computed.
+A change's id contains the number of changes from which it was computed, so concurrent changes conflict.
 """
 
 from __future__ import annotations
@@ -52,15 +48,14 @@ from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
-_ATTEMPTS_MAX: Final = 64  # at an amount that released SDKs set at the same time
+_ATTEMPTS_MAX: Final = 64  # retries while older SDKs set the same level concurrently
 _MISSING: Final = GroupValue(1)
-# The name of the amount, the number of its changes, a number of attempts, and the mark of the opposite
-# change.
+# The id of a level's change: a hash that identifies the amount, the number of earlier changes, an attempt counter, and "ends" for the opposite change.
 _ID: Final = re.compile(r"level (?P<name>[0-9a-f]{16}) [0-9]+\.[0-9]+(?P<ends> ends)?")
 
 
 def is_of_level(event_id: str) -> bool:
-    """Return whether an event id is that of a change which a level has made."""
+    """Return whether an event id belongs to a change that was stored for a level."""
     return _ID.fullmatch(event_id) is not None
 
 
@@ -81,7 +76,7 @@ class Levels:
         """
         if (
             call.is_now
-        ):  # a level ahead of the clock would be missing from the next read, and would undo the next event
+        ):  # a future level would be missing from the next read, and undo the next event
             call = msgspec.structs.replace(call, time_ns=min(call.time_ns, self._now_ns(partition)))
         group, disk_version = (
             _group_of(metric.schema, call.properties),
@@ -99,7 +94,7 @@ class Levels:
             latest = None if group else self._latest(partition, metric, call)
             count, amount = latest or await self._read(partition, call, group, disk_version)
             change = call.level - amount
-            # An id is also taken where the totals have stayed: corrections take changes out of the count.
+            # The id may be taken although the count is unchanged, because corrections reduce the count.
             seen, taken = count, taken + 1 if count == seen else 0
             event_id = f"level {name} {seen}.{taken}"
             events = [Event(account, code, change, call.time_ns, properties, id=event_id)]
@@ -122,7 +117,7 @@ class Levels:
         raise UnavailableError(f"concurrent calls keep setting the same level of {code!r}: try again")
 
     async def restore(self, partition: Partition, metric: MetricRecord, account: int, since_ns: int) -> None:
-        """Store a change at each level, from an instant on, that isn't what it was set to.
+        """Store a compensating change at each level from `since_ns` on whose amount differs from the set level.
 
         Raises as `set`.
         """
@@ -152,13 +147,13 @@ class Levels:
                         account, code, level - amount, time_ns, {**properties, LEVEL: str(level)}, id=event_id
                     )
                     if await self._own.store(partition, [change]):
-                        break  # the period is sealed
+                        break  # refused: the period is sealed
                     amount = level
 
     async def _amounts(
         self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
     ) -> list[tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]]:
-        """Return the amounts that change from an instant on: each with its life, its dimension values, and its changes."""
+        """Return the amounts that change from `since_ns` on: each one's span, dimension values and changes."""
         schema, schemas = metric.schema, partition.fold.schemas
         stored, times = StoredEvents(self._reads, partition.partition, account), (since_ns, TIME_END_NS)
         events = [(one, 1) for one in await stored.read(schema.code, times=times, corrected=False)]
@@ -188,7 +183,10 @@ class Levels:
         return partition.judged.stamp(self._store.clock.now_ns())
 
     def _life_of(self, partition: Partition, metric: MetricRecord, account: int, time_ns: int) -> Period:
-        """Return the time whose changes make up the amount at an instant. Raises InvalidRequestError."""
+        """Return the time range whose changes add up to the amount at an instant.
+
+        Raises InvalidRequestError if no level can be set at that instant.
+        """
         schema, months = metric.schema, partition.judged.ledger.billings.months_of(account)
         if not 0 <= time_ns <= self._now_ns(partition) + limits.TIME_FUTURE_NS_MAX:
             raise InvalidRequestError(
@@ -206,7 +204,10 @@ class Levels:
         return ALL_TIME
 
     def _latest(self, partition: Partition, metric: MetricRecord, call: LevelSet) -> tuple[int, int] | None:
-        """Return `_read` from period cells alone; None unless the level comes after all changes of a metric without parts."""
+        """The fast path of `_read`, from period cells alone.
+
+        Returns None unless the metric has no parts and the level is later than all of its changes.
+        """
         if not self._store.folding.catch_up(partition):
             return None
         fold = partition.fold
@@ -222,7 +223,7 @@ class Levels:
         try:
             found = running_amount(fold, call.account_id, slot, call.time_ns, carries_over=carries_over)
         except DamagedError:
-            return None  # `_read` finds the damage again, and acts on it
+            return None  # `_read` meets the same damage, and handles it
         may_have_later_periods = found.end_ns <= self._now_ns(partition) + limits.TIME_FUTURE_NS_MAX
         if found.last_ns > call.time_ns or (carries_over and may_have_later_periods):
             return None
@@ -250,10 +251,9 @@ class Levels:
         from_ns = disk_version.start_ns
         if count is None:
             count = (await stats_in(disk_version.start_ns, disk_version.end_ns)).count
-        else:  # the amount is the same in any range, and a short one needs no earlier month
+        else:  # any range gives the same amount, and a short range needs no earlier month
             from_ns = TIME_END_NS
-        # A total's amount leaves out the changes that are timed ahead of the store's clock. Those up to the
-        # level are added.
+        # A total's amount omits the changes with a time ahead of the store's clock. Those up to the level's time are added separately.
         passed_ns = max(min(call.time_ns + 1, self._now_ns(partition)), disk_version.start_ns)
         amount = (
             held_of((await stats_in(min(from_ns, passed_ns - 1), passed_ns)).held).amount
@@ -267,7 +267,7 @@ class Levels:
     async def _next_level(
         self, partition: Partition, call: LevelSet, name: str, disk_version: Period
     ) -> int | None:
-        """Return the time of an amount's first level after this one, if there is any."""
+        """Return the time of the amount's next level after the call's level, or None."""
         events = StoredEvents(self._reads, partition.partition, call.account_id)
         later = await events.read(
             call.metric_code, times=(call.time_ns + 1, disk_version.end_ns), corrected=False
@@ -278,14 +278,14 @@ class Levels:
             if (found := _ID.fullmatch(id_text(event)))
             and found["name"] == name
             and not found["ends"]
-            # The name is short, so other dimension values may have it too.
+            # The name is a short hash, so other dimension values may collide with it.
             and event.properties == {**call.properties, LEVEL: event.properties.get(LEVEL)}
         ]
         return min(times, default=None)
 
 
 def _count_in_level_cells(fold: Fold, call: LevelSet, group: dict[str, GroupValue]) -> int | None:
-    """Return the number of all changes of an amount; None where level cells don't have it."""
+    """Return the number of an amount's changes from level cells, or None if they can't tell."""
     slot, count = fold.schemas.slot_of(call.metric_code), 0
     if slot < 0 or not has_levels(fold, slot):
         return None

@@ -23,16 +23,16 @@ from tallymark_store.partition.partition import Partition
 _log = logging.getLogger(__name__)
 
 _POLL_S: Final = 1.0
-_ACCOUNTS_MAX: Final = 1_000  # of a record
+_ACCOUNTS_MAX: Final = 1_000  # per log record
 
 
 class ShiftedLevels:
-    """Restores the levels of marked accounts, in the partitions that a store leads.
+    """Restores the levels that the fold has found stale, in the partitions that a store leads.
 
     Args:
-        store: whose partitions.
-        reads: of the store.
-        restore: restores the levels of a metric and an account from an instant on.
+        store: hosts the partitions.
+        reads: lists a load's accounts.
+        restore: restores the levels of one metric and account from an instant on.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class ShiftedLevels:
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
 
     async def run(self) -> None:
-        """Poll the marks, until the store stops."""
+        """Poll for stale levels and restore them, until the store stops."""
         while True:
             await asyncio.sleep(_POLL_S)
             for number, partition in sorted(self._store.partitions.items()):
@@ -58,7 +58,10 @@ class ShiftedLevels:
                     _log.info("partition %d: restoring shifted levels is delayed: %s", number, error)
 
     async def catch_up(self, partition: Partition) -> None:
-        """Restore what is marked now. The work goes on if the caller gives up. Raises TallymarkError."""
+        """Restore all levels that are stale now. Continues if the caller is cancelled.
+
+        Raises TallymarkError.
+        """
         marks = partition.fold.bills.levels
         if marks.accounts or marks.loads:
             await shield(shared_task(self._restore_marked(partition)))
@@ -77,7 +80,7 @@ class ShiftedLevels:
                 await self._note(partition, LevelsRestored(as_of, [account for account, _ in some], []))
 
     async def _restore_after_load(self, partition: Partition, uid: int, load: int) -> None:
-        """Restore the levels of a load's accounts; where the load is gone, those of all accounts."""
+        """Restore the levels of a load's accounts, or of all accounts if the load was deleted."""
         record = self._record_of(partition, load) or self._record_of(partition, uid)
         after = -1
         while record is not None:

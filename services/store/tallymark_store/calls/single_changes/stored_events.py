@@ -15,12 +15,12 @@ from tallymark_store.calls.reads import ReadCalls
 
 
 def place_of(event: EventRecord) -> str:
-    """Return an event's place as lists show it."""
+    """Return an event's place as text: `partition:offset`."""
     return f"{event.partition}:{event.offset}"
 
 
 class StoredEvents:
-    """The events of one account, including those that corrections have taken out.
+    """Reads the events of one account, including those that corrections have excluded.
 
     All methods raise as `ReadCalls.answer`.
     """
@@ -39,7 +39,7 @@ class StoredEvents:
         ids: Sequence[bytes] = (),
         corrected: bool = True,
     ) -> list[EventRecord]:
-        """Return a metric's events in half-open ranges of time and of offsets; with `ids`, only those that have one of them."""
+        """Return a metric's events in half-open ranges of time and offsets, optionally filtered by `ids`."""
         call = StoreEvents(
             self._partition,
             self._account,
@@ -82,7 +82,7 @@ class StoredEvents:
         return found
 
     async def derived(self, event: EventRecord, event_id: str, until: int = 2**63 - 1) -> EventRecord | None:
-        """Return the later event whose id is made of an event's place, if there is one below the offset `until`."""
+        """Return the event after `event` and below the offset `until` that has the given derived id, or None."""
         found = await self._with_id(event.metric_code, [encode_event_id(event_id)], (event.offset, until))
         return None if found is None or found.load else found
 
@@ -93,16 +93,16 @@ class StoredEvents:
     async def _with_id(
         self, code: str, ids: Sequence[bytes], offsets: tuple[int, int] = (0, 2**63 - 1)
     ) -> EventRecord | None:
-        """Return the event with the first id, or else with another one.
+        """Return the event with the id `ids[0]`, or else an event with another of the ids.
 
-        An id stands for the event that a correction has stored in its place.
+        If a correction has replaced that event, returns the replacement.
         """
         events = await self.read(code, offsets=offsets, ids=ids)
         exact = [event for event in events if event.event_id == ids[0]]
         found = next(iter(exact + events), None)
         for some in (exact, events):
             alone = [event for event in some if not event.load]
-            if len(alone) > 1:  # an id can come again once it is forgotten
+            if len(alone) > 1:  # an id can be reused after the deduplication window
                 raise InvalidRequestError(
                     f"{len(alone)} events of {code!r} have the id {decode_event_id(ids[0])!r:.80}: name one "
                     "by its place, " + " or ".join(map(place_of, alone))

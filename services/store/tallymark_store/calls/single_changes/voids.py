@@ -1,9 +1,6 @@
 """Voids or amends one event.
 
-Events are immutable. For a count or a sum, voiding stores a copy of the event, whose value is subtracted from
-every total. The copy's id is derived from the event's place, so an event can be voided only once. Other
-metrics need a recount, by a correction that is named after the place. The leader only reports which
-corrections are needed, and an operation applies them.
+Events are immutable. For a count or a sum, voiding stores a copy of the event, whose value is subtracted from every total. The copy's id is derived from the event's place, so an event can be voided only once. Other metrics need a recount, by a correction that is named after the place. The leader only reports which corrections are needed, and an operation applies them.
 """
 
 from __future__ import annotations
@@ -52,27 +49,27 @@ from tallymark_store.engine.store import Store
 from tallymark_store.ledger.updates.cap_corrections import capped_properties
 from tallymark_store.partition.withdrawn_takes import undeclared_in
 
-_ATTEMPTS_MAX: Final = 8  # at an event that released SDKs or corrections change at the same time
+_ATTEMPTS_MAX: Final = 8  # retries while older SDKs or corrections change the event concurrently
 _RECORD_EVENTS_MAX: Final = (1 + limits.SOURCE_METRICS_MAX) * limits.APPEND_EVENTS_MAX
 
 
 class _VoidRecords(NamedTuple):
-    """What voids an event in its own metric, and in the metrics that count it as well."""
+    """What is needed to void an event's counterparts in derived metrics."""
 
-    subtracted: list[EventRecord]  # the events that get copies
+    subtracted: list[EventRecord]  # the events that are voided by a subtracted copy
     recounts: list[CorrectionTerms]
 
 
 class Void:
-    """Carries out one call.
+    """Voids or amends the event of one call.
 
     Args:
         store: leads the partition.
-        events: of the call's account.
-        own: stores events.
-        asked: has the second metrics and the audit entry.
-        call: that of `asked`, with the offset up to which its id stands for new usage.
-        metrics: the event's metric, then the second ones.
+        events: reads the events of the call's account.
+        own: stores the leader's own events.
+        asked: the gateway's message, with the derived metrics and the audit entry.
+        call: `asked.call`, with `until` set to the offset below which reuses of the event's id count.
+        metrics: the event's metric, followed by its derived metrics.
     """
 
     def __init__(
@@ -94,12 +91,12 @@ class Void:
         self._is_by_id = call.event.place is None
 
     async def run(self) -> VoidResult:
-        """Void or amend the event, or say what is needed first.
+        """Void or amend the event, or return the corrections and metrics that must be created first.
 
         Raises:
             NotFoundError: the account has no such event.
-            InvalidRequestError: the event can't be voided or amended so.
-            UnavailableError: the leadership has ended, or others keep correcting the event.
+            InvalidRequestError: the event can't be voided or amended in this way.
+            UnavailableError: the leadership has ended, or concurrent calls keep changing the event.
         """
         for _ in range(_ATTEMPTS_MAX):
             event = await self._events.named(self._call.event)
@@ -119,14 +116,12 @@ class Void:
             f"the event at {place_of(event)} is being corrected by a concurrent call: try again"
         )
 
-    # ------------------------------------------------------------ both return None where the log has changed
-    # meanwhile
+    # `_void` and `_amend` return None if a concurrent change came first. `run` then retries.
 
     async def _void(self, event: EventRecord) -> VoidResult | None:
-        first = event  # of the usage that came with the id
+        first = event  # the event before any amendments
         while (copy := await self._copy_of(event)) is not None:
-            # An id also stands for the event that was stored in place of its own, and for usage after its
-            # event was voided.
+            # An id also refers to the replacement of its event, and to new usage that reused the id after a void.
             after = await self._amended_to(event) if self._is_by_id else None
             if after is None and self._is_by_id:
                 after = await self._usage_after(first)
@@ -139,7 +134,7 @@ class Void:
         return await self._by_copies(event, None)
 
     async def _amend(self, event: EventRecord, amendment: Amendment) -> VoidResult | None:
-        if amendment.time_ns is not None:  # the judge would store a change at the first open instant
+        if amendment.time_ns is not None:  # the judge would silently move a sealed change to the open period
             self._check_adjustable(event.account_id, amendment.time_ns)
         while (copy := await self._copy_of(event)) is not None:
             after = await self._usage_after(event) if self._is_by_id else None
@@ -155,14 +150,14 @@ class Void:
             )
         if self._metric.schema.aggregation.subtracts:
             return await self._by_copies(event, amended)
-        if _is_equal(amended, event):  # a repeated call finds the event that the first call has stored
+        if _is_equal(amended, event):  # a retry finds the replacement that the first attempt stored
             return VoidResult(event, self._call.reason)
         return self._by_correction(event, _difference(event, amended))
 
-    # ------------------------------------------------------------ what earlier calls have done
+    # ------------------------------------------------------------ the results of earlier calls
 
     async def _copy_of(self, event: EventRecord) -> EventRecord | None:
-        """Return the copy that voids an event, also if that came longer ago than ids are remembered."""
+        """Return the copy that voids an event, or None. Also finds copies older than the deduplication window."""
         schemas = self._partition.fold.schemas
         for part in schemas.parts_of(schemas.slot_of(event.metric_code)):
             if part.part.subtracts:
@@ -182,14 +177,14 @@ class Void:
         return await self._events.derived(event, id_of_next(event.partition, event.offset), self._call.until)
 
     async def _voided_before(self, event: EventRecord, copy: EventRecord) -> VoidResult:
-        """Return how an event was voided, with the recounts that an interrupted call has left."""
+        """Return the result for an already voided event, with any recounts that an interrupted call left."""
         reason = copy.properties.get(REASON, "")
         plan = await self._plan_for_seconds(event, reason)
         shown = msgspec.structs.replace(event, properties=voided_properties(copy.properties))
         return VoidResult(shown, reason, recounts=plan.recounts)
 
     async def _amended_before(self, event: EventRecord, copy: EventRecord, amended: Event) -> VoidResult:
-        """Return how an event was amended, if to this very event. Raises InvalidRequestError."""
+        """Return the result of an earlier, identical amendment. Raises InvalidRequestError if there is none."""
         stored = await self._amended_to(event)
         if stored is not None and not _is_equal(amended, stored):
             raise InvalidRequestError(
@@ -202,7 +197,7 @@ class Void:
             f"the event at {place_of(event)} was already voided{why}, and doesn't count: send a new event"
         )
 
-    # ------------------------------------------------------------ by corrections
+    # ------------------------------------------------------------ voiding by a correction
 
     def _by_correction(self, event: EventRecord, amendment: Amendment | None) -> VoidResult:
         terms, is_done = self._correction_of(self._metric, event, amendment, self._call.reason)
@@ -211,7 +206,7 @@ class Void:
     def _correction_of(
         self, metric: MetricRecord, event: EventRecord, amendment: Amendment | None, reason: str
     ) -> tuple[CorrectionTerms, bool]:
-        """Return the correction of one event, and whether it is in force already."""
+        """Return the terms of the correction for one event, and whether that correction is already applied."""
         first = f"{'void' if amendment is None else 'amend'} {place_of(event)}"
         by_name = self._partition.fold.corrections.by_name
         for name in itertools.chain([first], (f"{first} ({number})" for number in itertools.count(2))):
@@ -228,7 +223,7 @@ class Void:
             event.metric_code, choice, amendment, name, reason, until=until, may_adjust=False
         ), False
 
-    # ------------------------------------------------------------ by copies
+    # ------------------------------------------------------------ voiding by subtracted copies
 
     async def _plan_for_seconds(self, event: EventRecord, reason: str) -> _VoidRecords:
         plan = _VoidRecords([], [])
@@ -248,9 +243,9 @@ class Void:
         return plan
 
     async def _backfilled(self, event: EventRecord, code: str) -> EventRecord | None:
-        """Return the copy that a backfill has given a second metric.
+        """Return the event's backfilled copy in a derived metric, or None.
 
-        A correction voids it, which ends with that version of the load.
+        Such a copy is voided by a correction, whose effect ends when the load is replaced.
         """
         schemas, name = self._partition.fold.schemas, BACKFILL_PREFIX + event.metric_code
         slot = schemas.slot_of(code)
@@ -262,7 +257,7 @@ class Void:
         )
 
     async def _stored_with(self, event: EventRecord, code: str) -> list[EventRecord]:
-        """Return a metric's events that have an event's time, from that event to the end of its record."""
+        """Return a metric's events with the same time as `event`, from its offset to its record's latest end."""
         if self._partition.fold.schemas.slot_of(code) < 0:
             return []
         times, offsets = (
@@ -283,13 +278,13 @@ class Void:
             unopened.append(AUDIT_CODE)
         if unopened:
             return VoidResult(unopened=unopened)
-        # A void at the same time has other copies under these ids: the judge stores its events or these.
+        # A concurrent void would store different copies under the same ids, so the judge accepts only one call.
         marks = reserved if amended is None else reserved | {AMENDED: "yes"}
         events = [self._copy(one, part, marks) for one, part in zip(subtracted, parts, strict=True)]
         if amended is not None:
             counting = self._store.derived_metrics.counting(event.metric_code)
             events.insert(0, amended)
-            events += [  # a former second metric gets no event by itself
+            events += [  # a metric that is no longer derived gets no copy automatically
                 msgspec.structs.replace(
                     amended, metric_code=twin.metric_code, id=id_of_amended(twin.partition, twin.offset)
                 )
@@ -311,7 +306,10 @@ class Void:
         return VoidResult(event, self._call.reason, True, recounts=plan.recounts)
 
     async def _reserved_marks(self, event: EventRecord) -> dict[str, str]:
-        """Return the properties by which a copy says what caps took from the reservation that its event has settled."""
+        """Return the properties that tell caps what a settled event inherited from its reservation.
+
+        They are added to the event's voiding copy.
+        """
         keys, found = capped_properties(self._partition.judged.ledger, [event.account_id]), dict[str, str]()
         for code, settled in settled_among([event], keys or set()).items():
             if self._partition.fold.schemas.slot_of(grants_metric(code)) >= 0:
@@ -324,7 +322,10 @@ class Void:
         }
 
     def _part_for_copies(self, code: str) -> str:
-        """Return the code of a metric's part for copies; "" unless there is one that has all the metric's dimension values."""
+        """Return the code of the part that holds a metric's voiding copies.
+
+        Returns "" if there is no such part, or if its dimensions are out of date.
+        """
         catalog = self._store.catalog
         metric, part = catalog.get(code), catalog.get(catalog.voids_of(code) or "")
         is_current = metric is not None and part is not None and part.schema.filters == metric.schema.filters
@@ -349,7 +350,7 @@ class Void:
         )
 
     def _check_adjustable(self, account: int, time_ns: int) -> None:
-        """Refuse a time in a sealed period of a metric whose amounts go on. Raises InvalidRequestError."""
+        """Raise InvalidRequestError for a time in a sealed period, if the metric's amounts carry over."""
         metric, sealing_ns = self._metric, self._store.control_records.sealing_ns(self._partition)
         months = self._partition.judged.ledger.billings.months_of(account)
         if metric.schema.carries_over and time_ns < months.open_since(metric.schema, metric.zone, sealing_ns):
@@ -378,7 +379,7 @@ def _is_equal(amended: Event, stored: EventRecord) -> bool:
 
 
 def _difference(event: EventRecord, amended: Event) -> Amendment:
-    """Return the amendment that names only what changes: equal changes have equal terms."""
+    """Return an amendment with only the changed fields, so that equal changes have equal terms."""
     value, time_ns = amended.value, amended.timestamp
     properties = dict.fromkeys(event.properties) | dict(amended.properties or {})
     return Amendment(

@@ -1,12 +1,12 @@
-"""Replays the last months of a plan's accounts under another plan, with a recount's functions (ADR 56).
+"""Replays the last months of a plan's accounts under another plan, with the code of recounts (ADR 56).
 
-Nothing here changes the ledger.
+The plan that is tried is the **draft**. Nothing here changes the ledger.
 
-    drafts               the ledger as it would be if an account had got the other plan
-    outcomes             replays an account's usage rows in such a ledger, or in the real one
-    single_allowances    does without a replay where each month is one interval
+    drafts               builds the ledger as it would be if an account had the draft
+    outcomes             replays an account's usage rows in such a ledger, or in the real ledger
+    single_allowances    a fast path without a replay, for accounts with one monthly allowance
     days                 finds the day on which an amount was used up
-    caps                 counts the days' usage against the other plan's caps
-    accounts             compares the two outcomes of one account
-    calls                chooses the accounts, and replays them in turns
+    caps                 counts daily usage against the draft's caps
+    accounts             compares one account's real outcome with its outcome under the draft
+    calls                selects the accounts, and replays them in time slices
 """

@@ -1,7 +1,4 @@
-"""Compares what has happened to one account's usage of a feature with what would have happened under a draft.
-
-Read-only.
-"""
+"""Compares one account's real usage of a feature with its outcome under a draft. Read-only."""
 
 from __future__ import annotations
 
@@ -26,12 +23,11 @@ from tallymark_store.queries.daily_costs import DailyCosts
 
 
 class AccountComparison:
-    """One account's last months of one feature, as of the instant at which the object is made.
+    """Compares one account's last months of one feature, as of `now_ns`.
 
     Attributes:
-        gaps: what the replay can't know, each with the code of a cap or "".
-        times: from the start of the first month that is replayed until the present; empty if there is no such
-            month.
+        gaps: the reasons why the replay may be inexact, each with the code of a cap or "".
+        times: from the start of the first replayed month until now; empty if no month can be replayed.
     """
 
     def __init__(
@@ -66,9 +62,9 @@ class AccountComparison:
         )
 
     def rows(self, costs: DailyCosts, measured: Sequence[UsageRow] | None = None) -> list[WhatIfRow] | None:
-        """Return the account's row, unless the draft doesn't concern the account.
+        """Return a list with the account's result row, or an empty list if the draft doesn't affect it.
 
-        None: its usage has to be measured.
+        Returns None if the usage must first be measured from raw events, and passed as `measured`.
         """
         if not self._months:
             return []
@@ -97,9 +93,9 @@ class AccountComparison:
         return [WhatIfRow(self._account, code, _effect(actual, what_if, caps), *replayed, caps)]
 
     def _actual_outcome(self, what_if: Outcome | None) -> Outcome:
-        """Return what has happened.
+        """Return the account's real outcome.
 
-        Without overage and grants that takes no replay: plans have covered all of the same usage.
+        Without overage and without grants no replay is needed, because plans covered all of the usage.
         """
         if (
             what_if is None
@@ -154,7 +150,10 @@ class AccountComparison:
 
 
 def _effect(actual: Outcome, what_if: Outcome, caps: Sequence[CapExcess]) -> WhatIfEffect:
-    """Compare by the usage that is refused, then by the overage, then by the credits that are used, and then by whether anything is left now."""
+    """Return whether the draft is better or worse for the account, or the same.
+
+    Compares refused usage, then overage, then the use of credits, and last whether anything is left now.
+    """
     before, after = (
         (
             sum(one.beyond_limit for one in intervals),

@@ -1,4 +1,4 @@
-"""Answers a WhatIfStep at the partition's leader: chooses the accounts, and replays them in short turns."""
+"""Answers a `WhatIfStep` at the partition's leader: selects accounts, and replays them in time slices."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.daily_costs import DailyCosts
 
-_STEP_S: Final = 0.5  # after which a step answers
-_TURN_S: Final = 0.002  # after which other requests get the loop
+_STEP_S: Final = 0.5  # after this long, a step returns with a cursor
+_TURN_S: Final = 0.002  # after this long, the replay yields to the event loop
 _ACCOUNTS_A_STEP: Final = 2_000
 _ROWS_A_STEP: Final = 2_000
-_ACCOUNTS_A_LOAD: Final = 100  # whose files a thread reads at once
+_ACCOUNTS_A_LOAD: Final = 100  # accounts whose spilled data is loaded together
 
 
 class WhatIfCalls:
-    """Replays accounts for one caller at a time, so that many callers delay other requests no more than one does."""
+    """Serves one what-if call at a time, so that many callers delay other requests no more than one does."""
 
     def __init__(self, recounts: LedgerRecounts, reads: PartitionReads) -> None:
         self._recounts, self._reads = recounts, reads
@@ -41,7 +41,7 @@ class WhatIfCalls:
     async def answer(
         self, partition: Partition, step: WhatIfStep, record: PlanRecord, now: Callable[[], int]
     ) -> WhatIfPage:
-        """Replay the accounts from the step's cursor on, for a while. Raises TallymarkError."""
+        """Replay accounts from the step's cursor on, until a limit is reached. Raises TallymarkError."""
         async with self._lock:
             return await _Step(self._recounts, partition, step, record, now).run(self._reads)
 
@@ -59,9 +59,9 @@ class _Step:
         self._partition, self._step, self._record, self._now = partition, step, record, now
         self._generation = self._store.generation(partition.partition)
         self._ledger = partition.judged.ledger
-        self._known: object = None  # the definitions for which the next two were made
+        self._known: object = None  # identifies the definitions that `_draft` and `_costs` were built from
         self._draft: Draft
-        self._costs: dict[int, DailyCosts] = {}  # by place
+        self._costs: dict[int, DailyCosts] = {}  # by feature index
         self._rows: list[WhatIfRow] = []
         self._gaps = Counter[tuple[GapKind, str, str]]()
 
@@ -90,7 +90,7 @@ class _Step:
         return WhatIfPage(named(self._partition.judged.names, self._rows), gaps, cursor)
 
     def _follow_definitions(self) -> None:
-        """Go by the present features and metrics. Call it after each `await`."""
+        """Check the leadership, and rebuild the draft if definitions changed. Call it after each `await`."""
         judged, number = self._partition.judged, self._partition.partition
         if self._store.generation(number) != self._generation or judged.ledger is not self._ledger:
             raise UnavailableError(
@@ -109,19 +109,19 @@ class _Step:
         return self._costs[place]
 
     def _times(self) -> Period:
-        """Return a range that has the replayed months of all accounts."""
+        """Return a range that contains the replayed months of all accounts."""
         now_ns = self._now()
         return Period(max(now_ns - (self._step.months + 1) * MONTH_NS_MAX, 0), now_ns + 1)
 
     async def _accounts(self, reads: PartitionReads) -> list[int]:
-        """Return the next accounts that the draft may concern, ascending."""
+        """Return the next accounts that the draft may affect, in ascending order."""
         ledger, partition, times = self._ledger, self._partition, self._times()
         grants = ledger.tables.grants
         sources = [
             np.array(ledger.subscriptions.accounts, np.uint64),
             grants["account"][np.isin(grants["feature"], list(self._draft.defaults))],
         ]
-        # The ledger lacks the accounts whose usage is older than the feature.
+        # The ledger has no rows for accounts whose usage is all older than the feature, so search the cells.
         newer = [place for place in self._draft.defaults if ledger.unmeasured_ns(place) > times.start_ns]
         slots = [slot for place in newer for slot in ledger.usage_slots(partition.judged.schemas, place)]
         if slots:
@@ -136,14 +136,14 @@ class _Step:
         return found[: _ACCOUNTS_A_STEP + 1]
 
     def _places(self, account: int) -> list[int]:
-        """Return the features of which the draft may give an account another allowance."""
+        """Return the indexes of the features whose allowance the draft may change for an account."""
         if self._partition.judged.erased.offset_of(account) >= 0:
             return []
         found = self._draft.subscription(account, self._now())
         return sorted({*self._draft.defaults, *(self._draft.changed_places(found[1]) if found else ())})
 
     async def _load(self, accounts: Sequence[int]) -> None:
-        """Have a thread read what some accounts have in files, and let the fold catch up."""
+        """Load the accounts' month records and spilled cells in a thread, and wait for the fold to catch up."""
         partition, times = self._partition, self._times()
         ended = EndedMonths(self._ledger, partition.fold.month_records)
         await ended.load(self._offload, ended.shed_months(times), accounts[0], accounts[-1])

@@ -1,6 +1,6 @@
-"""Counts an account's past usage against the caps of a draft, as far as days and dimensions tell it.
+"""Counts an account's past usage against a draft's caps, as far as daily totals allow. Read-only.
 
-Read-only. Each cap is counted by itself, as if nothing else had refused.
+Each cap is evaluated independently, as if no other limit had refused any usage.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.caps.sources import EffectiveCap, caps_of
 from tallymark_store.queries.daily_costs import DailyCosts
 
-_MONDAY: Final = 4  # 1970-01-05, counted from 1970-01-01
+_MONDAY: Final = 4  # the day number of 1970-01-05, a Monday
 
 
 def new_caps(ledger: Ledger, draft: Ledger, account: int, place: int, now_ns: int) -> list[EffectiveCap]:
-    """Return the limited caps that an account has in a draft's ledger, and lacks in the real one."""
+    """Return the caps with a limit that an account has under the draft, but not in the real ledger."""
     own = ledger.account_caps.of(account, ledger.features[place].uid)
     real, drafted = (
         caps_of(one.features[place], one.subscriptions, one.billings, own, account, now_ns)[0]
@@ -46,7 +46,10 @@ def _limit_of(cap: Cap) -> tuple[object, ...]:
 
 
 class CapReplay:
-    """Counts one account's usage of a feature in a range that starts with one of its months, or with its subscription."""
+    """Counts one account's usage of a feature against caps.
+
+    `times` starts with one of the account's months, or with its subscription.
+    """
 
     def __init__(
         self,
@@ -62,9 +65,9 @@ class CapReplay:
         self._months, self._zone = ledger.billings.months_of(account), ledger.features[place].zone
 
     def excess(self, held: EffectiveCap) -> CapExcess | None:
-        """Return what a cap would have refused, which may be nothing.
+        """Return how much a cap would have refused, which may be 0.
 
-        None: the cap is finer than the data that is kept.
+        Returns None if the cap's window or dimensions are finer than the stored totals.
         """
         cap, kind = held.cap, window_of_cap(held.cap).kind
         if kind not in {"day", "week", "month"} or held.month is not None:
@@ -118,7 +121,10 @@ class CapReplay:
         return CapExcess(cap.code, int128.to_bytes(total), len(windows), min(first_days, default=0))
 
     def _window_of(self, kind: str, day_ns: int) -> tuple[int, int] | None:
-        """Return a number for the window that has a day of cells, and the day's date; None if the day lies in two windows."""
+        """Return a key for the cap's window that contains a day cell's day, and that day's `day_number`.
+
+        Returns None if the day straddles two windows.
+        """
         time_ns = max(day_ns, self._times.start_ns)
         billing = self._months.billing_at(time_ns)
         zone = self._zone if billing is None else billing.zone

@@ -1,6 +1,6 @@
-"""Finds the day on which an account's usage has passed an amount.
+"""Finds the day on which an account's usage exceeded an amount.
 
-A usage row has only the sum of its interval, and cells have the days.
+A usage row has only the sum of its interval, so the daily amounts come from day cells.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ def day_number(time_ns: int, zone: ZoneTable) -> int:
 
 
 class AccountDays:
-    """Reads one account's days of a feature, up to `end_ns`.
+    """Reads one account's daily usage of a feature, up to `end_ns`.
 
     Attributes:
-        are_exact: whether cells have told the exact cost of all days that were read.
+        are_exact: whether the cells gave the exact cost of every day that was read.
     """
 
     def __init__(self, costs: DailyCosts, account: int, end_ns: int) -> None:
@@ -32,16 +32,15 @@ class AccountDays:
         self.are_exact = all(zone.name == self._zone.name for zone in costs.zones)
 
     def day_of_last(self, intervals: Sequence[Drawn], position: int, amount: int) -> int:
-        """Return the `day_number` on which the last `amount` of an interval's usage began."""
+        """Return the `day_number` on which the last `amount` of an interval's usage began to be used."""
         first_ns, last_ns, cost, _, _ = intervals[position]
         first_day, last_day = day_number(first_ns, self._zone), day_number(last_ns, self._zone)
         if first_day == last_day:
             return first_day
         days = self._days(Period(first_ns, last_ns + 1))
-        before = cost - amount  # what the days have before that amount
+        before = cost - amount  # the usage in `days` that precedes the last `amount`
         if sum(days.values()) != cost:
-            # The first or the last day has usage of another interval. The present ends both the days and the
-            # intervals.
+            # The first or last day includes usage of another interval. Count back from the present instead, where both the days and the intervals end.
             days = self._days(Period(first_ns, self._end_ns))
             later = sum(one.cost for one in intervals[position + 1 :])
             before = sum(days.values()) - later - amount

@@ -1,8 +1,6 @@
-"""Makes the ledger that a partition would have if an account had got another plan at an instant. Read-only.
+"""Builds the ledger that a partition would have if an account had switched to another plan. Read-only.
 
-A **draft** is the plan that is tried. It stands as one more version of the plan that it replaces, and the
-account is migrated to that version. The ledger that results is a shallow copy, which serves until the real
-ledger changes.
+A **draft** is the plan that is tried. It is modelled as one more version of the plan that it replaces, and the account is migrated to that version. The resulting ledger is a shallow copy, which is valid only until the real ledger changes.
 """
 
 from __future__ import annotations
@@ -24,15 +22,15 @@ from tallymark_store.ledger.rules.plan_grants import Included, included_by
 from tallymark_store.ledger.rules.terms import YEAR
 from tallymark_store.ledger.storage.subscriptions import version_of
 
-_VERSION: Final = 2**62  # of a draft: no migration moves an account away from it
+_VERSION: Final = 2**62  # the draft's version: so high that no migration moves an account off it
 
 
 class Draft:
-    """A plan that is tried on the accounts of another plan, or of an earlier version.
+    """A plan that is tried on the subscribers of another plan, or of an earlier version.
 
     Attributes:
-        defaults: by place, the features whose default allowances change, as they would be.
-        has_caps: whether the draft may give an account a cap that it lacks.
+        defaults: by feature index, the changed records of the features whose default allowance would change.
+        has_caps: whether the draft may give an account a new cap.
     """
 
     def __init__(self, ledger: Ledger, step: WhatIfStep, record: PlanRecord) -> None:
@@ -40,12 +38,12 @@ class Draft:
         self._version = version_of(record)
         self._plans = {**ledger.subscriptions.plans, (self._code, _VERSION): self._version}
         self.defaults: dict[int, FeatureRecord] = {}
-        self._changed: dict[int, list[int]] = {}  # `changed_places` by version
+        self._changed: dict[int, list[int]] = {}  # caches `changed_features` by version
         plan, features = (
             record.plan,
             {place: ledger.features[place] for place in ledger.versions.recount_starts},
         )
-        # A plan that stops replacing a cap brings the feature's, or the default plan's, back.
+        # If the draft no longer overrides a cap, the feature's or the default plan's cap applies again.
         allowances = [*plan.features.values(), *(one.default for one in features.values() if one.default)]
         self.has_caps = any(one.caps for one in allowances) or any(
             one.feature.caps for one in features.values()
@@ -70,13 +68,13 @@ class Draft:
         return phase.plan == self._code and (self._versions is None or phase.version in self._versions)
 
     def included_by(self, phase: Phase, uid: int) -> Included | None:
-        """Return what an account's present phase would include of a feature."""
+        """Return what a subscription's current phase would include of a feature under the draft."""
         return included_by(
             replace(phase, version=_VERSION) if self._replaces(phase) else phase, self._plans, uid
         )
 
     def changed_places(self, phase: Phase) -> list[int]:
-        """Return the features, other than on/off ones, of which the draft gives a subscriber another allowance."""
+        """Return the indexes of the metered features whose allowance the draft changes for a subscriber."""
         if phase.version not in self._changed:
             ledger, wanted = self._ledger, self._version.allowances
             had = ledger.subscriptions.plans[phase.plan, phase.version].allowances
@@ -89,7 +87,10 @@ class Draft:
         return self._changed[phase.version]
 
     def has_longer_window(self, place: int, phase: Phase | None, months: int) -> bool:
-        """Return whether the draft gives a subscriber, or another account, a new window that outlasts some months."""
+        """Return whether the draft introduces an allowance whose window is longer than the replayed months.
+
+        `phase` is None for an account without a subscription.
+        """
         real = self._ledger.features[place]
         had, wanted = real.default, self.defaults.get(place, real).default
         if phase is not None:
@@ -100,10 +101,7 @@ class Draft:
         return wanted.every is None or (wanted.every == "year" and months <= YEAR)
 
     def ledger_of(self, account: int, place: int, from_ns: int, now_ns: int) -> Ledger:
-        """Return the ledger in which an account has had the draft from an instant on.
-
-        It serves for one feature.
-        """
+        """Return a ledger in which an account has had the draft since `from_ns`. Valid for one feature only."""
         ledger = copy.copy(self._ledger)
         if (record := self.defaults.get(place)) is not None:
             ledger.versions = ledger.versions.with_default(place, from_ns, record)
@@ -118,7 +116,7 @@ class Draft:
         last = timelines[group][-1]
         is_plain = len(timelines) == 1 and last.paid is last and not (last.prorated or last.trial_ends_ns)
         if is_plain and last.start_ns < from_ns and last.term == self._version.record.plan.term == "month":
-            # Nothing has happened since, as for most accounts, so a derivation would only add this phase.
+            # The common case: the subscription hasn't changed since `from_ns`, so the migration only adds a phase.
             added = replace(last, number=last.number + 1, start_ns=from_ns, version=_VERSION, restarts=False)
             return {group: [*timelines[group], added]}
         schedule = _DraftSchedule(ledger, account, self._plans, now_ns)
@@ -128,7 +126,7 @@ class Draft:
 
 
 class _DraftSchedule(Schedule):
-    """An account's subscriptions, in which later calls have named the draft in place of a plan."""
+    """An account's subscriptions, as if later calls had named the draft instead of the replaced plan."""
 
     _draft: Migration
 

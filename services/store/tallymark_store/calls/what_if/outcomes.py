@@ -1,4 +1,4 @@
-"""Replays an account's last months of a feature, and keeps what each interval has drawn. Read-only."""
+"""Replays an account's last months of a feature, and records each interval's usage. Read-only."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ from tallymark_store.ledger.storage.usage_rows import UsageRow
 class Drawn(NamedTuple):
     """The usage of one interval."""
 
-    first_ns: int  # no event has drawn earlier
-    last_ns: int  # when the last event has drawn
+    first_ns: int  # a lower bound on the time at which its events drew
+    last_ns: int  # when its last event drew
     cost: int
     over: int
-    beyond_limit: int  # the part of `over` that a take would have refused
+    beyond_limit: int  # the part of `over` that a take would have been refused
 
 
 class Outcome(NamedTuple):
     """An account's usage of a feature from an instant on."""
 
-    intervals: list[Drawn]  # in the order of time
+    intervals: list[Drawn]  # in time order
     left: int | None  # at the end; None: unlimited
-    from_grants: int  # the usage that grants have covered which no plan gives
-    has_default: bool  # whether the default allowance was unreplaced for some usage, or is at the end
-    had_overage: bool  # whether the stored rows have overage, which the real grants have left
+    from_grants: int  # the usage that was covered by grants which don't come from a plan
+    has_default: bool  # whether the default allowance applied to any usage, or applies at the end
+    had_overage: bool  # whether the stored rows have overage under the real grants
 
 
 def outcome_of(
@@ -49,18 +49,18 @@ def outcome_of(
     *,
     skips_measuring: bool,
 ) -> Outcome | None:
-    """Return the outcome of an account's usage from the start of one of its months until now.
+    """Replay an account's usage from the start of one of its months until now.
 
     Args:
-        ended: has the ledger, which may be a draft's.
-        account: its number.
-        place: of the feature.
-        times: ends after the present.
-        measured: the usage of that time, in place of the stored rows.
-        skips_measuring: whether a row that spans the start of a window counts at its own start.
+        ended: provides the ledger, which may be a draft's, and its shed months.
+        account: the account's number.
+        feature_index: the feature's index in the ledger.
+        times: the range to replay, which ends just after the present.
+        measured: usage rows from raw events, to use instead of the stored rows in `times`.
+        skips_measuring: whether to count a row that spans the start of a window at the row's own start.
 
     Returns:
-        None if a stored row spans the start of a window, so that the usage has to be measured.
+        The outcome, or None if a stored row spans the start of a window, so that the usage must be measured.
     """
     replayer = _OutcomeReplayer(ended.ledger, account, place, times)
     outcome = replayer.run(ended, measured)
@@ -73,7 +73,7 @@ class _OutcomeReplayer(Replayer):
         self._times = times
         self._intervals: list[Drawn] = []
         self._drawn: tuple[int, int, int] | None = (
-            None  # the last fields of the interval that is being replayed
+            None  # cost, over and beyond_limit of the current interval
         )
         self._from_grants = 0
         self.spans_change = self._has_default = self._had_overage = False
@@ -107,7 +107,7 @@ class _OutcomeReplayer(Replayer):
         return min(left, limits.VALUE_MAX)
 
     def _keep_rows(self, rows: Sequence[UsageRow], interval: Period, _over: int, _withheld: int) -> None:
-        """Note what the rows say of the interval that was just drawn. No row is kept."""
+        """Record the interval that was just replayed. Unlike a recount, this keeps no rows."""
         last_ns = max(row.last_ns for row in rows)
         if last_ns < self._times.start_ns:
             return
@@ -136,7 +136,7 @@ class _OutcomeReplayer(Replayer):
         return over
 
     def _beyond_limit(self, sources: list[ReplayGrant], time_ns: int, over: int) -> int:
-        """Return how much of an interval's overage has passed the `max_overage` of the grants in force."""
+        """Return how much of an interval's overage exceeds the `max_overage` of the grants in force."""
         maxima = [source.at(time_ns).overage_max for source in sources]
         if UNLIMITED in maxima:
             return 0

@@ -1,8 +1,6 @@
-"""Compares the outcomes of an account that has had a single monthly allowance, as most accounts have.
+"""A fast path for the common account that has had a single monthly allowance. Read-only.
 
-Read-only. Each of its months is one interval, under both plans. The ledger's months then have all that a
-replay would find out, and the rules of a plan's amount and rollover give the rest. A test compares these
-outcomes with those of a replay.
+Each of its months is one interval under both plans. The ledger's monthly totals and the plan's rules for amount and rollover then determine the outcome, without a replay. A test compares these outcomes with those of a replay.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from tallymark_store.ledger.storage.starting_points import ShedSummary
 
 
 def has_grants(ledger: LedgerState, account: int, place: int) -> bool:
-    """Return whether an account has ever had a grant that no plan gives."""
+    """Return whether an account has ever had a grant that doesn't come from a plan."""
     grants = ledger.tables.grants
     return any(
         grants["offset"].item(row) >= 0 and grants["every"].item(row) != EVERY_DEFAULT
@@ -37,10 +35,7 @@ def has_grants(ledger: LedgerState, account: int, place: int) -> bool:
 def outcomes_of_single_allowance(
     ended: EndedMonths, draft: Draft, account: int, place: int, months: Sequence[Period], now_ns: int
 ) -> tuple[Outcome, Outcome] | None:
-    """Return what has happened in some months of an account, and what would have.
-
-    None: that takes a replay.
-    """
+    """Return an account's real outcome and its outcome under the draft, or None if they need a replay."""
     ledger, from_ns = ended.ledger, months[0].start_ns
     timelines, record = list(ledger.subscriptions.of(account).values()), ledger.features[place]
     if len(timelines) > 1 or len(ledger.billings.months_of(account).billings) > 1:
@@ -79,7 +74,10 @@ def outcomes_of_single_allowance(
 
 
 def _follows_months(ledger: LedgerState, account: int, timeline: Timeline, months: Sequence[Period]) -> bool:
-    """Return whether a subscription's last phase has had some months as its windows, from its start or from theirs."""
+    """Return whether the windows of a subscription's last phase coincide with the given billing months.
+
+    The phase may start with one of the months, or well before the first.
+    """
     phase, billings = timeline[-1], ledger.billings.months_of(account).billings
     if phase.paid is not phase or phase.trial_ends_ns or not billings:
         return False
@@ -87,7 +85,7 @@ def _follows_months(ledger: LedgerState, account: int, timeline: Timeline, month
     is_first = (
         len(timeline) == 1 and billing.from_ns == phase.start_ns <= months[-1].start_ns and not phase.prorated
     )
-    # An earlier anchor, or a proration, may reach into the windows after a phase's start.
+    # An earlier anchor, or a proration, may still affect the first windows after a phase's start.
     if not is_first and max(phase.start_ns + 2 * MONTH_NS_MAX, billing.from_ns) > months[0].start_ns:
         return False
     return not phase.anchor_ns or matches_billing(phase.anchor_ns, billing, is_utc=phase.is_utc)
