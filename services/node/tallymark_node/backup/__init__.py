@@ -1,10 +1,11 @@
 """Backup and restore of a cluster.
 
-cuts          a consistent point in time across the coordinator and all partitions
-writer        writes a backup of one cut
-layout        the objects of a backup, and their names in the target
-encryption    encrypts the secrets in a backup
-restore       creates a data directory from a backup
-new_cluster   the new cluster that a restore or a move creates
-keys          writes a restored cluster's keys to a running coordinator
+    cuts          a consistent point in time across the coordinator and all partitions
+    writer        writes a backup of one cut
+    layout        the objects of a backup, and their names in the target
+    restore       creates a data directory from a backup
+    new_cluster   the new cluster that a restore or a move creates
+    keys          writes a restored cluster's keys to a running coordinator
+
+The **target** is the folder or the bucket that holds the backups.
 """

@@ -1,19 +1,14 @@
-"""Takes a cut of a running cluster: the coordinator's keys, and partition states that are consistent with them.
+"""Takes a cut of a running cluster: the coordinator's keys, and partition states consistent with them.
 
 A cut takes three steps::
 
     read the coordinator's keys
-    have all leaders pin their partitions for reading, at nearly the same moment (`tallymark_store.replicas.backups`)
+    have all leaders pin their partitions, at nearly the same moment (`tallymark_store.replicas.backups`)
     read the keys again
 
-The keys define which metrics and features exist and which loads count, and leaders copy these definitions
-into their logs. If no such key changed between the two reads, no pinned log is ahead of the keys. A log may
-lag behind the keys: the restored server's leaders then write the missing definitions, as after any period
-without a leader. If a key changed, the cut starts over. The cut also starts over if a partition changed its
-leader, because the old leader might lack events that the new leader acknowledged.
+The keys define which metrics and features exist and which loads count, and leaders copy these definitions into their logs. If no such key changed between the two reads, no pinned log is ahead of the keys. A log may lag behind the keys: the restored server's leaders then write the missing definitions, as after any period without a leader. If a key changed, the cut starts over. The cut also starts over if a partition changed its leader, because the old leader might lack events that the new leader acknowledged.
 
-A pin (`PinSet`) lasts until it is released. Reading may take hours, and every piece reflects the moment of
-the cut.
+A `PinSet` lasts until it is released. Reading may take hours, and every piece reflects the moment of the cut.
 """
 
 from __future__ import annotations
@@ -50,13 +45,12 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.network.peer import PeerClient
 
 PIECE_BYTES: Final = 1024 * 1024
-# Between two keep-alive requests: a store releases idle pins (`replicas.backups.TERMS`).
+# The interval between keep-alive requests. A store releases a pin set that is idle for too long.
 KEEP_S: Final = 30.0
-_UNHEARD_MAX: Final = 4  # unanswered keep-alives, after which the store has released the pin
-_RELEASE_S: Final = 2.0  # for telling a store that a partition was read
-_LEGACY_PIN_SETS_MAX: Final = 16  # at a time, of a store whose release reads a checkpoint before it lends it
-# Keys that say what counts. Metrics' clock changes go with the version of their time zone data: beside
-# another version, a store with an older `tzdata` package would undo the changes.
+_UNHEARD_MAX: Final = 4  # unanswered keep-alives after which the pin set counts as lost
+_RELEASE_S: Final = 2.0  # the timeout for releasing a pin set
+_LEGACY_PIN_SETS_MAX: Final = 16  # the most that a store of an earlier release holds at once
+# The keys that determine what is counted. ZONE_DATA is included because the metrics' clock changes must match it: with another version, a store with an older `tzdata` package would undo those changes.
 _COUNTING: Final = (
     METRICS,
     UNITS,
@@ -77,17 +71,17 @@ class UnsettledError(UnavailableError):
 
 
 class PinSet:
-    """The state of one partition, which a store has pinned for reading.
+    """A handle on the state of one partition, which a store has pinned for reading.
 
     Args:
         number: the partition's number.
-        peer: the store.
-        plan: what the store has pinned.
-        is_listed: whether the plan lists the checkpoint's files, as plans of earlier releases do.
-        timeout_s: for each call.
+        peer: the connection to the store.
+        plan: describes what the store has pinned.
+        is_listed: whether the plan already lists the checkpoint's files, as plans of earlier releases do.
+        timeout_s: the timeout of each call.
 
     Attributes:
-        lost: why the store dropped the pin; None if the pin is believed to be intact.
+        lost: why the store dropped the pin set; None if the pin set is believed to be intact.
     """
 
     def __init__(
@@ -100,22 +94,21 @@ class PinSet:
         self._peer = peer
         self._timeout_s = timeout_s
         self._has_log = False
-        self._unheard = 0  # questions in a row that the store hasn't answered
+        self._unheard = 0  # consecutive keep-alives without a response
         self._has_ended = False
 
     async def read(self, name: str, position: int, *, skip: int = 0) -> BackupPiece:
-        """Read a piece of a file, or of the log where `name` is "".
+        """Read a piece of a file, or of the log if `name` is "".
 
         Raises:
-            UnavailableError: the store can't be reached; or, where that is not retriable, the loan is of no
-                use any more.
-            TallymarkError: whatever else the store says.
+            UnavailableError: the store can't be reached. If the error isn't retriable, the pin set is lost.
+            TallymarkError: any other error of the store.
         """
         call = StoreBackupRead(self.plan.token, name, position, PIECE_BYTES, skip)
         return await self._peer.call(call, BackupPiece, timeout_s=self._timeout_s)
 
     async def list_checkpoint(self) -> list[BackupFile]:
-        """Return the checkpoint's files, which the store reads first. Raises as `read`."""
+        """Return the checkpoint's files, which the store first reads for their checksums. Raises as `read`."""
         plan = self.plan
         if not self.is_listed:
             call = StoreBackup(self.number, token=plan.token, is_kept=True)
@@ -123,15 +116,15 @@ class PinSet:
         return [file for file in plan.files if file.kind == "checkpoint"]
 
     async def release_log(self) -> None:
-        """Tell the store that the log was read.
+        """Tell the store that the partition's log has been read.
 
-        Its partitions share a log, of which it can drop nothing before.
+        A store's partitions share one log, so a pin on any partition's log keeps the store from dropping it.
         """
         self._has_log = True
         await self.keep()
 
     async def keep(self) -> bool:
-        """Ask the store for a byte, so that the loan doesn't end; return whether the store answers, and still lends."""
+        """Read one byte to keep the pin set alive. Return whether the store responds and still has it."""
         if self._has_ended:
             return False
         call = StoreBackupRead(self.plan.token, "", self.plan.log_start, 1, has_log=self._has_log)
@@ -143,15 +136,12 @@ class PinSet:
                 self.lost = error
             return False
         except TallymarkError:
-            pass  # whatever it is, the next read tells the same
+            pass  # the store is alive, and the next read reports the same error
         self._unheard = 0
         return True
 
     async def end(self) -> None:
-        """Tell the store that it need not keep the state.
-
-        Else it would do so for minutes, which takes room on its disk.
-        """
+        """Release the pin set. Otherwise the store would keep its files on disk for minutes."""
         if not self._has_ended:
             self._has_ended = True
             with contextlib.suppress(TallymarkError):
@@ -162,28 +152,25 @@ class PinSet:
 class Cut(NamedTuple):
     """A cluster's coordinator keys, and the partition states that are consistent with them."""
 
-    items: list[KeyValue]  # the coordinator's keys, without those that end with a lease
-    revision: int  # of the coordinator
+    items: list[KeyValue]  # the coordinator's keys, except those that have a lease
+    revision: int  # the coordinator's revision
     pin_sets: list[PinSet]  # by partition
 
     def check(self) -> None:
-        """See that all partitions are still lent: a backup that lacks one is of no use.
-
-        Raises TallymarkError.
-        """
+        """Raise the error of any pin set that was lost: a backup without all partitions is useless."""
         for pin_set in self.pin_sets:
             if pin_set.lost is not None:
                 raise pin_set.lost
 
 
 class Cutter:
-    """Makes cuts. Close it at the end.
+    """Takes cuts of a cluster. Call `close` at the end.
 
     Args:
-        coordinator: of the cluster.
-        rng: for the names of loans, and the jitter of reconnecting.
-        digests: have the stores tell their states' digests, for which each partition stops a moment.
-        timeout_s: for each call.
+        coordinator: the cluster's coordinator.
+        rng: generates the tokens of pin sets, and the jitter for reconnecting.
+        digests: whether stores report a digest of each partition's state, which briefly pauses the partition.
+        timeout_s: the timeout of each call.
     """
 
     def __init__(
@@ -202,14 +189,14 @@ class Cutter:
 
     @contextlib.asynccontextmanager
     async def cut(self, partition_count: int) -> AsyncIterator[Cut]:
-        """Make a cut, and have the stores keep it for the time of a block.
+        """Take a cut, and keep its partitions pinned for the duration of the block.
 
         Raises:
-            UnsettledError: something has changed meanwhile, or a partition has no leader.
-            ServerError: an earlier release of the store can't lend so many partitions.
-            TallymarkError: whatever else a store or the coordinator says.
+            UnstableClusterError: a key changed during the cut, or a partition has no leader.
+            ServerError: a store of an earlier release can't pin so many partitions.
+            TallymarkError: any other error of a store or the coordinator.
         """
-        # The progress of webhooks must not be ahead of the alerts in the logs, so the backup gets these keys.
+        # The backup gets the keys of this first read, so that the cursors of webhooks are never ahead of the alerts in the logs.
         before = await self._coordinator.range(b"")
         pin_sets = await self._borrow(_leaders(before.items, partition_count))
         keeping = asyncio.get_running_loop().create_task(_keep(pin_sets))
@@ -230,7 +217,7 @@ class Cutter:
             await asyncio.gather(*(pin_set.end() for pin_set in pin_sets))
 
     async def _borrow(self, leaders: list[str]) -> list[PinSet]:
-        """Have the stores at these addresses lend a partition each, all at the same moment."""
+        """Pin all partitions concurrently. `leaders` has the address of each partition's leader."""
         answers = await asyncio.gather(
             *(self._ask(number, address, len(leaders)) for number, address in enumerate(leaders)),
             return_exceptions=True,
@@ -257,16 +244,15 @@ class Cutter:
         plan = await peer.call(
             StoreBackup(number, digest=self._digests, token=token),
             BackupPlan,
-            timeout_s=self._timeout_s * partition_count,  # a store may have to do them in turn
+            timeout_s=self._timeout_s * partition_count,  # a store may pin them one at a time
         )
         return PinSet(number, peer, plan, is_listed=plan.token != token, timeout_s=self._timeout_s)
 
 
 def first_change(before: list[KeyValue], after: list[KeyValue]) -> str:
-    """Return the first key that differs between two reads, of those that say what counts or who leads; "" for none.
+    """Return the first key of a definition or a leader that differs between two reads, or "".
 
-    A new operation is a change, too: the partitions might have steps of it, which nobody would finish after a
-    restore.
+    A new operation is a change too: the partitions might contain some of its steps, and nobody would finish it after a restore.
     """
 
     def seen(items: list[KeyValue]) -> set[tuple[bytes, int]]:

@@ -19,18 +19,18 @@ from tallymark_runtime.cluster.records import CLUSTER, EPOCH_BASE
 from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent
 from tallymark_runtime.recovery.writing import write_records
 
-_BATCH: Final = 64  # keys in a transaction
+_BATCH: Final = 64  # keys per transaction
 
 
 async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[bytes]:
-    """See that no other keys are under the coordinator's prefix; return the keys that an earlier try has left.
+    """Check that the coordinator's prefix has no foreign keys, and return the leftovers of an earlier attempt.
 
     Args:
-        coordinator: of the restored cluster.
+        coordinator: the restored cluster's coordinator.
         items: the keys that will be written.
 
     Raises:
-        InvalidRequestError: there is a cluster, or a key that the restore doesn't write.
+        InvalidRequestError: the prefix has a cluster, or a key that the restore doesn't write.
         UnavailableError: the coordinator can't be reached.
     """
     if any(item.key == TEST_CLOCK for item in items):
@@ -65,14 +65,14 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
     """Write all keys of a cluster.
 
     Args:
-        coordinator: of the restored cluster; nobody else uses the prefix meanwhile.
-        items: the keys, with the revisions that uids come from.
-        seen: the highest epoch or uid in a log.
-        now_ns: the time since 1970, which the epoch base is raised to.
+        coordinator: the restored cluster's coordinator. Nobody else may use its prefix meanwhile.
+        items: the keys, with their original revisions, from which uids are derived.
+        seen: the highest epoch or uid in any log.
+        now_ns: the current Unix time, to which the epoch base is raised.
 
     Raises:
-        InvalidRequestError: there is a cluster or another key already, or the clock is wrong.
-        UnavailableError: the coordinator can't be reached, or another process writes there.
+        InvalidRequestError: the prefix already has a cluster or a foreign key, or the clock is wrong.
+        UnavailableError: the coordinator can't be reached, or another process writes to the prefix.
     """
     left = await check_free(coordinator, items)
     for first in range(0, len(left), _BATCH):
@@ -86,6 +86,6 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
         found = await coordinator.get(CLUSTER)
         if found is None or found.value != cluster.value:
             raise
-        return  # only the answer was lost: no other cluster has this id
+        return  # the write succeeded, and only its response was lost
     if not founded.succeeded:
         raise UnavailableError("another process created a cluster during the restore")

@@ -26,7 +26,7 @@ from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.object_stores.targets import Target
 
 FORMAT_VERSION: Final = 1
-# The format with encrypted secrets: earlier releases would take their records for damaged.
+# The format version of a backup with encrypted secrets. Earlier releases must refuse such a backup, because they would report its records as damaged.
 SEALED_VERSION: Final = 2
 BACKUPS: Final = "backups"
 _CHECK: Final = ',"crc32c":"%08x"}\n'
@@ -38,22 +38,22 @@ class BackupObject(msgspec.Struct, frozen=True):
     """One object of a backup."""
 
     object: str  # its name in the target
-    name: str  # of the file
+    name: str  # the name of the file to restore
     bytes: int
     crc32c: int
 
 
 class LogPart(msgspec.Struct, frozen=True):
-    """A piece of a partition's log: its records are packed (`tallymark_store.replicas.packed_records`)."""
+    """An object with a range of a partition's log, in the format of `replicas.packed_records`."""
 
     object: str
-    start: int  # offset
+    start: int  # a log offset
     end: int  # exclusive
     bytes: int
     crc32c: int
-    start_epoch: int  # of the record that ends at `start`
+    start_epoch: int  # the epoch of the record that ends at `start`
     start_append_ns: int
-    end_epoch: int  # of the last record
+    end_epoch: int  # the epoch of the last record
     end_append_ns: int
 
 
@@ -61,20 +61,20 @@ class PartitionBackup(msgspec.Struct, frozen=True):
     """One partition's state at one offset."""
 
     partition: int
-    end: int  # the backup has everything below this offset, and nothing above
-    checkpoint: bytes  # the manifest of a checkpoint; empty where there is none
-    archive: bytes  # the manifest of an archive; empty where there is none
+    end: int  # the backup has exactly the records below this offset
+    checkpoint: bytes  # the encoded manifest of the checkpoint; empty if there is none
+    archive: bytes  # the encoded manifest of the archive; empty if there is none
     checkpoint_files: tuple[BackupObject, ...]
     archive_files: tuple[BackupObject, ...]
     log: tuple[
         LogPart, ...
-    ]  # in order, without a gap; empty where the log has no record beyond the checkpoint
-    digest: str = ""  # of the state at `end`; "": nobody has asked for it
-    archive_problem: str = ""  # why the backup lacks the partition's archive; "": it doesn't
+    ]  # contiguous; empty if the log has no record after the checkpoint
+    digest: str = ""  # the digest of the state at `end`; "" if none was requested
+    archive_problem: str = ""  # why the backup lacks the partition's archive, if it does
 
     @property
     def raw_start(self) -> int:
-        """The offset from which on the backup has raw events, where it lacks the archive."""
+        """The offset of the backup's first raw event, if the backup lacks the archive."""
         return self.log[0].start if self.log else self.end
 
 
@@ -85,7 +85,7 @@ class Backup(msgspec.Struct, frozen=True):
     number: int
     taken_ns: int
     cluster: Cluster
-    revision: int  # of the coordinator
+    revision: int  # the coordinator's revision
     items: BackupObject  # the coordinator's keys, MessagePack
     partitions: tuple[PartitionBackup, ...]
 
@@ -124,10 +124,10 @@ def encode_manifest(backup: Backup) -> bytes:
 
 
 def decode_manifest(data: bytes) -> Backup:
-    """Return the manifest that some bytes are.
+    """Decode a manifest.
 
     Raises:
-        RemoteProtocolError: the bytes are damaged, or of another version.
+        RemoteProtocolError: the bytes are damaged, or have an unknown format version.
     """
     if not data:
         raise RemoteProtocolError("the backup's manifest is empty: the backup was never completed")
@@ -170,9 +170,8 @@ def write_manifest(target: Target, backup: Backup) -> tuple[int, int]:
         except OSError:
             if not _is_there(target, name, manifest):
                 raise
-            is_written = True  # the target has the manifest, and only its answer was lost
-        # A number that is taken belongs to another backup, which has ended meanwhile; or to this one, if an
-        # answer was lost.
+            is_written = True  # the write succeeded, and only its response was lost
+        # If the number is taken, a concurrent backup has it, or this very write did after a lost response.
         if is_written or _is_there(target, name, manifest):
             return number, len(manifest)
     raise OSError(f"the backup numbers {first} to {number} are all taken: try again")
@@ -199,11 +198,11 @@ def load_manifest(target: Target, number: int) -> Backup:
 
 
 def load_newest(target: Target, known: list[int]) -> Backup:
-    """Return the manifest of the newest of some backups, and never an older one in its place.
+    """Return the manifest of the newest of the `known` backups. Never falls back to an older backup.
 
     Raises:
-        RemoteProtocolError: it is damaged; the message names the newest backup with a whole manifest.
-        OSError: it can't be read.
+        RemoteProtocolError: the manifest is damaged. The message names the newest intact backup.
+        OSError: the manifest can't be read.
     """
     try:
         return load_manifest(target, known[-1])
@@ -221,11 +220,11 @@ def load_newest(target: Target, known: list[int]) -> Backup:
 
 
 def read_object(target: Target, name: str, size: int, crc32c: int) -> Iterator[bytes]:
-    """Yield an object's bytes, piece by piece. Only the end of the loop says that they are right.
+    """Yield an object's bytes in pieces. The checksum is verified only after the last piece.
 
     Raises:
-        RemoteProtocolError: after the last piece: the object is damaged.
-        OSError: it can't be read.
+        RemoteProtocolError: the object is damaged.
+        OSError: the object can't be read.
     """
     found = crc = 0
     for data in target.read(name):
@@ -239,7 +238,7 @@ def read_object(target: Target, name: str, size: int, crc32c: int) -> Iterator[b
 
 
 def decode_items(data: bytes) -> list[KeyValue]:
-    """Return the coordinator's keys that some bytes are. Raises RemoteProtocolError."""
+    """Decode the coordinator's keys of a backup. Raises RemoteProtocolError."""
     try:
         return msgspec.msgpack.decode(data, type=list[KeyValue])
     except msgspec.DecodeError as error:

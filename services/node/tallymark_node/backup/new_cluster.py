@@ -52,15 +52,14 @@ class NewCluster:
     """Writes everything that a new cluster needs apart from the partitions' data.
 
     Args:
-        cluster: the cluster's constants; the id is replaced.
+        cluster: the cluster's constants. Its id is replaced.
         node_id: the id of the only node.
-        rng: for ids.
-        is_separate: whether clients take the new cluster for another one, and keep the old cluster's events
-            from it.
+        rng: generates ids.
+        is_separate: whether clients treat the new cluster as unrelated, and so don't send it the events that they queued for the old cluster.
 
     Attributes:
         cluster: the new cluster's constants.
-        copy_ids: replica ids by partition.
+        copy_ids: the replica ids, by partition.
         seen: the highest epoch in a log, or uid of a metric or a feature.
     """
 
@@ -78,14 +77,14 @@ class NewCluster:
         return f"{self._rng.getrandbits(128):032x}"
 
     def open_log(self, disk: Disk, segment_bytes: int) -> Wal:
-        """Begin the log in the store's folder; the caller closes it."""
+        """Create the log in the store's folder. The caller must close it."""
         check_cluster(disk, self.cluster)
         config = WalConfig(segment_bytes=segment_bytes)
         wal, _ = open_wal(disk.at("wal"), new_log_id=self._rng.randbytes(16), config=config)
         return wal
 
     def end_log(self, disk: Disk, wal: Wal) -> None:
-        """End each partition's log with a record that makes the new copy its only member, durably."""
+        """Append to each partition's log a record that makes the new replica its only member, and sync."""
         for number, copy_id in self.copy_ids.items():
             if end := wal.log_end(number):
                 epoch, append_ns = (
@@ -119,9 +118,9 @@ class NewCluster:
             file.close()
 
     def keys(self, stored: list[KeyValue], revision: int) -> tuple[int, list[KeyValue]]:
-        """Return a revision above all revisions in the logs, once these are ended, and the new cluster's keys.
+        """Return a revision above all revisions in the logs, and the new cluster's keys.
 
-        `stored` are the old cluster's keys as of `revision`.
+        `stored` are the old cluster's keys as of `revision`. The revision is valid only after `end_log`.
         """
         kept = [key for key in stored if not key.lease and not key.key.startswith(OF_NODES)]
         base = 0
@@ -155,10 +154,7 @@ class NewCluster:
 
 
 def check_unused(data_dir: Path, verb: str) -> None:
-    """See that a data directory is missing or empty; `verb` says what is done into it.
-
-    Raises InvalidRequestError.
-    """
+    """Raise InvalidRequestError unless a data directory is missing or empty. `verb` is for the message."""
     if data_dir.exists() and not data_dir.is_dir():
         raise InvalidRequestError(f"{data_dir} is a file: {verb} into a new folder")
     if data_dir.exists() and next(data_dir.iterdir(), None) is not None:
@@ -166,7 +162,7 @@ def check_unused(data_dir: Path, verb: str) -> None:
 
 
 def publish(made: Path, data_dir: Path) -> None:
-    """Give a whole data directory its name, durably. Raises OSError."""
+    """Durably rename a finished data directory to its final name. Raises OSError."""
     if data_dir.exists():
         data_dir.rmdir()
     made.rename(data_dir)

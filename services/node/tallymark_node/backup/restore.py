@@ -51,21 +51,21 @@ class Restorer:
     """Restores one backup.
 
     Args:
-        target: has the backup's objects.
-        backup: its manifest.
-        data_dir: the folder to make; it must be missing or empty.
-        node_id: of the restored cluster's only node.
-        rng: for ids.
-        segment_bytes: of the log.
-        secrets: one is that of the cluster that was backed up, with which the backup's secrets are encrypted.
+        target: holds the backup's objects.
+        backup: the backup's manifest.
+        data_dir: the folder to create, which must be missing or empty.
+        node_id: the id of the restored cluster's only node.
+        rng: generates ids.
+        segment_bytes: the size of the log's segments.
+        secrets: cluster secrets to try. One must be the secret with which the backup's secrets were encrypted.
         drops_secrets: whether to leave out webhooks, senders and the secrets of customer tokens.
         is_separate: as in `NewCluster`.
-        erased: accounts that are erased at the first start, beside those that the backup knows as erased.
-        progress: told what is done now.
+        erased: accounts to erase at the first start, in addition to those that the backup has as erased.
+        progress: called with a description of the current step.
 
     Attributes:
-        digests: by partition, of the restored state, where the backup has a digest to compare it with.
-        key_names: names of the keys that work again.
+        digests: the digest of each restored partition for which the backup has a digest.
+        key_names: the names of the access keys that are valid again after the restore.
         erased: all accounts that the restored cluster erases.
     """
 
@@ -98,26 +98,26 @@ class Restorer:
         self.erased = set(erased)
 
     def restore(self) -> None:
-        """Make the data directory, with the coordinator's keys in it.
+        """Create the data directory, with the coordinator's keys in a file.
 
         Raises:
-            InvalidRequestError: the data directory is in use, or the cluster's secret is another one.
-            RemoteProtocolError: the backup is damaged; there is no data directory.
-            DiskError, OSError: a disk refuses; there is no data directory.
+            InvalidRequestError: the data directory is in use, or no secret decrypts the backup's secrets.
+            RemoteProtocolError: the backup is damaged. No data directory is created.
+            DiskError, OSError: a disk operation failed. No data directory is created.
         """
-        stored = self._stored_keys()  # before the store is made, which may take hours
+        stored = self._stored_keys()  # fail early: creating the store may take hours
         self._make_store()
         revision, items = self._keys(stored)
         write_image(self._work / "coordinator", Image(revision, 1, items))
         self._publish()
 
     async def restore_into(self, coordinator: Coordinator, now_ns: int) -> None:
-        """Make the data directory, and write the keys to a coordinator that has no other ones.
+        """Create the data directory, and write the keys to an empty coordinator.
 
-        `now_ns` is the time since 1970. Raises as `restore` and `keys.write_keys`.
+        `now_ns` is the current Unix time. Raises as `restore` and `keys.write_keys`.
         """
         _, items = self._keys(self._stored_keys())
-        await check_free(coordinator, items)  # before the store is made, which may take hours
+        await check_free(coordinator, items)  # fail early: creating the store may take hours
         self._make_store()
         await write_keys(coordinator, items, seen=self._new.seen, now_ns=now_ns)
         self._publish()
@@ -126,7 +126,7 @@ class Restorer:
         """Make the store's folder, under a temporary name."""
         new_cluster.check_unused(self._data_dir, "restore")
         if self._work.exists():
-            shutil.rmtree(self._work)  # of a restore that was interrupted
+            shutil.rmtree(self._work)  # left by an interrupted restore
         disk = RealDisk(self._work / "store")
         wal = self._new.open_log(disk, self._segment_bytes)
         try:
@@ -165,8 +165,7 @@ class Restorer:
     def _restore_log(self, wal: Wal, part: PartitionBackup) -> int:
         number, end = part.partition, 0
         if not part.log and part.checkpoint:
-            # The partition's log was dropped whole, as others had filled the segments since. It begins at the
-            # checkpoint.
+            # All of this partition's records were dropped, because other partitions filled the later segments. Its log starts at the checkpoint.
             manifest = self._manifest(part)
             end = manifest.offset
             wal.reset(number, end, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
@@ -246,7 +245,7 @@ class Restorer:
         for item in part.archive_files:
             self._progress(f"partition {part.partition}: {item.name}")
             self._copy(disk, item)
-        # The restored log gives the offsets behind its end to other records, which may be other erasures.
+        # The restored log reuses the offsets after its end, possibly for other erasures. A file must not claim to have applied those.
         files = tuple(
             msgspec.structs.replace(file, erased_below=min(file.erased_below, part.end))
             for file in manifest.files
@@ -256,7 +255,7 @@ class Restorer:
         )
 
     def _check_digest(self, disk: Disk, wal: Wal, part: PartitionBackup) -> None:
-        """See that the restored state equals the state in the backup. Raises RemoteProtocolError."""
+        """Check that the restored state has the backup's digest. Raises RemoteProtocolError."""
         self._progress(f"partition {part.partition}: comparing the state")
         partition = Partition(
             part.partition,
@@ -279,23 +278,22 @@ class Restorer:
                 f"offset {part.end}"
             )
 
-    # ------------------------------------------------------------ what stands around the partitions
+    # ------------------------------------------------------------ the marker file and the keys
 
     def _write_restored(self, disk: Disk, wal: Wal) -> None:
-        """Have the first start begin a new history of each partition.
+        """Write the file RESTORED, which makes the first start begin a new history of each partition.
 
-        From there on sealing waits for the operator.
+        Periods aren't sealed from then on, until the operator ends the restore.
         """
         ends = {}
         for number in self._new.copy_ids:
             index = wal.partitions.get(number)
             ends[number] = 0 if index is None else index.last_append_ns()
-        # The start gives the histories their name: somebody may copy the directory first, and start each
-        # copy.
+        # The histories get their random names at the start, not here: the directory may be copied first, and each copy needs its own names.
         histories.write(disk, histories.Restored(ends=ends))
 
     def _stored_keys(self) -> list[KeyValue]:
-        """Return the coordinator's keys as the backup has them, with readable secrets."""
+        """Return the backup's coordinator keys, with their secrets decrypted or dropped."""
         item = self._backup.items
         data = b"".join(layout.read_object(self._target, item.object, item.bytes, item.crc32c))
         items = layout.decode_items(data)
@@ -304,7 +302,7 @@ class Restorer:
         return self._with_erasures(encryption.unseal(items, self._secrets, self._backup.cluster.cluster_id))
 
     def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
-        """Return the coordinator's keys with every erasure as newly requested, and without erased accounts in keys and in the audit log."""
+        """Return the keys with all erasures requested anew, and erased accounts removed from other records."""
         requested = dict.fromkeys(self.erased, self._backup.taken_ns) | requested_in(items)
         self.erased = set(requested)
         return with_erasures(items, requested, self._backup.revision)

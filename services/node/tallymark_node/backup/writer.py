@@ -40,10 +40,10 @@ from tallymark_store.replicas.packed_records import unpack_records
 
 T = TypeVar("T")
 
-PART_BYTES: Final = 8 * 1024 * 1024  # of the log in one object; later backups join smaller ones
-SMALL_PART_BYTES: Final = 64 * 1024  # the next backup always replaces such a last object
-CUTS_MAX: Final = 8  # cuts that are tried, with a pause that grows
-ATTEMPTS: Final = 5  # at reading a partition's log, or its files, of one cut
+PART_BYTES: Final = 8 * 1024 * 1024  # log bytes per object; later backups merge smaller objects
+SMALL_PART_BYTES: Final = 64 * 1024  # the next backup always rewrites a last object this small
+CUTS_MAX: Final = 8  # attempts at a cut, with growing pauses
+ATTEMPTS: Final = 5  # at reading one partition's log or files within a cut
 RETRY_S: Final = 0.5  # the first pause
 
 
@@ -52,7 +52,7 @@ class Incomplete(msgspec.Struct, frozen=True):
 
     partition: int
     reason: str
-    raw_events_from: int  # offset
+    raw_events_from: int  # a log offset
 
 
 class _ArchiveDamagedError(RemoteProtocolError):
@@ -60,29 +60,29 @@ class _ArchiveDamagedError(RemoteProtocolError):
 
 
 class Summary(msgspec.Struct):
-    """The figures of a backup."""
+    """The figures of a finished backup, for the command's output."""
 
-    number: int = 0  # of the backup
-    bytes: int = 0  # of all its objects
-    written_bytes: int = 0  # of objects that the target lacked
+    number: int = 0  # the backup's number
+    bytes: int = 0  # the size of all its objects
+    written_bytes: int = 0  # the size of the objects that the target didn't have yet
     objects: int = 0
     written_objects: int = 0
-    ends: list[int] = []  # by partition: the offset that its state is of
+    ends: list[int] = []  # by partition: the offset at which it was backed up
     incomplete: list[Incomplete] = []
-    plain_secrets: int = 0  # webhooks, senders and others whose secrets anybody can read in the backup
+    plain_secrets: int = 0  # how many records, such as webhooks, have unencrypted secrets
 
 
 class Taker:
-    """Takes one backup.
+    """Writes one backup.
 
     Args:
-        target: gets the objects.
-        coordinator: of the cluster.
-        rng: for the jitter of reconnecting.
-        digests: have the stores tell their states' digests.
-        secret: the cluster's, with which other secrets are encrypted; "": they aren't.
-        timeout_s: for each call.
-        progress: told what is done now.
+        target: receives the objects.
+        coordinator: the cluster's coordinator.
+        rng: generates the tokens of pin sets, and the jitter for reconnecting.
+        digests: whether to record a digest of each partition's state.
+        secret: the cluster secret, which encrypts the other secrets; "" leaves them unencrypted.
+        timeout_s: the timeout of each call.
+        progress: called with a description of the current step.
     """
 
     def __init__(
@@ -102,16 +102,15 @@ class Taker:
         self._secret = secret
         self._progress = progress
         self._summary = Summary()
-        self._logs: dict[int, tuple[LogPart, ...]] = {}  # by partition: what the target has of its log
+        self._logs: dict[int, tuple[LogPart, ...]] = {}  # by partition: the log objects in the target
         self._written: set[str] = set()  # names of objects
 
     async def take(self, now_ns: int) -> Summary:
-        """Take the backup.
+        """Write the backup. After an error, no new backup exists.
 
         Raises:
-            TallymarkError: a leader can't be reached, data is damaged, or the metrics never stopped changing;
-                no backup was made.
-            OSError: the target refuses; no backup was made.
+            TallymarkError: a leader can't be reached, data is damaged, or the definitions kept changing.
+            OSError: the target can't be written.
         """
         try:
             return await self._take(now_ns)
@@ -132,7 +131,7 @@ class Taker:
             self._summary.plain_secrets = encryption.count(items)
         backup = Backup(
             format_version=layout.SEALED_VERSION if encryption.is_sealed(items) else layout.FORMAT_VERSION,
-            number=0,  # writing the manifest gives it one
+            number=0,  # assigned when the manifest is written
             taken_ns=now_ns,
             cluster=cluster,
             revision=cut.revision,
@@ -152,7 +151,7 @@ class Taker:
         return summary
 
     async def _newest(self, known: list[int], cluster_id: str) -> Backup | None:
-        """Return the newest readable backup, if it is of this cluster: its parts of logs needn't be read again."""
+        """Return the newest readable backup if it is of this cluster, so that its log objects can be reused."""
         for number in reversed(known):
             try:
                 backup = await asyncio.to_thread(layout.load_manifest, self._target, number)
@@ -164,7 +163,7 @@ class Taker:
     async def _keys(self, items: list[KeyValue]) -> BackupObject:
         data = msgspec.msgpack.encode(items)
         crc = int(google_crc32c.value(data))
-        # No offset names this content, and callers choose much of it.
+        # The name needs a strong hash: no offset identifies this content, and callers could craft a CRC collision.
         digest = hashlib.blake2b(data, digest_size=16).hexdigest()
         name = layout.object_name("coordinator", f"{digest}-keys", crc, len(data))
         if not await self._is_there(name, len(data)):
@@ -181,7 +180,7 @@ class Taker:
                     return cut, await self._read_partitions(cut)
             except UnavailableError as error:
                 if attempt == CUTS_MAX - 1:
-                    if isinstance(error, UnsettledError):  # servers do answer
+                    if isinstance(error, UnsettledError):  # not "unavailable": the servers do respond
                         raise ServerError(error.message, code=error.code) from error
                     raise
                 self._progress(f"starting over: {error.message}")
@@ -202,7 +201,7 @@ class Taker:
         return found
 
     async def _repeated(self, cut: Cut, pin_set: PinSet, read: Callable[[], Awaitable[T]]) -> T:
-        """Read something of a loan, again where that fails: the state is still the same."""
+        """Read from a pin set, with retries. A retry is safe, because the pinned state doesn't change."""
         for attempt in range(ATTEMPTS):
             cut.check()
             try:
@@ -211,7 +210,7 @@ class Taker:
                 if not error.retriable:
                     raise
                 if attempt == ATTEMPTS - 1:
-                    if await pin_set.keep():  # another cut wouldn't help
+                    if await pin_set.keep():  # the store is alive, so another cut wouldn't help
                         raise ServerError(error.message, code=error.code) from error
                     raise
                 await asyncio.sleep(RETRY_S * (attempt + 1))
@@ -220,7 +219,7 @@ class Taker:
     # ------------------------------------------------------------ one partition
 
     async def _partition(self, cut: Cut, pin_set: PinSet) -> PartitionBackup:
-        """Read the files of a partition, whose log was read."""
+        """Back up a partition's checkpoint and archive. Its log must have been read already."""
         number, plan = pin_set.number, pin_set.plan
         self._progress(f"partition {number}")
         archive, problem, archive_files = plan.archive, plan.archive_problem, []
@@ -241,8 +240,7 @@ class Taker:
             try:
                 archive_files.append(await self._file(pin_set, file))
             except _ArchiveDamagedError as error:
-                # An archive that lacks a file would look whole, so it is left out. State and log are worth
-                # having without it.
+                # An archive with a missing file would look complete, so omit the whole archive. The checkpoint and the log are still worth backing up.
                 archive, problem, archive_files = b"", error.message, []
             cut.check()
         return PartitionBackup(
@@ -290,7 +288,7 @@ class Taker:
         except BaseException:
             await asyncio.to_thread(writer.abort)
             raise
-        await asyncio.to_thread(writer.commit)  # some targets send the bytes only now
+        await asyncio.to_thread(writer.commit)  # some targets upload only on commit
         self._written.add(name)
         return found
 
@@ -315,7 +313,7 @@ class Taker:
         offset = kept[-1].end if kept else plan.log_start
         parts, skip = list(kept), 0
         data = bytearray()
-        first: BackupPiece | None = None  # of the object that is being made
+        first: BackupPiece | None = None  # the first piece of the current object
         start = offset
         while offset < plan.log_end:
             piece = await pin_set.read("", offset, skip=skip)
@@ -333,7 +331,7 @@ class Taker:
         return parts
 
     async def _kept(self, pin_set: PinSet, earlier: tuple[LogPart, ...]) -> list[LogPart]:
-        """Return the parts of an earlier backup that are of this very log, and are still needed."""
+        """Return an earlier backup's log objects that match the pinned log and are still needed."""
         plan = pin_set.plan
         parts = [part for part in earlier if part.end <= plan.log_end]
         del parts[lasting_parts([part.bytes for part in parts]) :]
@@ -343,7 +341,7 @@ class Taker:
         for part in needed:
             if await asyncio.to_thread(self._target.size, part.object) != part.bytes:
                 return []
-        # Two logs in which records of one epoch end at one offset are the same below.
+        # Two logs that have a record of the same epoch ending at the same offset are identical below it.
         last = needed[-1]
         try:
             piece = await pin_set.read("", last.end)
@@ -354,7 +352,7 @@ class Taker:
         return needed
 
     async def _part(self, number: int, data: bytes, start: int, end: int, first: BackupPiece) -> LogPart:
-        """Check packed records, and make an object of them."""
+        """Check that packed records cover `[start, end)` without a gap, and store them as an object."""
         offset, epoch, append_ns = start, first.epoch, first.append_ns
         for meta, _ in unpack_records(number, memoryview(data)):
             if meta.base_offset != offset:
@@ -372,10 +370,9 @@ class Taker:
 
 
 def lasting_parts(sizes: Sequence[int]) -> int:
-    """Return how many of a log's objects, given their bytes, the next backup keeps; it writes the rest again.
+    """Return how many of a log's first objects the next backup reuses, given their sizes. It rewrites the rest.
 
-    An object is written again only when the later ones are as large, so a backup's size follows the new log,
-    and a log has few small objects.
+    An object is rewritten only if it is tiny, or the later objects together are at least as large. A backup's size is therefore proportional to the new records, and a log has few small objects.
     """
     kept, later = len(sizes), 0
     for place in reversed(range(len(sizes))):
@@ -388,5 +385,5 @@ def lasting_parts(sizes: Sequence[int]) -> int:
 
 
 def document(summary: Summary) -> dict[str, Any]:
-    """Return a summary as JSON has it."""
+    """Return a summary as a JSON document."""
     return dict(msgspec.to_builtins(summary))

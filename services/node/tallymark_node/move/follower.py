@@ -1,8 +1,6 @@
 """Copies one partition of the old cluster into a `PartitionSplit`, and follows the partition's log.
 
-The follower always holds a pin (`PinSet`) on the partition, and takes the next pin before it releases the
-previous pin. The store therefore keeps the log from the follower's offset on. If a store crash ends the pin
-and the store then drops that part of the log, the follower copies the partition again.
+The follower always holds a `PinSet` on the partition, and gets the next pin set before it releases the previous one. The store therefore keeps the log from the follower's offset on. If a store crash ends the pin set and the store then drops that part of the log, the follower copies the partition again.
 """
 
 from __future__ import annotations
@@ -35,19 +33,19 @@ from tallymark_store.split.successors import Successors
 
 
 class Follower:
-    """Follows one partition. Close it at the end.
+    """Follows one partition of the old cluster. Call `close` at the end.
 
     Args:
         old: the old cluster.
-        successors: of the partition.
-        scratch: a folder of its own.
+        successors: the partition's successors.
+        scratch: a folder for this follower alone.
         store: the new store's folder.
-        dedup_window_ns: of the cluster.
-        rng: for ids and names.
-        progress: told what is done now.
+        dedup_window_ns: the cluster's deduplication window.
+        rng: generates ids and names.
+        progress: called with a description of the current step.
 
     Attributes:
-        clock_ahead_ns: the leader's clock less the loop's, as of the last loan.
+        clock_ahead_ns: the leader's clock minus the event loop's clock, as of the last pin set.
     """
 
     def __init__(
@@ -70,12 +68,12 @@ class Follower:
         self._dedup_window_ns = dedup_window_ns
         self._rng = rng
         self._progress = progress
-        self._split: PartitionSplit | None = None  # None while there is no whole copy
+        self._split: PartitionSplit | None = None  # None until the first copy is complete
         self._pin_set: PinSet | None = None
         self._keeping = asyncio.get_running_loop().create_task(self._keep())
 
     async def close(self) -> None:
-        """End the loan, and close the copy."""
+        """Release the pin set, and close the local copy."""
         self._keeping.cancel()
         await self._hold(None)
         self._drop_copy()
@@ -92,7 +90,7 @@ class Follower:
                 await self._pin_set.keep()
 
     async def _hold(self, pin_set: PinSet | None) -> None:
-        """Hold a loan in place of the last one."""
+        """Replace the current pin set, and release the previous one."""
         last, self._pin_set = self._pin_set, pin_set
         if pin_set is not None:
             self.clock_ahead_ns = pin_set.plan.now_ns - int(asyncio.get_running_loop().time() * 1e9)
@@ -102,7 +100,7 @@ class Follower:
     # ------------------------------------------------------------ the steps of a move
 
     async def catch_up(self, *, flushes: bool = False) -> None:
-        """Reach the log's present end; with `flushes`, the successors get its events.
+        """Catch up with the log's current end. With `flushes`, also write its events to the successors.
 
         Raises TallymarkError, DiskError.
         """
@@ -112,7 +110,7 @@ class Follower:
             await _in_thread(split.flush)
 
     async def finish(self, copies: dict[int, Member]) -> RecordEnd:
-        """Reach the end of the closed cluster's log, make the successors whole, and return that end.
+        """Catch up with the closed cluster's log, complete the successors, and return the log's end.
 
         Raises as `catch_up`.
         """
@@ -193,7 +191,7 @@ class Follower:
         return split
 
     def _new_split(self) -> PartitionSplit:
-        """Remove what an earlier attempt has written, and begin."""
+        """Remove the files of any earlier attempt, and start a new split."""
         written = [
             self._store / kind / folder(new)
             for kind in ("checkpoints", "archive")
@@ -222,6 +220,6 @@ class Follower:
 async def _in_thread(step: Callable[..., Any], *arguments: Any) -> Any:
     """Run a step in a thread.
 
-    A caller that is cancelled waits for its end: the next step may remove its files.
+    Even a cancelled caller waits for the step to end, because the next step may remove its files.
     """
     return await wait_despite_cancel(asyncio.to_thread(step, *arguments))

@@ -1,4 +1,4 @@
-"""The move command's connections to the old cluster, whose processes may die and restart at other addresses."""
+"""The move's connections to the old cluster, whose processes may die and restart at other addresses."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tallymark_runtime.network.peer import PeerClient
 
 T = TypeVar("T")
 
-PATIENCE_S: Final = 120.0  # for which a step is tried again
-_ATTEMPTS_MIN: Final = 3  # however long each takes
+PATIENCE_S: Final = 120.0  # how long a failing step is retried
+_ATTEMPTS_MIN: Final = 3  # even if they take longer than that
 _RETRY_S: Final = 0.25
 
 
 class OldCluster:
-    """Connections to the old cluster. Close it at the end.
+    """Connections to the old cluster. Call `close` at the end.
 
     Args:
-        connect: finds the cluster's coordinator. Raises UnavailableError.
-        rng: for the names of loans, and the jitter of reconnecting.
-        timeout_s: for each call.
-        progress: told why a step is tried again.
+        connect: connects to the cluster's coordinator. Raises UnavailableError.
+        rng: generates the tokens of pin sets, and the jitter for reconnecting.
+        timeout_s: the timeout of each call.
+        progress: called with the reason for each retry.
     """
 
     def __init__(
@@ -66,10 +66,10 @@ class OldCluster:
             await coordinator.close()
 
     async def patiently(self, step: Callable[[], Awaitable[T]], patience_s: float = PATIENCE_S) -> T:
-        """Do a step, again while the cluster or a lease of it is away.
+        """Run a step, and reconnect and retry while the cluster is unavailable or a lease has expired.
 
         Raises:
-            TallymarkError: the step's last error, or one that no retry can fix.
+            TallymarkError: the step's last error, or an error that no retry can fix.
         """
         loop = asyncio.get_running_loop()
         attempts, give_up = 0, None
@@ -84,7 +84,7 @@ class OldCluster:
                 ):
                     raise
                 self._progress(f"trying again: {error.message}")
-            if coordinator is self._coordinator:  # else another step has reconnected
+            if coordinator is self._coordinator:  # otherwise another step has already reconnected
                 await self._disconnect()
             await asyncio.sleep(_RETRY_S)
 

@@ -3,12 +3,10 @@
     copy      copy and split each partition, then follow its log, while the old cluster keeps running
     switch    close the old cluster, split the remaining log, complete the new folder, and mark the old
               cluster as moved
-    publish   write the keys to etcd if the new cluster uses etcd, and rename the new folder to its final name
+    publish   write the keys to etcd if the new cluster uses etcd, and give the new folder its final name
     end       tell the old cluster's processes to exit
 
-Marking the old cluster as moved is the point of no return. After any earlier failure the old cluster resumes
-service, and the next run starts over. The file MOVED is written to the new folder just before the mark, so
-that the next run can recognise a folder that only needs to be published.
+Marking the old cluster as moved is the point of no return. After any earlier failure the old cluster resumes service, and the next run starts over. The marker file MOVED is written to the new folder just before that point, so that the next run can recognise a folder that only needs to be published.
 """
 
 from __future__ import annotations
@@ -59,14 +57,14 @@ from tallymark_store.wal import Wal
 T = TypeVar("T")
 
 NOTE: Final = "MOVED"
-COPIES_MAX: Final = 2  # partitions that are copied at a time: each has all its cells in memory for a while
-FOLLOW_S: Final = 1.0  # between two polls of a partition's log while others are copied
+COPIES_MAX: Final = 2  # partitions copied at once: each briefly has all its cells in memory
+FOLLOW_S: Final = 1.0  # between polls of a copied partition while others are still copied
 NEAR_S: Final = (
-    0.5  # the switch begins after a pass that took no longer, or hardly less than the previous pass
+    0.5  # a catch-up pass this short is close enough to begin the switch
 )
-ROUND_S_MAX: Final = 20.0  # a switch after such a slow pass would refuse calls for too long
+ROUND_S_MAX: Final = 20.0  # a switch after a slower pass would refuse calls for too long
 _GAIN: Final = 0.8
-_END_S: Final = 5.0  # for which the old cluster is told to end
+_END_S: Final = 5.0  # how long to retry telling the old cluster to exit
 
 
 class MoveTarget(NamedTuple):
@@ -74,13 +72,13 @@ class MoveTarget(NamedTuple):
 
     data_dir: Path  # absolute
     partition_count: int
-    node_id: str  # of the new cluster's first store
-    segment_bytes: int  # of its log
-    coordinator: Coordinator | None = None  # of the new cluster; None: its keys lie in the data directory
+    node_id: str  # the id of the new cluster's first store
+    segment_bytes: int  # the size of its log's segments
+    coordinator: Coordinator | None = None  # the new cluster's; None: a file in the data directory
 
 
 class Note(msgspec.Struct, frozen=True):
-    """The content of the note in a whole new folder."""
+    """The content of the file MOVED, which marks a new folder as complete."""
 
     successor: str  # the new cluster's id
     partition_count: int
@@ -89,12 +87,12 @@ class Note(msgspec.Struct, frozen=True):
 
 
 class Outcome(NamedTuple):
-    """What a run has done."""
+    """The result of one run of the command."""
 
     note: Note
-    # How long the old cluster had refused calls at the end; None: an earlier run has switched.
+    # How long the old cluster had been refusing calls when the run ended; None if an earlier run switched.
     closed_s: float | None
-    has_ended: bool  # whether the old cluster was told to end
+    has_ended: bool  # whether the old cluster was told to exit
 
 
 class Mover:
@@ -102,9 +100,9 @@ class Mover:
 
     Args:
         old: the old cluster.
-        plan: the new cluster.
-        clock: for the lease and the epochs.
-        rng: for ids.
+        plan: describes the new cluster.
+        clock: for the switch's lease and the new epoch base.
+        rng: generates ids.
         progress: called with a description of the current step.
     """
 
@@ -124,15 +122,15 @@ class Mover:
         self._work = plan.data_dir.with_name(f".{plan.data_dir.name}.moving")
         self._made = self._work / "data"  # becomes the data directory
         self._followers: list[Follower] = []
-        self._closed_at: float | None = None  # on the loop's clock
+        self._closed_at: float | None = None  # when the old cluster was closed, in event loop time
 
     async def move(self) -> Outcome:
-        """Do all steps that are left.
+        """Run all remaining steps.
 
         Raises:
-            InvalidRequestError: the folder is in use, or the number of partitions doesn't fit.
-            TallymarkError: the old cluster is away for long, or damaged.
-            DiskError, OSError: the disk refuses.
+            InvalidRequestError: the folder is in use, or the number of partitions is invalid.
+            TallymarkError: the old cluster stays unavailable, or is damaged.
+            DiskError, OSError: a disk operation failed.
         """
         note = _note_in(self._plan.data_dir)
         if note is None:
@@ -162,7 +160,7 @@ class Mover:
             )
 
     async def _check_finished_folder(self, note: Note) -> None:
-        """See that a folder which an earlier run has finished is the successor of the server, if one answers."""
+        """Check that a folder which an earlier run finished is the old cluster's successor, if that responds."""
         is_successor = note.partition_count == self._plan.partition_count
         with contextlib.suppress(UnavailableError):
             if (await read_cluster(await self._old.coordinator())).cluster_id == note.successor:
@@ -186,12 +184,12 @@ class Mover:
         await asyncio.gather(*(follower.close() for follower in self._followers))
 
     def _clean(self) -> None:
-        """Remove the work, unless the old cluster may have moved into it."""
+        """Remove the work folder, unless it has a marker: the old cluster may then have moved into it."""
         if _note_in(self._made) is None:
             shutil.rmtree(self._work, ignore_errors=True)
 
     async def _earlier_switch(self) -> Note | None:
-        """Return the note of an earlier run that has marked the old cluster; else remove what earlier runs have left."""
+        """Return the marker of an earlier run that completed the switch; else remove earlier runs' files."""
         note = _note_in(self._made)
         await self._old.patiently(self._old.coordinator, 0.0)  # a wrong address fails after a few attempts
         if await self._old.patiently(partial(self._has_moved, "" if note is None else note.successor)):
@@ -249,7 +247,7 @@ class Mover:
     async def _copy(self) -> None:
         """Copy all partitions, a few at a time.
 
-        A partition that is copied is followed, so that the stores can drop their logs.
+        Partitions that are already copied keep following their logs, so that the stores can drop old segments.
         """
         turns, left = asyncio.Semaphore(COPIES_MAX), set(self._followers)
         are_copied = asyncio.Event()
@@ -268,9 +266,9 @@ class Mover:
         await _all(map(follow, self._followers))
 
     async def _come_near(self) -> None:
-        """Catch up in passes, until the switch has little left to do.
+        """Catch up in passes, until a pass is short or no longer gets shorter.
 
-        Raises ServerError where that never happens.
+        Raises ServerError if the passes stay too long for a switch.
         """
         loop, before_s = asyncio.get_running_loop(), float("inf")
         while True:
@@ -289,12 +287,9 @@ class Mover:
     # ------------------------------------------------------------ switch
 
     async def _switch(self, cluster: Cluster, new: NewCluster, began: int) -> Note:
-        """Make one attempt at the switch.
-
-        `began` is the old coordinator's revision at the move's beginning.
-        """
+        """Make one attempt at the switch. `began` is the old coordinator's revision when the move began."""
         successor = new.cluster.cluster_id
-        if await self._has_moved(successor):  # only the answer to the last attempt was lost
+        if await self._has_moved(successor):  # the last attempt succeeded, and only its response was lost
             note = _note_in(self._made)
             assert note is not None, "the note is written before the mark"
             return note
@@ -324,7 +319,7 @@ class Mover:
         return note
 
     def _new_log(self, new: NewCluster) -> Wal:
-        """Remove what an earlier attempt has written beside the partitions' files, and begin the log."""
+        """Remove an earlier attempt's files, except the partitions' data, and create the new log."""
         store = self._made / "store"
         for folder in (store / "wal", self._made / "coordinator"):
             if folder.exists():
@@ -335,7 +330,7 @@ class Mover:
         return new.open_log(disk, self._plan.segment_bytes)
 
     def _make_whole(self, new: NewCluster, wal: Wal, stored: list[KeyValue], revision: int) -> Note:
-        """End the log, and write the keys and the note, durably."""
+        """Finish the new log, and durably write the keys and the marker."""
         new.end_log(RealDisk(self._made / "store"), wal)
         revision, items = new.keys(stored, revision)
         write_image(self._made / "coordinator", Image(revision, 1, items))
@@ -382,13 +377,13 @@ def _note_in(folder: Path) -> Note | None:
 
 
 def _taken_along(item: KeyValue, old_id: str, new_id: str, began: int) -> KeyValue:
-    """Return a key of the old cluster as the new cluster has it."""
+    """Return one of the old cluster's keys, adapted for the new cluster."""
     changed: msgspec.Struct | None = None
     if item.key.startswith(SENDERS) and (sender := decode_value(Sender, item)).cluster_id == old_id:
-        # The sender's report log is up to date, unlike after a restore.
+        # The sender may continue in the new cluster: unlike after a restore, its report log is up to date.
         changed = msgspec.structs.replace(sender, cluster_id=new_id)
     elif item.key.startswith(ERASURES) and item.mod_revision > began:
-        # Files were copied before the erasure had cleared them. The new stores clear them again.
+        # Files may have been copied before the erasure cleared them, so the new stores clear them again.
         changed = msgspec.structs.replace(decode_value(Erasure, item), finished_ns=0)
     return item if changed is None else msgspec.structs.replace(item, value=msgspec.msgpack.encode(changed))
 
@@ -403,10 +398,7 @@ async def _check_nodes(coordinator: Coordinator) -> None:
 
 
 async def _all(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Do steps side by side.
-
-    Where one fails, the others are cancelled, and have ended before its error is raised.
-    """
+    """Run steps concurrently. If one fails, cancel the others and wait for them before raising its error."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:
         return await asyncio.gather(*tasks)

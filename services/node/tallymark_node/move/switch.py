@@ -19,7 +19,7 @@ from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Put, Target, absent, unchanged
 from tallymark_runtime.system.clock import Clock
 
-LEASE_TTL_S: Final = 3.0  # the old cluster serves again so long after the command's death
+LEASE_TTL_S: Final = 3.0  # the old cluster resumes this long after the command dies
 DRAIN_S: Final = 0.2  # how long calls in flight get to finish
 
 
@@ -29,7 +29,7 @@ class Closing:
     def __init__(self, coordinator: Coordinator, switch: Switch) -> None:
         self._coordinator = coordinator
         self._switch = switch
-        self._condition = absent(MOVE)  # holds as long as the key is as this attempt has left it
+        self._condition = absent(MOVE)  # true while nobody else has changed the key MOVE
 
     async def enter(self, stage: Stage, lease: int = 0) -> None:
         """Go on to the next stage. Raises UnavailableError, NotFoundError."""
@@ -44,12 +44,12 @@ class Closing:
 
 @contextlib.asynccontextmanager
 async def closed(coordinator: Coordinator, switch: Switch, clock: Clock) -> AsyncIterator[Closing]:
-    """Close the old cluster for the time of a block.
+    """Close the old cluster for the duration of the block.
 
-    It serves again afterwards, unless the block has entered the stage MOVED.
+    The cluster resumes service afterwards, unless the block has entered the stage MOVED.
 
     Raises:
-        UnavailableError, NotFoundError: the coordinator or the lease is away.
+        UnavailableError, NotFoundError: the coordinator can't be reached, or the lease has expired.
     """
     keeper, closing = LeaseKeeper(coordinator, clock, LEASE_TTL_S), Closing(coordinator, switch)
     await keeper.grant()
@@ -61,18 +61,18 @@ async def closed(coordinator: Coordinator, switch: Switch, clock: Clock) -> Asyn
         yield closing
     finally:
         keeping.cancel()
-        with contextlib.suppress(TallymarkError):  # then the lease runs out
+        with contextlib.suppress(TallymarkError):  # if this fails, the lease expires by itself
             await coordinator.lease_revoke(lease)
 
 
 async def has_moved(coordinator: Coordinator, successor: str) -> bool:
     """Return whether the old cluster has moved to a successor.
 
-    If not, no earlier attempt can make that true any more.
+    If it hasn't, any earlier attempt is fenced off, so that it can't complete the move later.
 
     Raises:
         InvalidRequestError: the cluster has moved to another successor.
-        UnavailableError: the coordinator can't be reached, or the attempt has just ended.
+        UnavailableError: the coordinator can't be reached, or an earlier attempt has just ended.
     """
     item = await coordinator.get(MOVE)
     if item is None:
@@ -91,12 +91,12 @@ async def has_moved(coordinator: Coordinator, successor: str) -> bool:
 
 
 async def end(coordinator: Coordinator, successor: str) -> None:
-    """Have the processes of a cluster end that has moved to a successor. Raises UnavailableError."""
+    """Tell the processes of a cluster that has moved to `successor` to exit. Raises UnavailableError."""
     item = await coordinator.get(MOVE)
     switch = None if item is None else decode_value(Switch, item)
     if switch is not None and (switch.stage, switch.successor) == (Stage.MOVED, successor):
         value = msgspec.msgpack.encode(msgspec.structs.replace(switch, stage=Stage.ENDED))
         with contextlib.suppress(
             UnavailableError
-        ):  # a process that embeds the coordinator may end before it answers
+        ):  # a process that embeds the coordinator may exit before it responds
             await coordinator.put(MOVE, value)
