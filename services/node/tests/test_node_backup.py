@@ -34,7 +34,7 @@ from tallymark_node import dev
 from tallymark_node.backup import cuts, layout
 from tallymark_node.backup import writer as taking
 from tallymark_node.backup.restore import Restorer
-from tallymark_node.backup.writer import Taker
+from tallymark_node.backup.writer import BackupWriter
 from tallymark_node.cli.common import failure
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
@@ -107,7 +107,7 @@ async def wait_spilled(node: dev.Node) -> None:
 async def take(node: dev.Node, target: Path, *, digests: bool = True):
     coordinator = RemoteCoordinator(node.store_address, rng=random.Random(1))
     try:
-        return await Taker(FolderTarget(target), coordinator, random.Random(2), digests=digests).take(NOW)
+        return await BackupWriter(FolderTarget(target), coordinator, random.Random(2), digests=digests).run(NOW)
     finally:
         await coordinator.close()
 
@@ -308,7 +308,7 @@ async def test_all_loans_end_with_the_backup(tmp_path: Path, monkeypatch: pytest
 
 async def test_loans_are_kept_while_a_file_is_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Sending may take longer than a store waits for the next question, so the store is asked for a byte."""
-    monkeypatch.setattr(cuts, "KEEP_S", 0.01)
+    monkeypatch.setattr(cuts, "KEEP_ALIVE_S", 0.01)
     asked = threading.Event()
     target = MemoryTarget()
     create = target.create
@@ -330,7 +330,7 @@ async def test_loans_are_kept_while_a_file_is_sent(tmp_path: Path, monkeypatch: 
 
         monkeypatch.setattr(node._store.backups, "read", watched)
         coordinator = RemoteCoordinator(node.store_address, rng=random.Random(1))
-        await Taker(target, coordinator, random.Random(2)).take(NOW)
+        await BackupWriter(target, coordinator, random.Random(2)).run(NOW)
         await coordinator.close()
     assert asked.is_set()
 
@@ -581,22 +581,22 @@ async def test_a_partition_without_a_leader_fails_the_backup(
 
     coordinator = MemoryCoordinator(RealClock())
     await coordinator.put(CLUSTER, msgspec.msgpack.encode(Cluster(1, cluster_id="a")))
-    taker = Taker(FolderTarget(tmp_path), coordinator, random.Random(1))
+    backup_writer = BackupWriter(FolderTarget(tmp_path), coordinator, random.Random(1))
     with pytest.raises(ServerError, match="partition 0 has no leader, so no backup") as caught:
-        await taker.take(NOW)
+        await backup_writer.run(NOW)
     await coordinator.close()
     assert failure(caught.value).exit_code == 1
 
 
 async def test_a_log_that_no_checkpoint_reaches_fails_the_backup(tmp_path: Path) -> None:
     """A restored server would refuse the partition at its first start."""
-    taker = Taker(FolderTarget(tmp_path), MemoryCoordinator(RealClock()), random.Random(1))
+    backup_writer = BackupWriter(FolderTarget(tmp_path), MemoryCoordinator(RealClock()), random.Random(1))
     older = msgspec.msgpack.encode(Manifest(3, partition=0, offset=4, last_append_ns=1))
     for checkpoint in (b"", older):
         plan = BackupPlan("token", log_start=5, log_end=9, checkpoint=checkpoint, archive=b"", files=[])
         pin_set = cuts.PinSet(0, None, plan, is_listed=False, timeout_s=1)  # type: ignore[arg-type]
         with pytest.raises(UnavailableError, match="no checkpoint that reaches the start of its log"):
-            await taker._log(pin_set, ())
+            await backup_writer._log(pin_set, ())
 
 
 async def test_backups_that_end_together_get_different_numbers(
@@ -605,19 +605,19 @@ async def test_backups_that_end_together_get_different_numbers(
     """No backup overwrites another one's manifest, also where clusters share a target."""
     both = asyncio.Barrier(2)
 
-    async def read(taker: Taker, partition_count: int) -> tuple[cuts.Cut, list[layout.PartitionBackup]]:
-        del taker, partition_count
+    async def read(backup_writer: BackupWriter, partition_count: int) -> tuple[cuts.Cut, list[layout.PartitionBackup]]:
+        del backup_writer, partition_count
         await both.wait()
         return cuts.Cut([], 1, []), [layout.PartitionBackup(0, 0, b"", b"", (), (), ())]
 
     async def take_of(cluster_id: str) -> tuple[int, str]:
         coordinator = MemoryCoordinator(RealClock())
         await coordinator.put(CLUSTER, msgspec.msgpack.encode(Cluster(1, cluster_id=cluster_id)))
-        summary = await Taker(FolderTarget(tmp_path), coordinator, random.Random(1)).take(NOW)
+        summary = await BackupWriter(FolderTarget(tmp_path), coordinator, random.Random(1)).run(NOW)
         await coordinator.close()
         return summary.number, cluster_id
 
-    monkeypatch.setattr(Taker, "_read", read)
+    monkeypatch.setattr(BackupWriter, "_read", read)
     told = await asyncio.gather(take_of("a"), take_of("b"))
     place = FolderTarget(tmp_path)
     assert layout.numbers(place) == [1, 2]
@@ -681,8 +681,8 @@ async def test_a_killed_backup_hides_no_other(is_torn: bool) -> None:
     assert known == [1, 2]
     with pytest.raises(RemoteProtocolError, match=r"backup 2: .* select it with --backup 1"):
         layout.load_newest(target, known)
-    taker = Taker(target, MemoryCoordinator(RealClock()), random.Random(1))
-    newest = await taker._newest(known, "a")
+    backup_writer = BackupWriter(target, MemoryCoordinator(RealClock()), random.Random(1))
+    newest = await backup_writer._newest(known, "a")
     assert newest is not None
     assert newest.number == 1
     assert layout.write_manifest(target, manifest_of("a"))[0] == 3
@@ -701,9 +701,9 @@ async def test_a_cancelled_backup_aborts_its_upload() -> None:
             await asyncio.Event().wait()
         return BackupPiece(b"da")
 
-    taker = Taker(target, MemoryCoordinator(RealClock()), random.Random(1))
+    backup_writer = BackupWriter(target, MemoryCoordinator(RealClock()), random.Random(1))
     file = BackupFile("checkpoint", "state", 4, google_crc32c.value(b"data"))
-    task = asyncio.create_task(taker._file(SimpleNamespace(number=0, read=read), file))
+    task = asyncio.create_task(backup_writer._file(SimpleNamespace(number=0, read=read), file))
     await is_writing.wait()
     assert len(target.objects) == 1
     task.cancel()
@@ -715,12 +715,12 @@ async def test_a_cancelled_backup_aborts_its_upload() -> None:
 def test_sigterm_stops_a_backup_in_order(tally, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command can abort its uploads, says that it stopped, and exits with 130."""
 
-    async def take(taker: Taker, now_ns: int) -> None:
-        del taker, now_ns
+    async def take(backup_writer: BackupWriter, now_ns: int) -> None:
+        del backup_writer, now_ns
         os.kill(os.getpid(), signal.SIGTERM)
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(Taker, "take", take)
+    monkeypatch.setattr(BackupWriter, "run", take)
     result = tally("backup", tmp_path, status=130)
     assert "stopped" in result.output
 
@@ -748,21 +748,21 @@ def test_an_object_of_a_backup_appears_once_it_is_committed(tmp_path: Path) -> N
 
 async def test_keys_with_the_same_size_and_checksum_are_two_objects(monkeypatch):
     monkeypatch.setattr(taking, "google_crc32c", SimpleNamespace(value=lambda _: 7))
-    taker = Taker.__new__(Taker)
-    taker._target, taker._written = MemoryTarget(), set()
+    backup_writer = BackupWriter.__new__(BackupWriter)
+    backup_writer._target, backup_writer._written = MemoryTarget(), set()
     for value in (b"a", b"b", b"a"):
-        await taker._keys([KeyValue(b"plans/pro", value, 1, 1, 1)])
-    assert len(taker._written) == 2
+        await backup_writer._keys([KeyValue(b"plans/pro", value, 1, 1, 1)])
+    assert len(backup_writer._written) == 2
 
 
 def test_a_backup_writes_little_of_the_log_again() -> None:
     """A large last object stays, and the objects of a log stay few however many backups there are."""
-    assert taking.lasting_parts([taking.PART_BYTES - 1]) == 1
-    assert taking.lasting_parts([taking.PART_BYTES - 1, 100]) == 1
+    assert taking.reusable_part_count([taking.PART_BYTES - 1]) == 1
+    assert taking.reusable_part_count([taking.PART_BYTES - 1, 100]) == 1
     sizes: list[int] = []
     written, step = 0, 100_000
     for _ in range(500):
-        kept = taking.lasting_parts(sizes)
+        kept = taking.reusable_part_count(sizes)
         full, rest = divmod(sum(sizes[kept:]) + step, taking.PART_BYTES)
         sizes[kept:] = [*[taking.PART_BYTES] * full, rest]
         written += sum(sizes[kept:])

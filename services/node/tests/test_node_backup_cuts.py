@@ -18,7 +18,7 @@ from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, Met
 from tallymark_node import dev
 from tallymark_node.backup import cuts, layout, writer
 from tallymark_node.backup.restore import Restorer
-from tallymark_node.backup.writer import Summary, Taker
+from tallymark_node.backup.writer import Summary, BackupWriter
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import ServerError, UnavailableError
@@ -49,7 +49,7 @@ def settings_of(folder: Path, **others: object) -> Settings:
     )
 
 
-class Interrupted(Taker):
+class Interrupted(BackupWriter):
     """Has something happen right before the second partition is read: its log, or its files."""
 
     before = ""
@@ -108,10 +108,10 @@ async def take(
     coordinator = Busy(node.store_address, rng=random.Random(1))
     coordinator.changes = [] if changes is None else changes
     place = FolderTarget(target) if isinstance(target, Path) else target
-    taker = Interrupted(place, coordinator, new_random(), digests=True)
-    taker.before, taker.change = before, change
+    backup_writer = Interrupted(place, coordinator, new_random(), digests=True)
+    backup_writer.before, backup_writer.change = before, change
     try:
-        return await taker.take(now_ns)
+        return await backup_writer.run(now_ns)
     finally:
         await coordinator.close()
 
@@ -412,19 +412,19 @@ async def test_a_lost_loan_ends_the_cut_before_its_turn_comes() -> None:
     assert [(call.position, call.length, call.has_log) for call in store.calls] == [(3, 1, True)]
     store.error = UnavailableError("timed out")
     for _ in range(3):
-        assert not await pin_set.keep()
+        assert not await pin_set.keep_alive()
         cut.check()
     store.error = None
-    assert await pin_set.keep()
+    assert await pin_set.keep_alive()
     store.error = UnavailableError("timed out")
     for _ in range(4):
         cut.check()
-        await pin_set.keep()
+        await pin_set.keep_alive()
     with pytest.raises(UnavailableError, match="timed out"):
         cut.check()
     pin_set, cut = pinned()
     store.error = UnavailableError("not kept any more", retriable=False)
-    await pin_set.keep()
+    await pin_set.keep_alive()
     with pytest.raises(UnavailableError, match="not kept"):
         cut.check()
 

@@ -536,7 +536,7 @@ async def test_a_shared_value_goes_with_its_last_account_in_another_successor(
     """The first account is erased before the move or during it, with its cells in memory or in a file."""
     first, last = apart(8)[1], apart(8)[3]
     neighbour = next(one for one in range(first + 1, 999) if partition_of(one, 8) == 1)
-    come_near = Mover._come_near
+    come_near = Mover._catch_up_for_switch
 
     async def erase_meanwhile(mover: Mover) -> None:
         await site.client.accounts.erase(first)
@@ -551,7 +551,7 @@ async def test_a_shared_value_goes_with_its_last_account_in_another_successor(
         used = [(first, "secret"), (last, "secret"), (first, "open"), (neighbour, "open")]
         await site.client.ingest([Event(one, "seconds", 7, FIRST, {"team": team}) for one, team in used])
         if is_meanwhile:
-            monkeypatch.setattr(Mover, "_come_near", erase_meanwhile)
+            monkeypatch.setattr(Mover, "_catch_up_for_switch", erase_meanwhile)
         else:
             await site.client.accounts.erase(first, wait=60)
         await site.move(8)
@@ -598,7 +598,7 @@ async def test_corrections_of_accounts_that_are_erased_before_and_after_a_move_s
 
 async def test_an_erasure_during_a_move_is_made_again_in_the_new_folder(tmp_path: Path, monkeypatch) -> None:
     """The move has copied the account's events before the old server erases them."""
-    come_near, erasures = Mover._come_near, []
+    come_near, erasures = Mover._catch_up_for_switch, []
 
     async def erase_meanwhile(mover: Mover) -> None:
         erasing = asyncio.ensure_future(site.client.accounts.erase("secret-name", wait=60))
@@ -609,7 +609,7 @@ async def test_an_erasure_during_a_move_is_made_again_in_the_new_folder(tmp_path
     async with Site(tmp_path) as site:
         await site.client.metrics.create(SCHEMAS[0])
         await site.client.ingest(Event("secret-name", "seconds", 200, FIRST, {"mail": "secret-name"}))
-        monkeypatch.setattr(Mover, "_come_near", erase_meanwhile)
+        monkeypatch.setattr(Mover, "_catch_up_for_switch", erase_meanwhile)
         await site.move(8)
         assert erasures[0].is_finished
         assert (await site.client.accounts.erasure(erasures[0].account_id, wait=60)).is_finished

@@ -366,7 +366,7 @@ def test_an_event_that_is_voided_during_its_correction_is_subtracted_once(
 @pytest.fixture
 def seal_in_between(server, monkeypatch):
     """Have the metric's past periods sealed between a correction's step and its amended events."""
-    replace = work.Work._replace
+    replace = work.CorrectionRun._replace
 
     def seal_now(code):
         with Client([server]) as other:
@@ -378,7 +378,7 @@ def seal_in_between(server, monkeypatch):
             await self._begin()
         await replace(self, reader, step, events)
 
-    monkeypatch.setattr(work.Work, "_replace", seal_first)
+    monkeypatch.setattr(work.CorrectionRun, "_replace", seal_first)
 
 
 @pytest.mark.usefixtures("seal_in_between")

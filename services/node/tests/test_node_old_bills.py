@@ -27,7 +27,7 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.messages import AdjustmentList, AdjustmentsPage, View
 from tallymark_protocol.periods.boundaries import DAY_NS
-from tallymark_store.calls.bills import shedding
+from tallymark_store.calls.bills import legacy_shedding as shedding
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections import adjustment_lists
 from tallymark_store.fold import rules

@@ -19,7 +19,7 @@ from tallymark import (
     TallymarkError,
 )
 from tallymark_node import dev
-from tallymark_node.backup.writer import Taker
+from tallymark_node.backup.writer import BackupWriter
 from tallymark_node.config import Settings
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.object_stores.targets import FolderTarget
@@ -52,7 +52,7 @@ async def fill(node, client, backups):
         await node._store.checkpointer.take()
     coordinator = RemoteCoordinator(node.store_address, rng=random.Random(1))
     try:
-        await Taker(FolderTarget(backups), coordinator, random.Random(1)).take(store.clock.now_ns())
+        await BackupWriter(FolderTarget(backups), coordinator, random.Random(1)).run(store.clock.now_ns())
     finally:
         await coordinator.close()
 

@@ -20,7 +20,7 @@ from tallymark.answers.results import Alert
 from tallymark_node import dev
 from tallymark_node.backup import layout
 from tallymark_node.backup.restore import Restorer
-from tallymark_node.backup.writer import Taker
+from tallymark_node.backup.writer import BackupWriter
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError
@@ -41,7 +41,7 @@ def settings_of(folder: Path) -> Settings:
 async def take(node: dev.Node, target: Path) -> None:
     coordinator = RemoteCoordinator(node.store_address, rng=random.Random(1))
     try:
-        await Taker(FolderTarget(target), coordinator, random.Random(2)).take(RealClock().now_ns())
+        await BackupWriter(FolderTarget(target), coordinator, random.Random(2)).run(RealClock().now_ns())
     finally:
         await coordinator.close()
 

@@ -372,7 +372,7 @@ def _make_checkpointing(
         base.manifests,
         base.archiving,
         memory_bytes=config.memory_bytes,
-        use_room=partial(_divide_memory, spilling, id_budget, base.archiving),
+        set_spillable_bytes=partial(_divide_memory, spilling, id_budget, base.archiving),
         spawn=spawn,
     )
     return checkpointer, spilling, capacity

@@ -10,7 +10,7 @@ from tallymark_ingest.operations import join_credits
 from tallymark_protocol.messages import ChangeKind, ReviewFlag
 from tallymark_query.bills import differences, joined_lines, reviews, senders
 from tallymark_store.calls.bills.pages import BillsPage
-from tallymark_store.corrections.metrics import Concerned
+from tallymark_store.corrections.metrics import AffectedMetrics
 from tallymark_store.fold import fold
 from tallymark_store.fold.billing.bills import Bills
 from tallymark_store.ledger.decisions import subscription_changes
@@ -151,7 +151,7 @@ ALL = [
         lambda: [(joined_lines.JoinedLines, "feature", lambda _, _bill, line, _others: line)],
     ),
     Mutation(
-        "leave_backfills_uncorrected", "BILL-", _SMALL, lambda: [(Concerned, "backfills", lambda *_: [])]
+        "leave_backfills_uncorrected", "BILL-", _SMALL, lambda: [(AffectedMetrics, "backfills", lambda *_: [])]
     ),
     Mutation("cap_only_the_newest_remainder", "BILL-", _PLANS, _cap_only_the_newest_remainder),
     Mutation("drop_rollover_on_a_change", "BILL-", _PLANS, _drop_rollover_on_a_change),

@@ -15,7 +15,7 @@ from unittest import mock
 
 from tallymark_node.backup import layout, restore
 from tallymark_node.backup.restore import Restorer
-from tallymark_node.backup.writer import Taker
+from tallymark_node.backup.writer import BackupWriter
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.coordinator.state import CoordinatorState, Image
 from tallymark_runtime.disk import MemoryDisk
@@ -53,7 +53,7 @@ class Operator(Role):
         self.target = MemoryTarget()
         self.began_ns = self._world.now_ns
         try:
-            await Taker(self.target, coordinator, rng, digests=True).take(self._clock.now_ns())
+            await BackupWriter(self.target, coordinator, rng, digests=True).run(self._clock.now_ns())
         except TallymarkError as error:
             self._trace(self.name, "has no backup: %s", error)
         else:

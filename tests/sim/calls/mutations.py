@@ -67,13 +67,13 @@ def _apply_the_newest_version() -> list[Patch]:
 
 
 def _lend_one_after_the_other() -> list[Patch]:
-    original = cuts.Cutter._ask
+    original = cuts.Cutter._pin
 
     async def ask(self: Any, number: int, *where: Any) -> Any:
         await asyncio.sleep(0.1 * number)
         return await original(self, number, *where)
 
-    return [(cuts.Cutter, "_ask", ask)]
+    return [(cuts.Cutter, "_pin", ask)]
 
 
 def _add_up_two_answers() -> list[Patch]:

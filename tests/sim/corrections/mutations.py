@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tallymark_store.corrections import plans, work
 from tallymark_store.corrections.event_reader import Reader
-from tallymark_store.corrections.metrics import Concerned
+from tallymark_store.corrections.metrics import AffectedMetrics
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.corrections import NO_OFFSETS, Corrections
 from tallymark_store.ledger import Ledger
@@ -22,23 +22,23 @@ _QUIET = Options(faults=False, backup=False)
 
 
 def _cover_later_events() -> list[Patch]:
-    original = work.Work._apply
+    original = work.CorrectionRun._apply
 
     async def apply(self: Any, reader: Any, known: Any) -> Any:
         self._terms = replace(self._terms, until=dict.fromkeys(self._terms.until, reader.end))
         return await original(self, reader, known)
 
-    return [(work.Work, "_apply", apply)]
+    return [(work.CorrectionRun, "_apply", apply)]
 
 
 def _put_back_what_others_cover() -> list[Patch]:
-    original = plans.Planner.reverted
+    original = plans.Planner.plan_revert
 
     def reverted(self: Any, correction: Any, *more: Any) -> Any:
         self._corrections = Corrections({(0, ""): correction}, self._corrections.excluded)
         return original(self, correction, *more)
 
-    return [(plans.Planner, "reverted", reverted)]
+    return [(plans.Planner, "plan_revert", reverted)]
 
 
 def _subtract_voided_events_again() -> list[Patch]:
@@ -58,7 +58,7 @@ def _leave_sets_as_they_are() -> list[Patch]:
 
 
 def _change_sealed_totals() -> list[Patch]:
-    return [(Concerned, "is_sealed", lambda _self, _slot, _time_ns: False)]
+    return [(AffectedMetrics, "is_sealed", lambda _self, _slot, _time_ns: False)]
 
 
 def _forget_corrections_at_a_checkpoint() -> list[Patch]:
@@ -72,17 +72,17 @@ def _lose_amended_events_at_a_failover() -> list[Patch]:
         step = work.Step(correction.uid, correction.terms, is_last=correction.is_finished, replaced=replaced)
         self._store.control_records.append_correction(self._partition, step)
 
-    return [(work.Work, "_store_due", store_due)]
+    return [(work.CorrectionRun, "_store_due", store_due)]
 
 
 def _adjust_nothing_after_a_seal() -> list[Patch]:
-    original = work.Work._with_adjustments
+    original = work.CorrectionRun._with_adjustments
 
     async def with_adjustments(self: Any, *arguments: Any) -> Any:
         link, events = await original(self, *arguments)
         return replace(link, adjustments=[]), events
 
-    return [(work.Work, "_with_adjustments", with_adjustments)]
+    return [(work.CorrectionRun, "_with_adjustments", with_adjustments)]
 
 
 def _use_nothing_up_again() -> list[Patch]:

@@ -44,7 +44,7 @@ from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.periods.instants import from_ns
 from tallymark_protocol.periods.zones import UTC
-from tallymark_store.corrections.work import Work
+from tallymark_store.corrections.work import CorrectionRun
 from tallymark_store.wal import WalConfig
 
 from ..calls.backups import Operator, restored_cluster
@@ -127,9 +127,9 @@ class CorrectionSimulation(CallSimulation):
             )
 
     def _run(self) -> None:
-        replace = Work._replace
+        replace = CorrectionRun._replace
 
-        async def replace_or_die(work: Work, reader: Any, step: Any, events: list[Any]) -> None:
+        async def replace_or_die(work: CorrectionRun, reader: Any, step: Any, events: list[Any]) -> None:
             """Have a leader die between a committed step and its amended events, a moment that drawn faults
             rarely meet.
 
@@ -146,7 +146,7 @@ class CorrectionSimulation(CallSimulation):
                 await asyncio.sleep(0.01)
             await replace(work, reader, step, events)
 
-        with mock.patch.object(Work, "_replace", replace_or_die):
+        with mock.patch.object(CorrectionRun, "_replace", replace_or_die):
             self._correct_among_faults()
 
     def _kill(self, store: object) -> None:

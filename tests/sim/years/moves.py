@@ -27,9 +27,9 @@ class _WaitingMover(Mover):
 
     calls: asyncio.Future[Any]
 
-    async def _come_near(self) -> None:
+    async def _catch_up_for_switch(self) -> None:
         await self.calls
-        await super()._come_near()
+        await super()._catch_up_for_switch()
 
 
 async def move(simulation: Any, folder: Path, settings: Mapping[str, Any], calls: Awaitable[Any]) -> Cluster:

@@ -32,7 +32,7 @@ import msgspec
 
 from tallymark import Event, Reason
 from tallymark_node.backup import layout
-from tallymark_node.backup.writer import Taker
+from tallymark_node.backup.writer import BackupWriter
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import ClusterEndRestore, ClusterInfo
 from tallymark_protocol.rules.retention import Retention
@@ -407,8 +407,8 @@ class YearSimulation(RoundSimulation, Members):
         coordinator = SimCoordinator(self.etcd, auditor.name, auditor.loop)
         while True:
             try:
-                taker = Taker(self._backups, coordinator, self._new_rng(), digests=True, timeout_s=3.0)
-                return layout.load_manifest(self._backups, (await taker.take(auditor._clock.now_ns())).number)
+                backup_writer = BackupWriter(self._backups, coordinator, self._new_rng(), digests=True, timeout_s=3.0)
+                return layout.load_manifest(self._backups, (await backup_writer.run(auditor._clock.now_ns())).number)
             except TallymarkError as error:
                 self.trace("operator", "has no backup: %s", error)
                 await asyncio.sleep(1)

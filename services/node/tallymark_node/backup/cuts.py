@@ -46,12 +46,12 @@ from tallymark_runtime.network.peer import PeerClient
 
 PIECE_BYTES: Final = 1024 * 1024
 # The interval between keep-alive requests. A store releases a pin set that is idle for too long.
-KEEP_S: Final = 30.0
-_UNHEARD_MAX: Final = 4  # unanswered keep-alives after which the pin set counts as lost
+KEEP_ALIVE_S: Final = 30.0
+_UNANSWERED_MAX: Final = 4  # unanswered keep-alives after which the pin set counts as lost
 _RELEASE_S: Final = 2.0  # the timeout for releasing a pin set
 _LEGACY_PIN_SETS_MAX: Final = 16  # the most that a store of an earlier release holds at once
 # The keys that determine what is counted. ZONE_DATA is included because the metrics' clock changes must match it: with another version, a store with an older `tzdata` package would undo those changes.
-_COUNTING: Final = (
+_DEFINITION_KEYS: Final = (
     METRICS,
     UNITS,
     SOURCES,
@@ -66,7 +66,7 @@ _COUNTING: Final = (
 )
 
 
-class UnsettledError(UnavailableError):
+class UnstableClusterError(UnavailableError):
     """The cut failed although all servers respond. A retry may succeed."""
 
 
@@ -94,7 +94,7 @@ class PinSet:
         self._peer = peer
         self._timeout_s = timeout_s
         self._has_log = False
-        self._unheard = 0  # consecutive keep-alives without a response
+        self._unanswered = 0  # consecutive keep-alives without a response
         self._has_ended = False
 
     async def read(self, name: str, position: int, *, skip: int = 0) -> BackupPiece:
@@ -121,9 +121,9 @@ class PinSet:
         A store's partitions share one log, so a pin on any partition's log keeps the store from dropping it.
         """
         self._has_log = True
-        await self.keep()
+        await self.keep_alive()
 
-    async def keep(self) -> bool:
+    async def keep_alive(self) -> bool:
         """Read one byte to keep the pin set alive. Return whether the store responds and still has it."""
         if self._has_ended:
             return False
@@ -131,13 +131,13 @@ class PinSet:
         try:
             await self._peer.call(call, BackupPiece, timeout_s=self._timeout_s)
         except UnavailableError as error:
-            self._unheard += 1
-            if not error.retriable or self._unheard >= _UNHEARD_MAX:
+            self._unanswered += 1
+            if not error.retriable or self._unanswered >= _UNANSWERED_MAX:
                 self.lost = error
             return False
         except TallymarkError:
             pass  # the store is alive, and the next read reports the same error
-        self._unheard = 0
+        self._unanswered = 0
         return True
 
     async def end(self) -> None:
@@ -198,13 +198,13 @@ class Cutter:
         """
         # The backup gets the keys of this first read, so that the cursors of webhooks are never ahead of the alerts in the logs.
         before = await self._coordinator.range(b"")
-        pin_sets = await self._borrow(_leaders(before.items, partition_count))
-        keeping = asyncio.get_running_loop().create_task(_keep(pin_sets))
+        pin_sets = await self._pin_all(_leaders(before.items, partition_count))
+        keeping = asyncio.get_running_loop().create_task(_keep_alive(pin_sets))
         try:
             after = await self._coordinator.range(b"")
             changed = first_change(before.items, after.items)
             if changed:
-                raise UnsettledError(
+                raise UnstableClusterError(
                     "no backup was made: metrics, loads, features, operations or leaders changed during "
                     "every attempt to "
                     f"read the partitions, most recently the key {changed!r}; try again when there are fewer "
@@ -216,10 +216,10 @@ class Cutter:
             keeping.cancel()
             await asyncio.gather(*(pin_set.end() for pin_set in pin_sets))
 
-    async def _borrow(self, leaders: list[str]) -> list[PinSet]:
+    async def _pin_all(self, leaders: list[str]) -> list[PinSet]:
         """Pin all partitions concurrently. `leaders` has the address of each partition's leader."""
         answers = await asyncio.gather(
-            *(self._ask(number, address, len(leaders)) for number, address in enumerate(leaders)),
+            *(self._pin(number, address, len(leaders)) for number, address in enumerate(leaders)),
             return_exceptions=True,
         )
         pin_sets = [answer for answer in answers if isinstance(answer, PinSet)]
@@ -237,7 +237,7 @@ class Cutter:
                 )
         raise next(answer for answer in answers if isinstance(answer, BaseException))
 
-    async def _ask(self, number: int, address: str, partition_count: int) -> PinSet:
+    async def _pin(self, number: int, address: str, partition_count: int) -> PinSet:
         if address not in self._peers:
             self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark cluster backup")
         peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
@@ -256,7 +256,7 @@ def first_change(before: list[KeyValue], after: list[KeyValue]) -> str:
     """
 
     def seen(items: list[KeyValue]) -> set[tuple[bytes, int]]:
-        counting = {(item.key, item.mod_revision) for item in items if item.key.startswith(_COUNTING)}
+        counting = {(item.key, item.mod_revision) for item in items if item.key.startswith(_DEFINITION_KEYS)}
         return counting | {
             (item.key, item.create_revision) for item in items if item.key.startswith((LEADERS, RECORDS))
         }
@@ -269,7 +269,7 @@ def _leaders(items: list[KeyValue], partition_count: int) -> list[str]:
     found = {item.key: item for item in items if item.key.startswith(LEADERS)}
     for number in range(partition_count):
         if leader_key(number) not in found:
-            raise UnsettledError(
+            raise UnstableClusterError(
                 f"partition {number} has no leader, so no backup was made: see `tallymark cluster status` "
                 "and the "
                 "stores' logs for the cause",
@@ -278,7 +278,7 @@ def _leaders(items: list[KeyValue], partition_count: int) -> list[str]:
     return [decode_value(Leader, found[leader_key(number)]).address for number in range(partition_count)]
 
 
-async def _keep(pin_sets: list[PinSet]) -> None:
+async def _keep_alive(pin_sets: list[PinSet]) -> None:
     while True:
-        await asyncio.sleep(KEEP_S)
-        await asyncio.gather(*(pin_set.keep() for pin_set in pin_sets))
+        await asyncio.sleep(KEEP_ALIVE_S)
+        await asyncio.gather(*(pin_set.keep_alive() for pin_set in pin_sets))

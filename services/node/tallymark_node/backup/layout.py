@@ -168,16 +168,16 @@ def write_manifest(target: Target, backup: Backup) -> tuple[int, int]:
         try:
             is_written = target.add(name, manifest)
         except OSError:
-            if not _is_there(target, name, manifest):
+            if not _exists(target, name, manifest):
                 raise
             is_written = True  # the write succeeded, and only its response was lost
         # If the number is taken, a concurrent backup has it, or this very write did after a lost response.
-        if is_written or _is_there(target, name, manifest):
+        if is_written or _exists(target, name, manifest):
             return number, len(manifest)
     raise OSError(f"the backup numbers {first} to {number} are all taken: try again")
 
 
-def _is_there(target: Target, name: str, data: bytes) -> bool:
+def _exists(target: Target, name: str, data: bytes) -> bool:
     with contextlib.suppress(OSError):
         return b"".join(target.read(name)) == data
     return False

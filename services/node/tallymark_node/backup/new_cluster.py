@@ -132,14 +132,14 @@ class NewCluster:
             elif key.key.startswith(FEATURES):
                 self.seen = max(self.seen, feature_of(key).uid)
         revision = max([revision, self.seen - base, *(key.mod_revision for key in kept)]) + 1
-        wish = Assignment((self._node_id,))
+        assignment = Assignment((self._node_id,))
         made: dict[bytes, msgspec.Struct] = {
             CLUSTER: self.cluster,
-            PLACEMENT: Placement(1, tuple(wish for _ in self.copy_ids)),
+            PLACEMENT: Placement(1, tuple(assignment for _ in self.copy_ids)),
             disk_version_key(self._node_id): DiskVersion(_DISK_VERSION),
         }
         for number, copy_id in self.copy_ids.items():
-            made[assignment_key(number)] = wish
+            made[assignment_key(number)] = assignment
             made[copy_key(number, self._node_id)] = ReplicaRecord(copy_id)
             made[founding_key(number)] = Founding(((self._node_id, copy_id),))
         items = [

@@ -169,10 +169,10 @@ class Restorer:
             manifest = self._manifest(part)
             end = manifest.offset
             wal.reset(number, end, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
-        for place, piece in enumerate(part.log):
-            self._progress(f"partition {number}: log, {place + 1} of {len(part.log)}")
+        for index, piece in enumerate(part.log):
+            self._progress(f"partition {number}: log, {index + 1} of {len(part.log)}")
             data = b"".join(layout.read_object(self._target, piece.object, piece.bytes, piece.crc32c))
-            if place == 0 and piece.start > 0:
+            if index == 0 and piece.start > 0:
                 wal.reset(number, piece.start, epoch=piece.start_epoch, append_ns=piece.start_append_ns)
                 end = piece.start
             waiting = 0

@@ -21,7 +21,7 @@ import google_crc32c
 import msgspec
 
 from tallymark_node.backup import layout
-from tallymark_node.backup.cuts import Cut, Cutter, PinSet, UnsettledError
+from tallymark_node.backup.cuts import Cut, Cutter, PinSet, UnstableClusterError
 from tallymark_node.backup.layout import Backup, BackupObject, LogPart, PartitionBackup
 from tallymark_protocol.errors import (
     ErrorCode,
@@ -72,7 +72,7 @@ class Summary(msgspec.Struct):
     plain_secrets: int = 0  # how many records, such as webhooks, have unencrypted secrets
 
 
-class Taker:
+class BackupWriter:
     """Writes one backup.
 
     Args:
@@ -105,7 +105,7 @@ class Taker:
         self._logs: dict[int, tuple[LogPart, ...]] = {}  # by partition: the log objects in the target
         self._written: set[str] = set()  # names of objects
 
-    async def take(self, now_ns: int) -> Summary:
+    async def run(self, now_ns: int) -> Summary:
         """Write the backup. After an error, no new backup exists.
 
         Raises:
@@ -113,11 +113,11 @@ class Taker:
             OSError: the target can't be written.
         """
         try:
-            return await self._take(now_ns)
+            return await self._run(now_ns)
         finally:
             await self._cutter.close()
 
-    async def _take(self, now_ns: int) -> Summary:
+    async def _run(self, now_ns: int) -> Summary:
         cluster = await read_cluster(self._coordinator)
         known = await asyncio.to_thread(layout.numbers, self._target)
         newest = await self._newest(known, cluster.cluster_id)
@@ -166,7 +166,7 @@ class Taker:
         # The name needs a strong hash: no offset identifies this content, and callers could craft a CRC collision.
         digest = hashlib.blake2b(data, digest_size=16).hexdigest()
         name = layout.object_name("coordinator", f"{digest}-keys", crc, len(data))
-        if not await self._is_there(name, len(data)):
+        if not await self._exists(name, len(data)):
             await self._write(name, data)
         return BackupObject(name, "keys", len(data), crc)
 
@@ -180,7 +180,7 @@ class Taker:
                     return cut, await self._read_partitions(cut)
             except UnavailableError as error:
                 if attempt == CUTS_MAX - 1:
-                    if isinstance(error, UnsettledError):  # not "unavailable": the servers do respond
+                    if isinstance(error, UnstableClusterError):  # not "unavailable": the servers do respond
                         raise ServerError(error.message, code=error.code) from error
                     raise
                 self._progress(f"starting over: {error.message}")
@@ -189,18 +189,18 @@ class Taker:
 
     async def _read_partitions(self, cut: Cut) -> list[PartitionBackup]:
         for pin_set in cut.pin_sets:
-            log = await self._repeated(
+            log = await self._with_retries(
                 cut, pin_set, partial(self._log, pin_set, self._logs.get(pin_set.number, ()))
             )
             self._logs[pin_set.number] = tuple(log)
             await pin_set.release_log()
         found = []
         for pin_set in cut.pin_sets:
-            found.append(await self._repeated(cut, pin_set, partial(self._partition, cut, pin_set)))
+            found.append(await self._with_retries(cut, pin_set, partial(self._partition, cut, pin_set)))
             await pin_set.end()
         return found
 
-    async def _repeated(self, cut: Cut, pin_set: PinSet, read: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries(self, cut: Cut, pin_set: PinSet, read: Callable[[], Awaitable[T]]) -> T:
         """Read from a pin set, with retries. A retry is safe, because the pinned state doesn't change."""
         for attempt in range(ATTEMPTS):
             cut.check()
@@ -210,7 +210,7 @@ class Taker:
                 if not error.retriable:
                     raise
                 if attempt == ATTEMPTS - 1:
-                    if await pin_set.keep():  # the store is alive, so another cut wouldn't help
+                    if await pin_set.keep_alive():  # the store is alive, so another cut wouldn't help
                         raise ServerError(error.message, code=error.code) from error
                     raise
                 await asyncio.sleep(RETRY_S * (attempt + 1))
@@ -259,7 +259,7 @@ class Taker:
         number = pin_set.number
         name = layout.object_name(f"{file.kind}-{number:04d}", file.name, file.crc32c, file.bytes)
         found = BackupObject(name, file.name, file.bytes, file.crc32c)
-        if await self._is_there(name, file.bytes):
+        if await self._exists(name, file.bytes):
             return found
         writer = await asyncio.to_thread(self._target.create, name)
         try:
@@ -292,7 +292,7 @@ class Taker:
         self._written.add(name)
         return found
 
-    async def _is_there(self, name: str, size: int) -> bool:
+    async def _exists(self, name: str, size: int) -> bool:
         return await asyncio.to_thread(self._target.size, name) == size
 
     async def _write(self, name: str, data: bytes) -> None:
@@ -309,7 +309,7 @@ class Taker:
                 f"partition {number}: the store has no checkpoint that reaches the start of its log",
                 retriable=False,
             )
-        kept = await self._kept(pin_set, earlier)
+        kept = await self._reusable_parts(pin_set, earlier)
         offset = kept[-1].end if kept else plan.log_start
         parts, skip = list(kept), 0
         data = bytearray()
@@ -330,11 +330,11 @@ class Taker:
                 data, first, start = bytearray(), None, offset
         return parts
 
-    async def _kept(self, pin_set: PinSet, earlier: tuple[LogPart, ...]) -> list[LogPart]:
+    async def _reusable_parts(self, pin_set: PinSet, earlier: tuple[LogPart, ...]) -> list[LogPart]:
         """Return an earlier backup's log objects that match the pinned log and are still needed."""
         plan = pin_set.plan
         parts = [part for part in earlier if part.end <= plan.log_end]
-        del parts[lasting_parts([part.bytes for part in parts]) :]
+        del parts[reusable_part_count([part.bytes for part in parts]) :]
         needed = [part for part in parts if part.end > plan.log_start]
         if not needed or needed[0].start > plan.log_start:
             return []
@@ -364,23 +364,23 @@ class Taker:
             raise RemoteProtocolError(f"partition {number}: the log's records end at {offset}, not {end}")
         crc = int(google_crc32c.value(data))
         name = layout.object_name(f"log-{number:04d}", f"{start:020d}-{end:020d}", crc, len(data))
-        if not await self._is_there(name, len(data)):
+        if not await self._exists(name, len(data)):
             await self._write(name, data)
         return LogPart(name, start, end, len(data), crc, first.epoch, first.append_ns, epoch, append_ns)
 
 
-def lasting_parts(sizes: Sequence[int]) -> int:
+def reusable_part_count(sizes: Sequence[int]) -> int:
     """Return how many of a log's first objects the next backup reuses, given their sizes. It rewrites the rest.
 
     An object is rewritten only if it is tiny, or the later objects together are at least as large. A backup's size is therefore proportional to the new records, and a log has few small objects.
     """
     kept, later = len(sizes), 0
-    for place in reversed(range(len(sizes))):
-        if sizes[place] >= PART_BYTES:
+    for index in reversed(range(len(sizes))):
+        if sizes[index] >= PART_BYTES:
             break
-        if sizes[place] <= max(later, SMALL_PART_BYTES):
-            kept = place
-        later += sizes[place]
+        if sizes[index] <= max(later, SMALL_PART_BYTES):
+            kept = index
+        later += sizes[index]
     return kept
 
 

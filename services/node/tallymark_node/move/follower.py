@@ -16,7 +16,7 @@ from typing import Any
 import google_crc32c
 import msgspec
 
-from tallymark_node.backup.cuts import KEEP_S, PinSet
+from tallymark_node.backup.cuts import KEEP_ALIVE_S, PinSet
 from tallymark_node.backup.writer import PART_BYTES
 from tallymark_node.move.old_cluster import OldCluster
 from tallymark_protocol.errors import ErrorCode, RemoteProtocolError, ServerError, UnavailableError
@@ -70,7 +70,7 @@ class Follower:
         self._progress = progress
         self._split: PartitionSplit | None = None  # None until the first copy is complete
         self._pin_set: PinSet | None = None
-        self._keeping = asyncio.get_running_loop().create_task(self._keep())
+        self._keeping = asyncio.get_running_loop().create_task(self._keep_alive())
 
     async def close(self) -> None:
         """Release the pin set, and close the local copy."""
@@ -83,11 +83,11 @@ class Follower:
         if split is not None:
             split.close()
 
-    async def _keep(self) -> None:
+    async def _keep_alive(self) -> None:
         while True:
-            await asyncio.sleep(KEEP_S)
+            await asyncio.sleep(KEEP_ALIVE_S)
             if self._pin_set is not None:
-                await self._pin_set.keep()
+                await self._pin_set.keep_alive()
 
     async def _hold(self, pin_set: PinSet | None) -> None:
         """Replace the current pin set, and release the previous one."""
@@ -125,7 +125,7 @@ class Follower:
 
     async def _follow(self, split: PartitionSplit, *, is_last: bool) -> None:
         try:
-            pin_set = await self._old.borrow(self._number, log_from=split.log_end.offset, is_last=is_last)
+            pin_set = await self._old.pin(self._number, log_from=split.log_end.offset, is_last=is_last)
         except UnavailableError as error:
             if error.details.get("is_gone"):
                 self._drop_copy()
@@ -148,13 +148,13 @@ class Follower:
                     raise RemoteProtocolError(
                         f"partition {self._number}: its log ends before offset {pin_set.plan.log_end}"
                     )
-            await _in_thread(split.take, unpack_records(self._number, memoryview(data)))
+            await _in_thread(split.apply, unpack_records(self._number, memoryview(data)))
 
     # ------------------------------------------------------------ the first copy
 
     async def _copy(self) -> PartitionSplit:
         """Copy checkpoint, archive and log as they are now."""
-        pin_set = await self._old.borrow(self._number)
+        pin_set = await self._old.pin(self._number)
         await self._hold(pin_set)
         plan = pin_set.plan
         if plan.archive_problem:
@@ -169,8 +169,8 @@ class Follower:
                 f"partition {self._number}: a manifest can't be decoded: {error}"
             ) from None
         split: PartitionSplit = await _in_thread(self._new_split)
-        with contextlib.ExitStack() as unless_whole:
-            unless_whole.callback(split.close)
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(split.close)
             for file in await pin_set.list_checkpoint():
                 await self._fetch(pin_set, file, split.checkpoint_folder)
             first = await pin_set.read("", plan.log_start)
@@ -186,7 +186,7 @@ class Follower:
                 await _in_thread(split.add_archived, listed)
             await self._read_log(split, pin_set)
             await _in_thread(split.split_cold)
-            unless_whole.pop_all()
+            on_failure.pop_all()
         self._split = split
         return split
 

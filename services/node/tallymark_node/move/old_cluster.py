@@ -16,7 +16,7 @@ from tallymark_runtime.network.peer import PeerClient
 
 T = TypeVar("T")
 
-PATIENCE_S: Final = 120.0  # how long a failing step is retried
+RETRY_FOR_S: Final = 120.0  # how long a failing step is retried
 _ATTEMPTS_MIN: Final = 3  # even if they take longer than that
 _RETRY_S: Final = 0.25
 
@@ -65,7 +65,7 @@ class OldCluster:
         if coordinator is not None:
             await coordinator.close()
 
-    async def patiently(self, step: Callable[[], Awaitable[T]], patience_s: float = PATIENCE_S) -> T:
+    async def with_retries(self, step: Callable[[], Awaitable[T]], retry_for_s: float = RETRY_FOR_S) -> T:
         """Run a step, and reconnect and retry while the cluster is unavailable or a lease has expired.
 
         Raises:
@@ -78,7 +78,7 @@ class OldCluster:
             try:
                 return await step()
             except (UnavailableError, NotFoundError) as error:
-                attempts, give_up = attempts + 1, give_up or loop.time() + patience_s
+                attempts, give_up = attempts + 1, give_up or loop.time() + retry_for_s
                 if error.code == ErrorCode.PARTITION_DAMAGED or (
                     attempts >= _ATTEMPTS_MIN and loop.time() > give_up
                 ):
@@ -88,7 +88,7 @@ class OldCluster:
                 await self._disconnect()
             await asyncio.sleep(_RETRY_S)
 
-    async def borrow(self, number: int, *, log_from: int = -1, is_last: bool = False) -> PinSet:
+    async def pin(self, number: int, *, log_from: int = -1, is_last: bool = False) -> PinSet:
         """Have a partition's leader pin it for reading; the options are those of `StoreBackup`.
 
         Raises TallymarkError.

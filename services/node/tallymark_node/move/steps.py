@@ -56,14 +56,14 @@ from tallymark_store.wal import Wal
 
 T = TypeVar("T")
 
-NOTE: Final = "MOVED"
+MARKER: Final = "MOVED"
 COPIES_MAX: Final = 2  # partitions copied at once: each briefly has all its cells in memory
 FOLLOW_S: Final = 1.0  # between polls of a copied partition while others are still copied
 NEAR_S: Final = (
     0.5  # a catch-up pass this short is close enough to begin the switch
 )
 ROUND_S_MAX: Final = 20.0  # a switch after a slower pass would refuse calls for too long
-_GAIN: Final = 0.8
+_SPEEDUP_RATIO: Final = 0.8
 _END_S: Final = 5.0  # how long to retry telling the old cluster to exit
 
 
@@ -77,7 +77,7 @@ class MoveTarget(NamedTuple):
     coordinator: Coordinator | None = None  # the new cluster's; None: a file in the data directory
 
 
-class Note(msgspec.Struct, frozen=True):
+class MoveMarker(msgspec.Struct, frozen=True):
     """The content of the file MOVED, which marks a new folder as complete."""
 
     successor: str  # the new cluster's id
@@ -89,7 +89,7 @@ class Note(msgspec.Struct, frozen=True):
 class Outcome(NamedTuple):
     """The result of one run of the command."""
 
-    note: Note
+    marker: MoveMarker
     # How long the old cluster had been refusing calls when the run ended; None if an earlier run switched.
     closed_s: float | None
     has_ended: bool  # whether the old cluster was told to exit
@@ -132,23 +132,23 @@ class Mover:
             TallymarkError: the old cluster stays unavailable, or is damaged.
             DiskError, OSError: a disk operation failed.
         """
-        note = _note_in(self._plan.data_dir)
-        if note is None:
+        marker = _marker_in(self._plan.data_dir)
+        if marker is None:
             self._check_new_folder()
         else:
-            await self._check_finished_folder(note)
+            await self._check_finished_folder(marker)
         async with contextlib.AsyncExitStack() as stack:
             self._lock(stack)
             stack.callback(self._clean)
             stack.push_async_callback(self._close_followers)
-            if note is None:
-                note = await self._earlier_switch() or await self._copy_and_switch()
-                await self._publish(note)
-            has_ended = await self._end(note)
+            if marker is None:
+                marker = await self._earlier_switch() or await self._copy_and_switch()
+                await self._publish(marker)
+            has_ended = await self._end(marker)
             closed_s = (
                 None if self._closed_at is None else asyncio.get_running_loop().time() - self._closed_at
             )
-        return Outcome(note, closed_s, has_ended)
+        return Outcome(marker, closed_s, has_ended)
 
     def _check_new_folder(self) -> None:
         new_cluster.check_unused(self._plan.data_dir, "move")
@@ -159,13 +159,13 @@ class Mover:
                 "into a folder beside it"
             )
 
-    async def _check_finished_folder(self, note: Note) -> None:
+    async def _check_finished_folder(self, marker: MoveMarker) -> None:
         """Check that a folder which an earlier run finished is the old cluster's successor, if that responds."""
-        is_successor = note.partition_count == self._plan.partition_count
+        is_successor = marker.partition_count == self._plan.partition_count
         with contextlib.suppress(UnavailableError):
-            if (await read_cluster(await self._old.coordinator())).cluster_id == note.successor:
+            if (await read_cluster(await self._old.coordinator())).cluster_id == marker.successor:
                 raise InvalidRequestError(f"the server has already moved, and runs on {self._plan.data_dir}")
-            is_successor = is_successor and await self._has_moved(note.successor)
+            is_successor = is_successor and await self._has_moved(marker.successor)
         if not is_successor:
             raise InvalidRequestError(
                 f"{self._plan.data_dir} holds the data of another move, or of a move that was rolled back: "
@@ -185,16 +185,16 @@ class Mover:
 
     def _clean(self) -> None:
         """Remove the work folder, unless it has a marker: the old cluster may then have moved into it."""
-        if _note_in(self._made) is None:
+        if _marker_in(self._made) is None:
             shutil.rmtree(self._work, ignore_errors=True)
 
-    async def _earlier_switch(self) -> Note | None:
+    async def _earlier_switch(self) -> MoveMarker | None:
         """Return the marker of an earlier run that completed the switch; else remove earlier runs' files."""
-        note = _note_in(self._made)
-        await self._old.patiently(self._old.coordinator, 0.0)  # a wrong address fails after a few attempts
-        if await self._old.patiently(partial(self._has_moved, "" if note is None else note.successor)):
-            return note
-        (self._made / NOTE).unlink(missing_ok=True)
+        marker = _marker_in(self._made)
+        await self._old.with_retries(self._old.coordinator, 0.0)  # a wrong address fails after a few attempts
+        if await self._old.with_retries(partial(self._has_moved, "" if marker is None else marker.successor)):
+            return marker
+        (self._made / MARKER).unlink(missing_ok=True)
         for path in self._work.iterdir():
             if path.is_dir():
                 shutil.rmtree(path)
@@ -205,7 +205,7 @@ class Mover:
 
     # ------------------------------------------------------------ copy
 
-    async def _copy_and_switch(self) -> Note:
+    async def _copy_and_switch(self) -> MoveMarker:
         if self._plan.coordinator is not None:
             if await self._plan.coordinator.get(CLUSTER) is not None:
                 raise InvalidRequestError(
@@ -214,7 +214,7 @@ class Mover:
                 )
             await check_free(self._plan.coordinator, [])
             await check_no_test_clock(await self._old.coordinator())
-        cluster, began = await self._old.patiently(self._checked_cluster)
+        cluster, began = await self._old.with_retries(self._checked_cluster)
         count = self._plan.partition_count
         wanted = msgspec.structs.replace(cluster, partition_count=count, format_version=MOVED_VERSION)
         new = NewCluster(wanted, self._plan.node_id, self._rng)
@@ -228,7 +228,7 @@ class Mover:
                 )
             )  # fmt: skip
         await self._copy()
-        return await self._old.patiently(partial(self._switch, cluster, new, began))
+        return await self._old.with_retries(partial(self._switch, cluster, new, began))
 
     async def _checked_cluster(self) -> tuple[Cluster, int]:
         """Return the old cluster's constants and its coordinator's revision, if the cluster can move."""
@@ -249,23 +249,23 @@ class Mover:
 
         Partitions that are already copied keep following their logs, so that the stores can drop old segments.
         """
-        turns, left = asyncio.Semaphore(COPIES_MAX), set(self._followers)
+        copy_slots, left = asyncio.Semaphore(COPIES_MAX), set(self._followers)
         are_copied = asyncio.Event()
 
         async def follow(follower: Follower) -> None:
-            async with turns:
-                await self._old.patiently(follower.catch_up)
+            async with copy_slots:
+                await self._old.with_retries(follower.catch_up)
             left.remove(follower)
             if not left:
                 are_copied.set()
             while not are_copied.is_set():
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(are_copied.wait(), FOLLOW_S)
-                await self._old.patiently(follower.catch_up)
+                await self._old.with_retries(follower.catch_up)
 
-        await _all(map(follow, self._followers))
+        await _gather(map(follow, self._followers))
 
-    async def _come_near(self) -> None:
+    async def _catch_up_for_switch(self) -> None:
         """Catch up in passes, until a pass is short or no longer gets shorter.
 
         Raises ServerError if the passes stay too long for a switch.
@@ -273,29 +273,29 @@ class Mover:
         loop, before_s = asyncio.get_running_loop(), float("inf")
         while True:
             began = loop.time()
-            await _all(follower.catch_up(flushes=True) for follower in self._followers)
+            await _gather(follower.catch_up(flushes=True) for follower in self._followers)
             round_s = loop.time() - began
-            if round_s > _GAIN * before_s and round_s > ROUND_S_MAX:
+            if round_s > _SPEEDUP_RATIO * before_s and round_s > ROUND_S_MAX:
                 raise ServerError(
                     "events arrive about as fast as this command can split them: retry the move when traffic "
                     "is lower"
                 )
-            if round_s <= NEAR_S or round_s > _GAIN * before_s:
+            if round_s <= NEAR_S or round_s > _SPEEDUP_RATIO * before_s:
                 return
             before_s = round_s
 
     # ------------------------------------------------------------ switch
 
-    async def _switch(self, cluster: Cluster, new: NewCluster, began: int) -> Note:
+    async def _switch(self, cluster: Cluster, new: NewCluster, began: int) -> MoveMarker:
         """Make one attempt at the switch. `began` is the old coordinator's revision when the move began."""
         successor = new.cluster.cluster_id
         if await self._has_moved(successor):  # the last attempt succeeded, and only its response was lost
-            note = _note_in(self._made)
-            assert note is not None, "the note is written before the mark"
-            return note
-        (self._made / NOTE).unlink(missing_ok=True)
+            marker = _marker_in(self._made)
+            assert marker is not None, "the marker is written before the stage MOVED"
+            return marker
+        (self._made / MARKER).unlink(missing_ok=True)
         with contextlib.closing(await asyncio.to_thread(self._new_log, new)) as wal:
-            await self._come_near()
+            await self._catch_up_for_switch()
             coordinator, loop = await self._old.coordinator(), asyncio.get_running_loop()
             self._progress("switching")
             self._closed_at = loop.time()
@@ -307,16 +307,16 @@ class Mover:
                     raise ServerError("another cluster has taken the old cluster's place")
                 stored = await coordinator.range(b"")
                 copies = {number: Member(self._plan.node_id, one) for number, one in new.copy_ids.items()}
-                ends = await _all(follower.finish(copies) for follower in self._followers)
+                ends = await _gather(follower.finish(copies) for follower in self._followers)
                 move = Move(tuple(end.offset for end in ends), moved_ns)
                 new.cluster = msgspec.structs.replace(new.cluster, moves=(*cluster.moves, move))
                 for number in new.copy_ids:
                     end = ends[number % len(ends)]
                     wal.reset(number, end.offset, epoch=end.epoch, append_ns=end.append_ns)
-                items = [_taken_along(item, cluster.cluster_id, successor, began) for item in stored.items]
-                note = await asyncio.to_thread(self._make_whole, new, wal, items, stored.revision)
+                items = [_adapted_key(item, cluster.cluster_id, successor, began) for item in stored.items]
+                marker = await asyncio.to_thread(self._complete_folder, new, wal, items, stored.revision)
                 await closing.enter(Stage.MOVED)
-        return note
+        return marker
 
     def _new_log(self, new: NewCluster) -> Wal:
         """Remove an earlier attempt's files, except the partitions' data, and create the new log."""
@@ -329,54 +329,54 @@ class Mover:
             disk.remove(name)
         return new.open_log(disk, self._plan.segment_bytes)
 
-    def _make_whole(self, new: NewCluster, wal: Wal, stored: list[KeyValue], revision: int) -> Note:
+    def _complete_folder(self, new: NewCluster, wal: Wal, stored: list[KeyValue], revision: int) -> MoveMarker:
         """Finish the new log, and durably write the keys and the marker."""
         new.end_log(RealDisk(self._made / "store"), wal)
         revision, items = new.keys(stored, revision)
         write_image(self._made / "coordinator", Image(revision, 1, items))
-        note = Note(new.cluster.cluster_id, new.cluster.partition_count, len(self._followers), new.seen)
+        marker = MoveMarker(new.cluster.cluster_id, new.cluster.partition_count, len(self._followers), new.seen)
         disk = RealDisk(self._made)
-        with contextlib.closing(disk.create(f"{NOTE}.new")) as file:
-            file.write_sync(0, [msgspec.json.encode(note)])
-        disk.rename(f"{NOTE}.new", NOTE)
+        with contextlib.closing(disk.create(f"{MARKER}.new")) as file:
+            file.write_sync(0, [msgspec.json.encode(marker)])
+        disk.rename(f"{MARKER}.new", MARKER)
         disk.sync_dir()
-        return note
+        return marker
 
     # ------------------------------------------------------------ publish and end
 
-    async def _publish(self, note: Note) -> None:
+    async def _publish(self, marker: MoveMarker) -> None:
         coordinator, keys = self._plan.coordinator, self._made / "coordinator"
         if coordinator is not None and keys.exists():
             found = await coordinator.get(CLUSTER)
-            if found is None or decode_value(Cluster, found).cluster_id != note.successor:
+            if found is None or decode_value(Cluster, found).cluster_id != marker.successor:
                 written = FileCoordinator(keys, self._clock)
                 try:
                     items = (await written.range(b"")).items
                 finally:
                     await written.close()
-                await write_keys(coordinator, items, seen=note.seen, now_ns=self._clock.now_ns())
+                await write_keys(coordinator, items, seen=marker.seen, now_ns=self._clock.now_ns())
             keys.rename(self._work / "written-keys")
         new_cluster.publish(self._made, self._plan.data_dir)
 
-    async def _end(self, note: Note) -> bool:
+    async def _end(self, marker: MoveMarker) -> bool:
         async def end() -> None:
-            await switching.end(await self._old.coordinator(), note.successor)
+            await switching.end(await self._old.coordinator(), marker.successor)
 
         try:
-            await self._old.patiently(end, 0.0 if self._closed_at is None else _END_S)
+            await self._old.with_retries(end, 0.0 if self._closed_at is None else _END_S)
         except UnavailableError:
             return False
         return True
 
 
-def _note_in(folder: Path) -> Note | None:
+def _marker_in(folder: Path) -> MoveMarker | None:
     try:
-        return msgspec.json.decode((folder / NOTE).read_bytes(), type=Note)
+        return msgspec.json.decode((folder / MARKER).read_bytes(), type=MoveMarker)
     except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
         return None
 
 
-def _taken_along(item: KeyValue, old_id: str, new_id: str, began: int) -> KeyValue:
+def _adapted_key(item: KeyValue, old_id: str, new_id: str, began: int) -> KeyValue:
     """Return one of the old cluster's keys, adapted for the new cluster."""
     changed: msgspec.Struct | None = None
     if item.key.startswith(SENDERS) and (sender := decode_value(Sender, item)).cluster_id == old_id:
@@ -397,7 +397,7 @@ async def _check_nodes(coordinator: Coordinator) -> None:
         raise ServerError(error.message) from None
 
 
-async def _all(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def _gather(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run steps concurrently. If one fails, cancel the others and wait for them before raising its error."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:

@@ -41,10 +41,10 @@ def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, 
     ledger.sync_metrics(partition.judged.schemas)
     starts, dropped = [change.from_ns, *(phase.start_ns for phase in change.phases)], []
     for uid in sorted({uid for phase in phases for uid in features_of(phase, plans)}):
-        if (place := ledger.feature_index_of(uid)) in ledger.versions.recount_starts:
-            kept_ns = raw_events_ns(ledger, partition.judged.schemas, place, now_ns)
-            if any(one < kept_ns and ledger.needs_raw_events(account, place, one) for one in starts):
-                dropped.append((kept_ns, ledger.features[place].feature.code))
+        if (feature_index := ledger.feature_index_of(uid)) in ledger.versions.recount_starts:
+            kept_ns = raw_events_ns(ledger, partition.judged.schemas, feature_index, now_ns)
+            if any(one < kept_ns and ledger.needs_raw_events(account, feature_index, one) for one in starts):
+                dropped.append((kept_ns, ledger.features[feature_index].feature.code))
     if dropped:
         kept_ns, code = max(dropped)
         raise InvalidRequestError(

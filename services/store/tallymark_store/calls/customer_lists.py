@@ -23,8 +23,8 @@ from tallymark_store.queries.customers import CustomerSelection
 from tallymark_store.queries.entitlements import entitlement_result
 
 _STEP_S: Final = 0.5  # after this long, a call returns a partial result with a cursor
-_COMPLETED_A_TURN: Final = 8  # entitlements computed in Python: about a millisecond
-_ROWS_A_TURN: Final = 256
+_COMPLETED_PER_ITERATION: Final = 8  # entitlements computed in Python: about a millisecond
+_ROWS_PER_ITERATION: Final = 256
 
 
 class CustomerLists:
@@ -32,64 +32,64 @@ class CustomerLists:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._turn = asyncio.Lock()  # lets only one list run a slice per loop iteration
+        self._slice_lock = asyncio.Lock()  # lets only one list run a slice per loop iteration
 
-    async def answer(self, partition: Partition, place: int, asked: StoreCustomers) -> StoreCustomersResult:
+    async def answer(self, partition: Partition, feature_index: int, asked: StoreCustomers) -> StoreCustomersResult:
         """Read the accounts from the call's cursor on. Raises as `EntitlementCalls.answer`."""
         loop, epoch = asyncio.get_running_loop(), partition.epoch
         until_s, cursor = loop.time() + _STEP_S, asked.cursor
         await self._store.wait_applied(partition)  # the counts of refusals come from the fold
         refused = partition.refusals.counts(
-            place, max(self._now_ns(partition, epoch) - REFUSAL_DAYS * DAY_NS, 1)
+            feature_index, max(self._now_ns(partition, epoch) - REFUSAL_DAYS * DAY_NS, 1)
         )
-        selection = CustomerSelection(partition, place, asked, refused)
+        selection = CustomerSelection(partition, feature_index, asked, refused)
         if not cursor:  # an account whose first take was refused has no row in the ledger
             ledger = partition.judged.ledger
-            rowless = [one for one in refused if core.first_grant(ledger.tables.native, one, place) < 0]
-            for first in range(0, len(rowless), _ROWS_A_TURN):
+            rowless = [one for one in refused if core.first_grant(ledger.tables.native, one, feature_index) < 0]
+            for first in range(0, len(rowless), _ROWS_PER_ITERATION):
                 await self._read(
                     partition,
                     epoch,
-                    place,
+                    feature_index,
                     selection,
-                    np.array(rowless[first : first + _ROWS_A_TURN], np.uint64),
+                    np.array(rowless[first : first + _ROWS_PER_ITERATION], np.uint64),
                 )
         while cursor >= 0 and (cursor == asked.cursor or loop.time() < until_s):
-            accounts, cursor = accounts_from(partition, place, cursor)
-            await self._read(partition, epoch, place, selection, accounts)
+            accounts, cursor = accounts_from(partition, feature_index, cursor)
+            await self._read(partition, epoch, feature_index, selection, accounts)
         rows, positions = [], iter(selection.first_positions())
-        while some := list(islice(positions, _ROWS_A_TURN)):
+        while some := list(islice(positions, _ROWS_PER_ITERATION)):
             now_ns = self._now_ns(partition, epoch)
             rows += [selection.row_of(one, now_ns) for one in some]
-            await self._give_way()
+            await self._yield_loop()
         return StoreCustomersResult(rows, selection.total, cursor)
 
     async def _read(
-        self, partition: Partition, epoch: int, place: int, selection: CustomerSelection, accounts: Accounts
+        self, partition: Partition, epoch: int, feature_index: int, selection: CustomerSelection, accounts: Accounts
     ) -> None:
         estimates = self._store.estimates
         accounts = selection.wanted(accounts, self._now_ns(partition, epoch))
-        await self._give_way()
+        await self._yield_loop()
         while len(accounts):
             if selection.needs_pace:
-                await estimates.wait_readable(partition, place, accounts.tolist())
+                await estimates.wait_readable(partition, feature_index, accounts.tolist())
             now_ns = self._now_ns(partition, epoch)
-            rows = estimates.of(partition, place).rows(accounts, now_ns, with_pace=selection.needs_pace)
+            rows = estimates.of(partition, feature_index).rows(accounts, now_ns, with_pace=selection.needs_pace)
             accounts, unknown = accounts[len(rows) :], selection.incomplete_rows(rows, now_ns)
             while unknown := selection.fill_from_cache(rows, unknown):
-                await self._give_way()
-                some, unknown = unknown[:_COMPLETED_A_TURN], unknown[_COMPLETED_A_TURN:]
-                await self._store.ledger_keeper.wait_exact(partition, [(one.account, place) for one in some])
+                await self._yield_loop()
+                some, unknown = unknown[:_COMPLETED_PER_ITERATION], unknown[_COMPLETED_PER_ITERATION:]
+                await self._store.ledger_keeper.wait_exact(partition, [(one.account, feature_index) for one in some])
                 now_ns = self._now_ns(partition, epoch)
-                estimator = estimates.of(partition, place) if selection.needs_pace else None
+                estimator = estimates.of(partition, feature_index) if selection.needs_pace else None
                 for one in some:
-                    found = entitlement_result(partition, one.account, place, now_ns, estimator)
+                    found = entitlement_result(partition, one.account, feature_index, now_ns, estimator)
                     selection.complete(rows, one, found)
             selection.add(rows, now_ns)
-            await self._give_way()
+            await self._yield_loop()
 
-    async def _give_way(self) -> None:
-        async with self._turn:
+    async def _yield_loop(self) -> None:
+        async with self._slice_lock:
             await asyncio.sleep(0)
 
     def _now_ns(self, partition: Partition, epoch: int) -> int:

@@ -77,19 +77,19 @@ def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: 
     """
     ledger, schemas, found = partition.judged.ledger, partition.judged.schemas, [0]
     ledger.sync_metrics(schemas)
-    for place, record in enumerate(ledger.features):
-        if record.deleted or (first := next(ledger.tables.chain(account, place), -1)) < 0:
+    for feature_index, record in enumerate(ledger.features):
+        if record.deleted or (first := next(ledger.tables.chain(account, feature_index), -1)) < 0:
             continue
-        beginning = ledger.versions.recount_starts.get(place)
-        if beginning is None or partition.judged.rules.version < V13_TERMS:
+        recount_start = ledger.versions.recount_starts.get(feature_index)
+        if recount_start is None or partition.judged.rules.version < V13_TERMS:
             found += [min(end_ns, now_ns + 1) for _, end_ns, *_ in ledger.months_of(first)]
             continue
-        opened_ns = beginning.append_ns if beginning.has_opening_balance else 0
+        opened_ns = recount_start.append_ns if recount_start.has_opening_balance else 0
         found += [
             min(end_ns, opened_ns)
-            for end_ns in ledger.opening_balances.of(account, place)[1]["end_ns"].tolist()
+            for end_ns in ledger.opening_balances.of(account, feature_index)[1]["end_ns"].tolist()
         ]
-        kept_ns = max(raw_events_ns(ledger, schemas, place, now_ns), opened_ns)
+        kept_ns = max(raw_events_ns(ledger, schemas, feature_index, now_ns), opened_ns)
         slots = [slot for slot in map(schemas.slot_of_uid, record.metrics) if slot >= 0]
         graces = [schemas.record(slot).schema.grace_seconds for slot in slots]
         sealed_ns = max(
@@ -98,8 +98,8 @@ def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: 
         for row in usage_rows(ledger.tables, first):
             if row.cost:
                 found.append(row.last_ns + 1 if row.start_ns < kept_ns else min(row.last_ns + 1, sealed_ns))
-        shed = ledger.shed.of(account, place)
+        shed = ledger.shed.of(account, feature_index)
         found.append(min(shed.last_ns + 1, sealed_ns))
         if shed.first_ns < kept_ns:  # shed rows aren't loaded here, but none extends past its month
-            found.append(min(shed.last_ns + 1, ledger.month_of(account, place, kept_ns - 1).end_ns))
+            found.append(min(shed.last_ns + 1, ledger.month_of(account, feature_index, kept_ns - 1).end_ns))
     return max(found) if max(found) > from_ns else 0

@@ -133,8 +133,8 @@ class EntitlementCalls:
         elif isinstance(call, StoreFeatureUsage):
             found = await self._feature_usage(partition, call.call, call.audit)
         elif isinstance(call, StoreCustomers):
-            place = await self._place_of(partition, call.call.feature)
-            found = await self._lists.answer(partition, place, call)
+            feature_index = await self._feature_index_of(partition, call.call.feature)
+            found = await self._lists.answer(partition, feature_index, call)
         elif isinstance(call, StoreCaps):
             found = await self._caps(partition, call.call, call.audit)
         elif isinstance(call.call, EntitlementList):
@@ -173,9 +173,9 @@ class EntitlementCalls:
             case BillingSet():
                 await self._store.features.catch_up()
                 entry = await self._changes.open(partition, entry)
-                places = range(len(partition.judged.ledger.features))
-                await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
-                async with nullcontext() if call.since is None else self._corrections.turn(partition):
+                feature_indexes = range(len(partition.judged.ledger.features))
+                await self._recounts.catch_up(partition, [(call.account_id, feature_index) for feature_index in feature_indexes])
+                async with nullcontext() if call.since is None else self._corrections.locked(partition):
                     await self._store.wait_applied(partition)
                     leading = self._store.leading(partition.partition)
                     if not self._changes.is_made(leading, entry):
@@ -191,8 +191,8 @@ class EntitlementCalls:
             case _:
                 page = await self._feature_months(partition, call)
                 account = call.account_id if isinstance(call, FeatureMonths) else None
-                place = await self._place_of(partition, call.feature)
-                check_feature_months_kept(partition, account, place, call.period, self._now_ns(partition))
+                feature_index = await self._feature_index_of(partition, call.feature)
+                check_feature_months_kept(partition, account, feature_index, call.period, self._now_ns(partition))
                 return page
 
     # ------------------------------------------------------------ billing days
@@ -273,18 +273,18 @@ class EntitlementCalls:
         entry = await self._changes.open(partition, entry)
         is_all = isinstance(call, CapList) and not call.feature
         codes = [record.feature.code for record in self._store.features.all()] if is_all else [call.feature]
-        places = [await self._place_of(partition, code) for code in codes]
-        await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
-        is_new = isinstance(call, CapSet) and self._set_cap(partition, call, places[0], entry)
+        feature_indexes = [await self._feature_index_of(partition, code) for code in codes]
+        await self._recounts.catch_up(partition, [(call.account_id, feature_index) for feature_index in feature_indexes])
+        is_new = isinstance(call, CapSet) and self._set_cap(partition, call, feature_indexes[0], entry)
         asked = call if isinstance(call, CapList) else CapList(call.account_id)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         return CapsResult(
-            [info for place in places for info in cap_states(ledger, asked, place, now_ns)],
+            [info for feature_index in feature_indexes for info in cap_states(ledger, asked, feature_index, now_ns)],
             is_new,
             entry is not None,
         )
 
-    def _set_cap(self, partition: Partition, call: CapSet, place: int, entry: AuditEntry | None) -> bool:
+    def _set_cap(self, partition: Partition, call: CapSet, feature_index: int, entry: AuditEntry | None) -> bool:
         """Write a change of a cap. Return whether this attempt, or an earlier one, changed anything."""
         store, subject = self._store, (call.account_id, call.feature, call.code, call.by_customer)
         store.raise_rules(store.leading(partition.partition))
@@ -302,7 +302,7 @@ class EntitlementCalls:
         )
 
         def write() -> bool:
-            change = cap_change(partition.judged.ledger, call, place, now_ns)
+            change = cap_change(partition.judged.ledger, call, feature_index, now_ns)
             if change is not None:
                 self._changes.append(partition, change, entry, now_ns)
                 if customer is not None:
@@ -318,11 +318,11 @@ class EntitlementCalls:
     async def _feature_months(
         self, partition: Partition, call: FeatureMonths | FeatureMonthsList
     ) -> MonthsPage:
-        place = await self._place_of(partition, call.feature)
+        feature_index = await self._feature_index_of(partition, call.feature)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
-        check_has_months(ledger.features[place], call.feature)
+        check_has_months(ledger.features[feature_index], call.feature)
         chains = (
-            [(call.account_id, place)]
+            [(call.account_id, feature_index)]
             if isinstance(call, FeatureMonths)
             else []
             if call.cursor
@@ -330,14 +330,14 @@ class EntitlementCalls:
         )
         await self._recounts.catch_up(partition, chains)
         ended = EndedMonths(ledger, partition.fold.month_records)
-        starts = starts_of(ledger, place, call.period, now_ns)
+        starts = starts_of(ledger, feature_index, call.period, now_ns)
         if isinstance(call, FeatureMonths):
             await ended.load(self._reads.offload, ended.shed_months(starts), call.account_id, call.account_id)
-            return months_of_account(ended, call.account_id, place, call.period, now_ns)
+            return months_of_account(ended, call.account_id, feature_index, call.period, now_ns)
         await ended.load(
             self._reads.offload, ended.shed_months(starts), call.cursor, count=page_accounts(starts) + 1
         )
-        return months_with_usage(ended, place, call.period, now_ns, call.cursor)
+        return months_with_usage(ended, feature_index, call.period, now_ns, call.cursor)
 
     async def _refusals(self, partition: Partition, call: RefusalList) -> RefusalsResult:
         code = call.feature
@@ -349,38 +349,38 @@ class EntitlementCalls:
             )
             if not code:
                 return RefusalsResult()
-        place = await self._place_of(partition, code)
+        feature_index = await self._feature_index_of(partition, code)
         await self._store.wait_applied(partition)
-        return partition.refusals.of(call.account_id, place, code)
+        return partition.refusals.of(call.account_id, feature_index, code)
 
     async def _entitlements(
         self, partition: Partition, account: int, codes: list[str]
     ) -> dict[str, EntitlementResult]:
         """Return an account's entitlements to the given features, all as of the same instant."""
-        places = {code: await self._place_of(partition, code) for code in codes}
-        for place in places.values():
-            await self._store.estimates.wait_readable(partition, place, [account])
-        await self._store.ledger_keeper.wait_exact(partition, [(account, place) for place in places.values()])
+        feature_indexes = {code: await self._feature_index_of(partition, code) for code in codes}
+        for feature_index in feature_indexes.values():
+            await self._store.estimates.wait_readable(partition, feature_index, [account])
+        await self._store.ledger_keeper.wait_exact(partition, [(account, feature_index) for feature_index in feature_indexes.values()])
         now_ns, estimates = self._now_ns(partition), self._store.estimates
         return {
-            code: entitlement_result(partition, account, place, now_ns, estimates.of(partition, place))
-            for code, place in places.items()
+            code: entitlement_result(partition, account, feature_index, now_ns, estimates.of(partition, feature_index))
+            for code, feature_index in feature_indexes.items()
         }
 
-    async def _place_of(self, partition: Partition, code: str) -> int:
+    async def _feature_index_of(self, partition: Partition, code: str) -> int:
         """Return a feature's index in the partition's ledger, first writing the feature to the log if needed."""
         record = await self._store.features.fetch(code)
         if record is None:
             raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
         uid = record.uid
-        place = partition.judged.ledger.feature_index_of(uid)
-        if place < 0:
+        feature_index = partition.judged.ledger.feature_index_of(uid)
+        if feature_index < 0:
             self._store.raise_rules(partition)
             self._store.control_records.refresh_schemas(self._store.leading(partition.partition))
-            place = partition.judged.ledger.feature_index_of(uid)
-        if place < 0:
+            feature_index = partition.judged.ledger.feature_index_of(uid)
+        if feature_index < 0:
             raise UnavailableError(
                 "features require all stores in the cluster to run a release that supports them: finish the "
                 "upgrade"
             )
-        return place
+        return feature_index

@@ -33,10 +33,10 @@ from tallymark_protocol.periods.boundaries import current_period, period_of
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.switch import Archiving
-from tallymark_store.calls.accounts_apart import with_accounts
 from tallymark_store.calls.events_by_id import check_event_ids, narrowed
+from tallymark_store.calls.individual_accounts import with_accounts
 from tallymark_store.calls.spilled_reads import alerts_loader, check_cells
-from tallymark_store.corrections.unsealed import unsealed
+from tallymark_store.corrections.unsealed_totals import unsealed
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -144,7 +144,7 @@ class PartitionReads:
         return with_names(partition.judged, found)
 
     async def _compute(self, partition: Partition, call: Read) -> Message:
-        if (wait := self._wait_of(partition, call)) is not None:
+        if (wait := self._loader_of(partition, call)) is not None:
             await self.offload(wait)
             self._store.folding.check_kept(partition)
         if partition.judged.ledger.billings.count and isinstance(call, StoreTotals | StoreRealtime):
@@ -155,7 +155,7 @@ class PartitionReads:
             check_event_ids(call.event_ids)
             return await self._in_steps(partition, self.of(partition).plan_latest(call))
         if call.metric_code is not None and not self.knows(partition, call.metric_code):
-            nothing = await self._read_nothing(partition, call, call.metric_code)
+            nothing = await self._empty_result(partition, call, call.metric_code)
             if not (isinstance(call, StoreEvents) and call.refused):
                 return nothing  # but events may have been refused before the metric existed
         reads = self.of(partition)
@@ -179,7 +179,7 @@ class PartitionReads:
                 as_of = partition.applied
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)
 
-    def _wait_of(self, partition: Partition, call: Read) -> Callable[[], None] | None:
+    def _loader_of(self, partition: Partition, call: Read) -> Callable[[], None] | None:
         """Return a blocking function that loads a read's spilled data, or None if nothing needs loading."""
         if isinstance(call, StoreAlerts):
             return alerts_loader(partition.fold, call)
@@ -255,15 +255,15 @@ class PartitionReads:
             return reads.begin_all_accounts(common, lacking, self.now_ns(partition))
 
         schemas = partition.fold.schemas
-        apart: list[int] = []  # accounts with a billing day, whose amounts reset at other times
+        individual: list[int] = []  # accounts with a billing day, whose amounts reset at other times
         schema = schemas.record(schemas.slot_of(call.metric_code)).schema
         if schema.ends_with_period and is_monthly(schema):
-            apart = sorted(set(partition.fold.billings.rows["account"].tolist()) - set(call.without))
-        common = msgspec.structs.replace(call, without=[*call.without, *apart])
+            individual = sorted(set(partition.fold.billings.rows["account"].tolist()) - set(call.without))
+        common = msgspec.structs.replace(call, without=[*call.without, *individual])
         found = await self.run_on_all_accounts(partition, begin, fold_s)
-        if apart:
+        if individual:
             rows = await with_accounts(
-                call, schema.aggregation, found.rows, apart, partial(self._rows_of, partition, call)
+                call, schema.aggregation, found.rows, individual, partial(self._rows_of, partition, call)
             )
             found = msgspec.structs.replace(found, rows=rows)
         return msgspec.structs.replace(found, counting=counted)
@@ -359,7 +359,7 @@ class PartitionReads:
                 is_done = await self.offload(read.step)
         return is_done
 
-    async def _read_nothing(self, partition: Partition, call: Read, code: str) -> Message:
+    async def _empty_result(self, partition: Partition, call: Read, code: str) -> Message:
         """Return the empty result of a partition that has no event of a metric.
 
         A metric enters the log with its first batch of events. Reads write nothing, so they work on a full disk.

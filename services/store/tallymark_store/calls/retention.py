@@ -33,7 +33,7 @@ from tallymark_store.fold.retention import used_months
 from tallymark_store.fold.rules import V13_RETENTION, AnnounceHorizons, DeleteMonths
 from tallymark_store.partition.partition import Partition
 
-_ACCOUNTS_A_TURN: Final = 2_000
+_ACCOUNTS_PER_ITERATION: Final = 2_000
 
 
 class RetentionCalls:
@@ -71,7 +71,7 @@ class RetentionCalls:
         """
         partition, call = self._store.serving(asked.partition), asked.call
         if isinstance(call, HorizonsSet):
-            async with self._corrections.turn(partition):
+            async with self._corrections.locked(partition):
                 self._set(partition, call)
                 await self._corrections.wait_folded(partition)
             return self._horizons_of(partition)
@@ -116,7 +116,7 @@ class RetentionCalls:
         for done, account in enumerate(subscriptions.accounts, 1):
             timelines = subscriptions.of(account).values()
             first_ns = min([first_ns, *(phases[0].start_ns for phases in timelines if phases)])
-            if not done % _ACCOUNTS_A_TURN:
+            if not done % _ACCOUNTS_PER_ITERATION:
                 await turns.step()
         return first_ns
 

@@ -61,10 +61,10 @@ from tallymark_store.partition.subscription_states import (
     subscriptions_of,
 )
 
-_MIGRATED_A_TURN: Final = 25  # accounts; this and the next two each take a few milliseconds
-_LISTED_A_TURN: Final = 500
-_COUNTED_A_TURN: Final = 2_000
-_FEATURES_A_TURN: Final = 200  # summed over the accounts that are migrated together
+_MIGRATED_PER_ITERATION: Final = 25  # accounts; this and the next two each take a few milliseconds
+_LISTED_PER_ITERATION: Final = 500
+_COUNTED_PER_ITERATION: Final = 2_000
+_FEATURES_PER_ITERATION: Final = 200  # summed over the accounts that are migrated together
 _STEP_S: Final = 0.5  # after this long, a migration step returns with a cursor
 
 
@@ -120,7 +120,7 @@ class SubscriptionCalls:
 
     def _page(self, partition: Partition, call: SubscriberList) -> SubscriptionsResult:
         accounts, now_ns = partition.judged.ledger.subscriptions.accounts, self._now_ns(partition)
-        end = call.cursor + _LISTED_A_TURN
+        end = call.cursor + _LISTED_PER_ITERATION
         found = [
             one
             for account in accounts[call.cursor : end]
@@ -145,7 +145,7 @@ class SubscriptionCalls:
                 }.items():
                     versions = counts.setdefault(plan, {})
                     versions[version] = versions.get(version, 0) + 1
-            if not done % _COUNTED_A_TURN:
+            if not done % _COUNTED_PER_ITERATION:
                 await asyncio.sleep(0)
         return SubscriberCounts(counts)
 
@@ -181,10 +181,10 @@ class SubscriptionCalls:
         overrides = await self._overrides(partition, call)
         entry = await self._changes.open(partition, entry)
         await self._prepare(partition, record)
-        await self._recounts.catch_up(partition, [(account, place) for place in range(len(ledger.features))])
+        await self._recounts.catch_up(partition, [(account, feature_index) for feature_index in range(len(ledger.features))])
         is_dated = not isinstance(call, SubscriptionWithdraw) and isinstance(call.when, int)
         async with (
-            self._corrections.turn(partition) if is_dated else nullcontext()
+            self._corrections.locked(partition) if is_dated else nullcontext()
         ):  # keeps bills from being closed meanwhile
             await self._store.wait_applied(partition)
             if self._leading(partition).judged.erased.offset_of(account) >= 0:
@@ -292,7 +292,7 @@ class SubscriptionCalls:
         loop, generation = asyncio.get_running_loop(), self._store.generation(partition.partition)
         ledger, group, until_s = partition.judged.ledger, group_of(record.plan), loop.time() + _STEP_S
         at_once, scheduled, cursor = Counter[int](), Counter[int](), step.cursor
-        count = min(_MIGRATED_A_TURN, _FEATURES_A_TURN // max(len(record.uids), 1))
+        count = min(_MIGRATED_PER_ITERATION, _FEATURES_PER_ITERATION // max(len(record.uids), 1))
         while accounts := ledger.subscriptions.accounts[cursor : cursor + count]:
             if loop.time() > until_s or self._store.generation(partition.partition) != generation:
                 break

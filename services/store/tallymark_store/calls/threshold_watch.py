@@ -38,13 +38,13 @@ from tallymark_store.queries.due_thresholds import TOTAL_MAX, Due, due_totals, n
 _log = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0  # the minimum pause between two checks
-_REST: Final = 10  # the pause is at least this many times as long as the last check
+_PAUSE_FACTOR: Final = 10  # the pause is at least this many times as long as the last check
 LATE_NS: Final = DAY_S * SECOND_NS  # how long after its end a period is still checked
-_DUE_NS_MAX: Final = (
+_FORECAST_NS_MAX: Final = (
     DAY_S * SECOND_NS
 )  # the longest that a check's forecast is valid
 _MONTH_NS_MAX: Final = 35 * DAY_S * SECOND_NS
-_ACCOUNTS_A_TURN: Final = 16
+_ACCOUNTS_PER_ITERATION: Final = 16
 _TOTALS_MAX: Final = 4_096  # per log record
 
 
@@ -60,12 +60,12 @@ def _wait_ns(record: MetricRecord, held: Held, value: int, now_ns: int) -> int:
         return (value * held.length_ns - held.amount_ns) // speed if speed > 0 else TIME_END_NS
     if held.amount <= 0:
         return TIME_END_NS
-    runs = unit_runs(record.schema.time_unit, record.zone, now_ns, now_ns + _DUE_NS_MAX)
+    runs = unit_runs(record.schema.time_unit, record.zone, now_ns, now_ns + _FORECAST_NS_MAX)
     unit_ns = min(length for _, length in runs)
     return (value * held.divisor - held.dividend) * unit_ns // (held.amount * held.divisor)
 
 
-class _Known(msgspec.Struct):
+class _CheckState(msgspec.Struct):
     """The state of the checks for one leadership, metric version and billing period."""
 
     written: dict[int, int] = {}  # by account, the last total that was written to the log
@@ -83,7 +83,7 @@ class ThresholdWatch:
         self._reads = reads
         self._checking = asyncio.Lock()
         # By partition, epoch, metric uid, metric version and period.
-        self._known: dict[tuple[int, int, int, int, tuple[int, int]], _Known] = {}
+        self._states: dict[tuple[int, int, int, int, tuple[int, int]], _CheckState] = {}
 
     async def run(self) -> None:
         """Check periodically, until the store stops."""
@@ -91,7 +91,7 @@ class ThresholdWatch:
         while True:
             began_s = loop.time()
             await self.check()
-            await asyncio.sleep(max(POLL_S, _REST * (loop.time() - began_s)))
+            await asyncio.sleep(max(POLL_S, _PAUSE_FACTOR * (loop.time() - began_s)))
 
     async def check(self) -> int:
         """Write the totals that have reached thresholds.
@@ -99,21 +99,21 @@ class ThresholdWatch:
         Returns the earliest time at which another total may reach a threshold without a new event.
         """
         async with self._checking:
-            before, self._known = self._known, {}
+            before, self._states = self._states, {}
             for number, partition in sorted(self._store.partitions.items()):
                 for record, period in self._watched(partition):
                     key = number, partition.epoch, record.uid, record.version, period
-                    known = self._known[key] = before.get(key) or _Known()
+                    state = self._states[key] = before.get(key) or _CheckState()
                     try:
                         if partition.fold.billings.count and is_monthly(record.schema):
-                            await self._check_own_months(partition, record, period, known)
-                        await self._check_thresholds(partition, record, period, known)
+                            await self._check_own_months(partition, record, period, state)
+                        await self._check_thresholds(partition, record, period, state)
                     except TallymarkError as error:  # a full log, a lost leadership, or damaged data
                         _log.info("partition %d: the threshold check is delayed: %s", number, error)
             now_ns = self._store.clock.now_ns()
-            ends = [end_ns for *_, (_, end_ns) in self._known if end_ns > now_ns]
+            ends = [end_ns for *_, (_, end_ns) in self._states if end_ns > now_ns]
             return min(
-                [TIME_END_NS, *ends, *(min(one.next_ns, one.own_next_ns) for one in self._known.values())]
+                [TIME_END_NS, *ends, *(min(one.next_ns, one.own_next_ns) for one in self._states.values())]
             )
 
     def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
@@ -131,16 +131,16 @@ class ThresholdWatch:
         return found
 
     async def _check_thresholds(
-        self, partition: Partition, record: MetricRecord, period: tuple[int, int], known: _Known
+        self, partition: Partition, record: MetricRecord, period: tuple[int, int], state: _CheckState
     ) -> None:
         """Write the totals that have reached thresholds, if any may have. Raises TallymarkError."""
         changes, epoch = int(partition.fold.state.counters[Counters.CHANGES]), partition.epoch
         began_ns = self._reads.now_ns(partition)
-        if changes == known.changes and began_ns < known.next_ns:
+        if changes == state.changes and began_ns < state.next_ns:
             return
         self._store.leading(partition.partition)
         due = await self._reads.run_on_all_accounts(
-            partition, partial(self._begin, partition, record, period, known), None
+            partition, partial(self._begin, partition, record, period, state), None
         )
         totals = list(due.totals.items())
         for first in range(0, len(totals), _TOTALS_MAX):
@@ -153,14 +153,14 @@ class ThresholdWatch:
             rows = [[signed(word) for word in (account, *int128.to_words(total))] for account, total in some]
             reached = ReachedTotals(record.uid, max(sum(period) // 2, 0), packed(rows))
             self._store.control_records.append_reached(leading, reached)
-            known.written.update(some)
+            state.written.update(some)
             await asyncio.sleep(0)
-        known.changes, known.next_ns = changes, began_ns + _DUE_NS_MAX
+        state.changes, state.next_ns = changes, began_ns + _FORECAST_NS_MAX
         if began_ns < period[1]:
-            known.next_ns = min(known.next_ns, due.next_ns)
+            state.next_ns = min(state.next_ns, due.next_ns)
 
     async def _check_own_months(
-        self, partition: Partition, record: MetricRecord, period: tuple[int, int], known: _Known
+        self, partition: Partition, record: MetricRecord, period: tuple[int, int], state: _CheckState
     ) -> None:
         """Write the totals that have reached thresholds in accounts' billing months, one query each.
 
@@ -168,7 +168,7 @@ class ThresholdWatch:
         """
         self._store.leading(partition.partition)
         now_ns, epoch = self._reads.now_ns(partition), partition.epoch
-        known.own_next_ns = TIME_END_NS
+        state.own_next_ns = TIME_END_NS
         if now_ns >= period[1]:
             return
         slot, since_ns = partition.fold.schemas.slot_of_uid(record.uid), now_ns - LATE_NS - _MONTH_NS_MAX
@@ -178,8 +178,8 @@ class ThresholdWatch:
                 months = partition.fold.billings.months_of(account)
                 for month in {months.cell_month(time_ns) for time_ns in (now_ns - LATE_NS, now_ns)}:
                     if month is not None:
-                        await self._check_own_month(partition, epoch, record, account, month, known)
-            if not number % _ACCOUNTS_A_TURN:
+                        await self._check_own_month(partition, epoch, record, account, month, state)
+            if not number % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
 
     async def _check_own_month(
@@ -189,7 +189,7 @@ class ThresholdWatch:
         record: MetricRecord,
         account: int,
         month: Period,
-        known: _Known,
+        state: _CheckState,
     ) -> None:
         request = StoreTotals(
             partition.partition, record.schema.code, account, [(month.start_ns, month.end_ns)]
@@ -205,8 +205,8 @@ class ThresholdWatch:
         total = min(dividend // divisor, TOTAL_MAX) if divisor else 0
         if (now_ns := self._reads.now_ns(partition)) < month.end_ns:
             wait_ns = _wait_ns(record, held, next_value(record.schema.thresholds, total), now_ns)
-            known.own_next_ns = min(known.own_next_ns, month.end_ns, now_ns + wait_ns)
-        if total < next_value(record.schema.thresholds, known.own.get((account, month.start_ns), 0)):
+            state.own_next_ns = min(state.own_next_ns, month.end_ns, now_ns + wait_ns)
+        if total < next_value(record.schema.thresholds, state.own.get((account, month.start_ns), 0)):
             return
         leading = self._store.leading(partition.partition)
         slot = leading.judged.schemas.slot_of(record.schema.code)
@@ -215,18 +215,18 @@ class ThresholdWatch:
             self._store.control_records.append_reached(
                 leading, ReachedTotals(record.uid, month.start_ns, packed([row]), is_own=True)
             )
-            known.own[account, month.start_ns] = total
+            state.own[account, month.start_ns] = total
 
     def _begin(
         self,
         partition: Partition,
         record: MetricRecord,
         period: tuple[int, int],
-        known: _Known,
+        state: _CheckState,
         lacking: IntArray,
     ) -> AllAccountsRead[Due]:
         schema, now_ns = record.schema, self._reads.now_ns(partition)
-        runs = unit_runs(schema.time_unit, record.zone, now_ns, now_ns + _DUE_NS_MAX)
+        runs = unit_runs(schema.time_unit, record.zone, now_ns, now_ns + _FORECAST_NS_MAX)
         months_of, erased = partition.fold.billings.snapshot(), partition.fold.amounts_end
         has_own, last_ns = partition.fold.billings.count and is_monthly(schema), min(now_ns, period[1] - 1)
 
@@ -236,7 +236,7 @@ class ThresholdWatch:
         answer = partial(
             due_totals,
             thresholds=schema.thresholds,
-            written=known.written,
+            written=state.written,
             is_apart=is_apart if has_own or erased else None,
             unit_ns=None if schema.time_unit is None else min(length for _, length in runs),
             now_ns=now_ns,

@@ -71,12 +71,12 @@ class WithdrawalCalls:
         store, number = self._store, call.partition
         partition = store.leading(number)
         generation = store.generation(number)
-        done = await self._take_back(partition, np.frombuffer(call.payload, np.uint8))
+        done = await self._withdraw(partition, np.frombuffer(call.payload, np.uint8))
         if not done.voids:
             await store.wait_committed(partition, partition.log_end, generation)
         return done
 
-    async def _take_back(self, partition: Partition, payload: Bytes) -> Withdrawn:
+    async def _withdraw(self, partition: Partition, payload: Bytes) -> Withdrawn:
         """Void the stored events of a payload with one chunk."""
         columns = np.zeros(COLUMNS, np.int64)
         status = validate_payload(payload, 0, len(payload), columns)
@@ -115,7 +115,7 @@ class WithdrawalCalls:
         if copies:
             await self._append(partition, copies)
         for one in usage:
-            is_needed |= (await self._take_back(partition, one.payload)).is_needed
+            is_needed |= (await self._withdraw(partition, one.payload)).is_needed
         return Withdrawn(is_needed=is_needed)
 
     def _copies(self, partition: Partition, stored: dict[int, int]) -> tuple[list[Any], list[str], bool]:
@@ -139,14 +139,14 @@ class WithdrawalCalls:
                 is_needed = True
                 continue
             record = self._record(partition, event)
-            place = event - record.meta.base_offset
+            position = event - record.meta.base_offset
             counting = self._store.derived_metrics.counting
-            twins = withdrawn_takes.with_derived_events(
-                record.data, record.columns, record.verdicts, place, counting
+            positions = withdrawn_takes.with_derived_events(
+                record.data, record.columns, record.verdicts, position, counting
             )
             copies += [
-                withdrawn_takes.copy_of(record.meta, record.data, record.columns, twin, schemas, code_of)
-                for twin in twins
+                withdrawn_takes.copy_of(record.meta, record.data, record.columns, one, schemas, code_of)
+                for one in positions
             ]
         return copies, sorted(missing), is_needed
 

@@ -37,11 +37,11 @@ def daily_growth(series: Series) -> float | None:
     return max(monthly + max(recent - max(usual, monthly), 0.0), 0.0)
 
 
-def days_until(room_bytes: int, growth: float | None) -> int | None:
+def days_until(free_bytes: int, growth: float | None) -> int | None:
     """Return the whole days until the free space is used up, or None if there is no known growth."""
-    if room_bytes <= 0:
+    if free_bytes <= 0:
         return 0
-    return math.floor(room_bytes / growth) if growth is not None and growth >= 1 else None
+    return math.floor(free_bytes / growth) if growth is not None and growth >= 1 else None
 
 
 def _weekly_slope(series: Series) -> float | None:

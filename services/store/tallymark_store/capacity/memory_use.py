@@ -63,13 +63,13 @@ class MemoryUse(NamedTuple):
         return sum(self.kinds[kind] for kind in UNSPILLABLE) + log_bytes
 
     @property
-    def unshared_bytes(self) -> int:
+    def unbudgeted_bytes(self) -> int:
         """The memory that no spilling budget covers.
 
         Sets and the indexes of files count towards the budgets of cells and event ids.
         """
-        in_shares = (*SPILLABLE, "sets", "file_indexes")
-        return sum(size for kind, size in self.kinds.items() if kind not in in_shares)
+        in_budgets = (*SPILLABLE, "sets", "file_indexes")
+        return sum(size for kind, size in self.kinds.items() if kind not in in_budgets)
 
 
 def count_memory(partitions: Iterable[Partition], archiver: Archiver | None, *, keeps_log: bool) -> MemoryUse:
@@ -117,7 +117,7 @@ def _of_totals(fold: Fold) -> dict[str, int]:
 
 def _of_bills(fold: Fold) -> dict[str, int]:
     bills, corrections = fold.bills, fold.corrections
-    marks = len(bills.flags.accounts) + len(bills.levels.accounts) + len(bills.awaited)
+    flags = len(bills.flags.accounts) + len(bills.levels.accounts) + len(bills.awaited)
     return {
         "closed_bills": sum(len(page.data) + len(page.texts) + _PAGE_BYTES for page in bills.closed.pages)
         + sum(entries.nbytes for entries in bills.closed.entries.values())
@@ -129,7 +129,7 @@ def _of_bills(fold: Fold) -> dict[str, int]:
         + 2 * corrections.excluded.nbytes
         + _ENTRY_BYTES
         * (len(corrections.refunded) + len(bills.details) + len(bills.settled) + len(bills.differences)),
-        "marks": _ENTRY_BYTES * marks + _ENTRY_BYTES * len(fold.amounts_end),
+        "marks": _ENTRY_BYTES * flags + _ENTRY_BYTES * len(fold.amounts_end),
     }
 
 

@@ -19,14 +19,14 @@ from tallymark_protocol.messages import Capacity, ResourceUse
 from tallymark_store.capacity.memory_use import MemoryUse
 from tallymark_store.partition.restrictions import NOTHING, Refused
 
-WARNING_SHARE: Final = 0.8
-REFUSAL_SHARE: Final = 0.9
+WARNING_FRACTION: Final = 0.8
+REFUSAL_FRACTION: Final = 0.9
 WARNING_DAYS: Final = 30
 SETS_DAYS: Final = 35  # long enough to include the end of a month
 # The last resorts, which also affect existing accounts and known dimension values: the refusal, the kind of state that it limits, and the fraction of the limit at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
-_KIND_SHARE: Final = 0.1  # a last resort applies only if its kind takes this much of the limit
-_EASED: Final = 0.95  # a refusal ends below this fraction of its threshold, to avoid flapping
+_KIND_FRACTION: Final = 0.1  # a last resort applies only if its kind takes this much of the limit
+_HYSTERESIS: Final = 0.95  # a refusal ends below this fraction of its threshold, to avoid flapping
 
 CAUSES: Final = (
     "memory_full",
@@ -62,20 +62,20 @@ def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     """Return what a store must refuse. `before` is what it has refused so far."""
 
     def reaches(size: int, bound: float | None, refusal: Refused) -> bool:
-        return bound is not None and size >= bound * (_EASED if refusal in before else 1)
+        return bound is not None and size >= bound * (_HYSTERESIS if refusal in before else 1)
 
-    def is_full(share: float, refusal: Refused) -> bool:
+    def is_full(fraction: float, refusal: Refused) -> bool:
         limit, values = limits.in_force, use.kinds["sets"] + use.kinds["dimension_values"]
         size = use.unspillable_bytes if limits.counts_sets else use.unspillable_bytes - use.kinds["sets"]
-        return reaches(size, limit and share * limit, refusal) or reaches(
-            values, limits.setting and max(share, 1) * limits.setting, refusal
+        return reaches(size, limit and fraction * limit, refusal) or reaches(
+            values, limits.setting and max(fraction, 1) * limits.setting, refusal
         )
 
     refused = NOTHING
-    if is_full(REFUSAL_SHARE, Refused.ACCOUNTS_AND_VALUES):
+    if is_full(REFUSAL_FRACTION, Refused.ACCOUNTS_AND_VALUES):
         refused |= Refused.ACCOUNTS_AND_VALUES
-    for refusal, kind, share in _LAST_RESORTS:
-        if is_full(share, refusal) and reaches(use.kinds[kind], _KIND_SHARE * (limits.setting or 0), refusal):
+    for refusal, kind, fraction in _LAST_RESORTS:
+        if is_full(fraction, refusal) and reaches(use.kinds[kind], _KIND_FRACTION * (limits.setting or 0), refusal):
             refused |= refusal
     return refused
 
@@ -96,13 +96,13 @@ def warnings_of(
         warnings["memory_high"] = f"memory is nearly full: {used}, {mostly}; {_MORE_MEMORY}"
     if not refused and _is_soon(memory):
         warnings["memory_growth"] = f"memory {_forecast(memory)}, {mostly}; {_MORE_MEMORY}"
-    if limits.setting and not limits.has_fitted and memory.used_bytes >= WARNING_SHARE * limits.setting:
+    if limits.setting and not limits.has_fitted and memory.used_bytes >= WARNING_FRACTION * limits.setting:
         warnings["memory_setting"] = (
             f"memory_bytes allows {_size(limits.setting)}, but state that can't spill takes "
             f"{_size(memory.used_bytes)} "
             f"already, so the setting isn't enforced; raise it to at least {_size(2 * memory.used_bytes)}"
         )
-    if capacity.machine_bytes and capacity.process_bytes >= WARNING_SHARE * capacity.machine_bytes:
+    if capacity.machine_bytes and capacity.process_bytes >= WARNING_FRACTION * capacity.machine_bytes:
         warnings["process_memory"] = (
             f"the process uses {_size(capacity.process_bytes)} of the {_size(capacity.machine_bytes)} of its "
             "machine or "
@@ -120,7 +120,7 @@ def warnings_of(
 
 
 def _is_high(use: ResourceUse) -> bool:
-    return 0 < WARNING_SHARE * use.limit_bytes <= use.used_bytes
+    return 0 < WARNING_FRACTION * use.limit_bytes <= use.used_bytes
 
 
 def _is_soon(use: ResourceUse) -> bool:

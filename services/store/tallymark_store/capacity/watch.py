@@ -65,7 +65,7 @@ class CapacityWatch:
         archiving: Archiving,
         *,
         memory_bytes: int,
-        use_room: Callable[[int], None],
+        set_spillable_bytes: Callable[[int], None],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self.limit_bytes = memory_budget.unspillable_of(memory_bytes)
@@ -77,7 +77,7 @@ class CapacityWatch:
         self._manifests = manifests
         self._archiving = archiving
         self._memory_bytes = memory_budget.memory_of(memory_bytes)
-        self._use_room = use_room
+        self._set_spillable_bytes = set_spillable_bytes
         self._spawn = spawn
         self._samples = self._saved = Samples()
         self._disk_lock = asyncio.Lock()
@@ -109,15 +109,15 @@ class CapacityWatch:
             await pace.pause(MEMORY_POLL_S, 0)
             partitions, now_ns = store.partitions.values(), store.clock.monotonic_ns()
             end = sum(one.applied for one in partitions)
-            terms = self.limit_bytes, [one.epoch for one in partitions]
+            inputs = self.limit_bytes, [one.epoch for one in partitions]
             # Count when enough events have arrived to fill the headroom, and also periodically, because spilling frees memory without any event.
             is_late = now_ns - counted_ns >= _COUNT_NS * idle_factor(len(partitions))
             if (
                 is_late
-                or terms != counted_with
+                or inputs != counted_with
                 or (end - counted_end) * _EVENT_BYTES_MAX > self._free_memory_bytes
             ):
-                counted_ns, counted_end, counted_with = now_ns, end, terms
+                counted_ns, counted_end, counted_with = now_ns, end, inputs
                 self.check_memory()
 
     async def watch_disk(self) -> None:
@@ -150,16 +150,16 @@ class CapacityWatch:
         use, before = self._count_memory(), (self.refused, self._samples.has_fitted)
         leading = [one for one in self._store.partitions.values() if one.epoch and one.error is None]
         self._free_memory_bytes = max(
-            int(rules.WARNING_SHARE * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
+            int(rules.WARNING_FRACTION * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
         )
         # A store that leads nothing may be new and still waiting for its replicas, so its size proves nothing.
-        if leading and use.unspillable_bytes < rules.WARNING_SHARE * (self.limit_bytes or 0):
+        if leading and use.unspillable_bytes < rules.WARNING_FRACTION * (self.limit_bytes or 0):
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
         if not self._free_memory_bytes and self._today() < self._samples.sets_day:
             self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
         if self._memory_bytes is not None:
             limit = self._memory_bytes if self._samples.has_fitted else self._limits().in_force
-            self._use_room(memory_budget.spillable_bytes(self._memory_bytes, limit, use.unshared_bytes))
+            self._set_spillable_bytes(memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes))
         self.refused = rules.refused_at(use, self._limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
@@ -260,8 +260,8 @@ class CapacityWatch:
             growth = forecast.daily_growth([(one.time_ns / DAY_NS, one.memory_bytes) for one in days])
         month_ns = self._store.clock.now_ns() - forecast.MONTH_DAYS * DAY_NS
         peak = max([sets, *(one.set_bytes for one in days if one.time_ns >= month_ns)])
-        room = int(rules.REFUSAL_SHARE * limit) - (use.unspillable_bytes - sets + peak)
-        days_left = forecast.days_until(room, growth) if limit else None
+        headroom = int(rules.REFUSAL_FRACTION * limit) - (use.unspillable_bytes - sets + peak)
+        days_left = forecast.days_until(headroom, growth) if limit else None
         return ResourceUse(use.unspillable_bytes, limit, use.kinds, _whole(growth), days_left)
 
     def _disk_use(self) -> ResourceUse:

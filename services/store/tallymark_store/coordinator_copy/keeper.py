@@ -129,9 +129,9 @@ class CopyKeeper:
         """
         coordinator, known = self._ports.coordinator, self._records.revision
         now = await coordinator.txn([], [Get(self._key), Get(RECOVERY), Get(CLUSTER)])
-        marks, recoveries, clusters = now.results
-        mark, recovery = next(iter(marks), None), recovery_in(recoveries)
-        saved = _saved_in(mark)
+        saved_items, recoveries, clusters = now.results
+        saved_item, recovery = next(iter(saved_items), None), recovery_in(recoveries)
+        saved = _saved_in(saved_item)
         if recovery is not None and not recovery.is_done:
             return False  # the process restarts, and then takes part in the recovery
         if generation_of(recovery) > self._generation:
@@ -154,7 +154,7 @@ class CopyKeeper:
         self._has_changes = False
         self._is_awaited.clear()
         copy = self._copy(saved.number + 1)
-        unchanged = [as_read(self._key, mark), as_read(RECOVERY, next(iter(recoveries), None))]
+        unchanged = [as_read(self._key, saved_item), as_read(RECOVERY, next(iter(recoveries), None))]
         if not (await coordinator.txn(unchanged, [self._put(Saved(copy.number, saved.revision))])).succeeded:
             raise UnavailableError("the store's record at the coordinator has just changed")
         self._number = copy.number

@@ -30,7 +30,7 @@ from tallymark_protocol.periods.timelines import (
     with_change,
 )
 from tallymark_store.corrections.event_reader import Reader, rows_of
-from tallymark_store.corrections.plans import CorrectionPlan, Standing
+from tallymark_store.corrections.plans import CorrectionPlan, Overlay
 from tallymark_store.fold.billing.correction_steps import Ints
 from tallymark_store.fold.metrics.schemas import SlotPart
 from tallymark_store.fold.reads.cell_stats import moment_of
@@ -38,7 +38,7 @@ from tallymark_store.queries.time_weighted_totals import stats_of_total
 
 Bounds = tuple[int, int]
 Key = tuple[int, Bounds]  # an account and a billing period
-_PERIODS_A_READ: Final = 500  # for a single account
+_PERIODS_PER_READ: Final = 500  # for a single account
 
 
 async def amounts_of(
@@ -59,7 +59,7 @@ async def amounts_of(
             periods.append(period_of(periods[-1][1]))
             await turns.step()
     cuts = [bound for _, part in parts for bound in part.spans]
-    counting = _Counting(
+    counting = _TimelineCounter(
         reader,
         slot,
         Timeline(record.schema, record.zone, periods, now_ns, cuts=cuts, months=months),
@@ -71,7 +71,7 @@ async def amounts_of(
     changed = [key for key in sorted({*before, *after}) if before.get(key) != after.get(key)]
     whole = before
     if record.schema.carries_over:
-        whole = await _as_read(reader, record.schema.code, changed, now_ns)
+        whole = await _queried_totals(reader, record.schema.code, changed, now_ns)
 
     def results() -> tuple[dict[Key, Stats], dict[Key, Stats]]:
         old, new = {}, {}
@@ -86,7 +86,7 @@ async def amounts_of(
 
 
 async def unsealed_amounts(
-    reader: Reader, slot: int, call: StoreTotals, stored: list[Row], standing: Standing
+    reader: Reader, slot: int, call: StoreTotals, stored: list[Row], overlay: Overlay
 ) -> list[Row]:
     """Return the rows of a one-account query, updated by the corrections of sealed periods.
 
@@ -109,10 +109,10 @@ async def unsealed_amounts(
     ]
     cuts = [*asked, *(bound for _, part in parts for bound in part.spans)]
     timeline = Timeline(record.schema, record.zone, call.buckets, reader.now_ns, cuts=cuts, months=months)
-    counting = _Counting(reader, slot, timeline, call.buckets, parts, asked)
+    counting = _TimelineCounter(reader, slot, timeline, call.buckets, parts, asked)
     touched = [reader.metrics.period_of(slot, account, max(start, 0)) for start, _ in timeline.pieces]
-    as_stored = Standing(reader.partition.fold.corrections.excluded, [])
-    before, after = [await counting.totals([account], touched, one) for one in (as_stored, standing)]
+    as_stored = Overlay(reader.partition.fold.corrections.excluded, [])
+    before, after = [await counting.totals([account], touched, one) for one in (as_stored, overlay)]
     known = {row.bucket: _total_in(row) for row in stored}
     found = []
     for number, bucket in enumerate(call.buckets):
@@ -121,7 +121,7 @@ async def unsealed_amounts(
     return found
 
 
-class _Counting:
+class _TimelineCounter:
     """Computes the totals of a metric over time in a timeline's periods, by scanning raw events."""
 
     def __init__(
@@ -141,7 +141,7 @@ class _Counting:
         self._periods = periods
 
     async def totals(
-        self, accounts: list[int], touched: list[Bounds], standing: Standing
+        self, accounts: list[int], touched: list[Bounds], overlay: Overlay
     ) -> dict[Key, Total]:
         """Return the accounts' totals, counting only the events whose time is in the `touched` periods."""
         reader, timeline = self._reader, self._timeline
@@ -154,7 +154,7 @@ class _Counting:
         only = accounts[0] if len(accounts) == 1 else None
         found: dict[Key, Total] = {}
 
-        def take(slot: int, rows: Ints, spans: list[int], sign: int) -> None:
+        def consume(slot: int, rows: Ints, spans: list[int], sign: int) -> None:
             changes: defaultdict[int, dict[int, Changes]] = defaultdict(dict)
             for row in rows_of(rows, accounts, only):
                 changes[row[ScanRow.ACCOUNT]][numbers[row[ScanRow.BUCKET]]] = Changes(
@@ -162,7 +162,7 @@ class _Counting:
                     int128.from_words(row[ScanRow.LO], row[ScanRow.HI]),
                     moment_of(*row[ScanRow.MOMENT : ScanRow.LAST_TIME]),
                 )
-            for _, own, account, time_ns, _, value in standing.values:
+            for _, own, account, time_ns, _, value in overlay.values:
                 if own == slot and (piece := timeline.piece_of(time_ns)) >= 0:
                     by_piece = changes[account & limits.ACCOUNT_ID_MAX]
                     by_piece[piece] = with_change(by_piece.get(piece, NO_CHANGES), value, time_ns)
@@ -173,20 +173,20 @@ class _Counting:
 
         for slot, part in [(self._slot, None), *self._parts]:
             scan = await reader.run(
-                partial(reader.raw.totals, slot, only, pieces, standing.skipped, reader.end)
+                partial(reader.raw.totals, slot, only, pieces, overlay.skipped, reader.end)
             )
             spans, sign = (self._spans, 1) if part is None else (part.spans, -1 if part.subtracts else 1)
-            await reader.offload(take, slot, scan.rows, spans, sign)
+            await reader.offload(consume, slot, scan.rows, spans, sign)
         return found
 
 
-async def _as_read(reader: Reader, code: str, keys: list[Key], now_ns: int) -> dict[Key, Total]:
+async def _queried_totals(reader: Reader, code: str, keys: list[Key], now_ns: int) -> dict[Key, Total]:
     """Query the current totals of the given accounts and periods. The result may have further pairs."""
     accounts, number = {account for account, _ in keys}, reader.partition.partition
     periods, turns, found = sorted({period for _, period in keys}), Turns(), dict[Key, Total]()
     if len(accounts) == 1:
-        for first in range(0, len(periods), _PERIODS_A_READ):
-            some = periods[first : first + _PERIODS_A_READ]
+        for first in range(0, len(periods), _PERIODS_PER_READ):
+            some = periods[first : first + _PERIODS_PER_READ]
             answer = await reader.totals(StoreTotals(number, code, min(accounts), some), now_ns)
             found |= {(min(accounts), some[row.bucket]): _total_in(row) for row in answer.rows}
             await turns.step()

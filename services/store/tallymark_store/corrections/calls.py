@@ -39,7 +39,7 @@ from tallymark_protocol.rules.corrections import check_settlement, check_terms
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.corrections.adjustment_lists import PAGE_ADJUSTMENTS, AdjustmentLists
-from tallymark_store.corrections.work import Tools, Work
+from tallymark_store.corrections.work import Tools, CorrectionRun
 from tallymark_store.fold.billing.correction_steps import Settle
 from tallymark_store.partition.partition import Partition
 
@@ -69,8 +69,8 @@ class CorrectionCalls:
         self._store = tools.store
         self._jobs: dict[tuple[int, int], _Job] = {}  # by partition and token
         # By partition, the locks that serialise jobs, and those that serialise changes to adjustments.
-        self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._settling: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._job_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._adjustment_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @handles
     async def answer(self, asked: StoreCorrections) -> Message:
@@ -87,7 +87,7 @@ class CorrectionCalls:
         is_of_plans = call.metric_code == PLANS_CODE and self._store.catalog.get(PLANS_CODE) is None
         uid = PLANS_UID if is_of_plans else await self._uid(call.metric_code)
         if isinstance(call, AdjustmentSettle):
-            async with self.turn(partition):
+            async with self.locked(partition):
                 return await self._settle(partition, call, uid)
         await self._store.wait_applied(self._store.serving(call.partition))
         if not self._lease.is_valid:
@@ -95,15 +95,15 @@ class CorrectionCalls:
         if isinstance(call, CorrectionList):
             return _corrections(partition, call, uid)
         page, cursor = await AdjustmentLists(partition, self._tools.offload, uid, call.account_id).page(call)
-        return AdjustmentsPage(page, cursor, _is_due(partition, call.account_id))
+        return AdjustmentsPage(page, cursor, _is_review_due(partition, call.account_id))
 
     @asynccontextmanager
-    async def turn(self, partition: Partition) -> AsyncIterator[None]:
+    async def locked(self, partition: Partition) -> AsyncIterator[None]:
         """Hold the lock on a partition's adjustments and closed bills.
 
         The block starts after the fold has applied all earlier log records.
         """
-        async with self._settling[partition.partition]:
+        async with self._adjustment_locks[partition.partition]:
             await self.wait_folded(partition)
             if self._store.leading(partition.partition) is not partition:
                 raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
@@ -147,11 +147,11 @@ class CorrectionCalls:
     async def _run(self, job: _Job, call: CorrectionPreview, asked: StoreCorrections) -> None:
         """Run a job once the partition's earlier jobs are done, unless its caller has stopped polling."""
         loop = asyncio.get_running_loop()
-        async with self._turns[call.partition]:
+        async with self._job_locks[call.partition]:
             try:
                 if loop.time() > job.awaited_s + _WAIT_S:
                     raise UnavailableError("timed out waiting for other corrections: try again")
-                job.result = await Work(self._tools, call, asked.derived_metrics, asked.joined).run()
+                job.result = await CorrectionRun(self._tools, call, asked.derived_metrics, asked.joined).run()
             except Exception as error:
                 job.result = _with_advice(error)
         job.ended.set()
@@ -220,15 +220,15 @@ def _page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]
     return items[first : first + size], first + size if first + size < len(items) else 0
 
 
-def _is_due(partition: Partition, account: int | None) -> bool:
+def _is_review_due(partition: Partition, account: int | None) -> bool:
     """Return whether a pending review may create more adjustments for an account (None: any account)."""
-    marks, ledger = partition.fold.bills.flags, partition.judged.ledger
+    flags, ledger = partition.fold.bills.flags, partition.judged.ledger
     if (awaited := partition.fold.bills.awaited) and (account is None or account in awaited):
         return True
     if account is None:
-        return marks.is_any_due() or bool(ledger.stale())
-    return marks.due(account) is not None or any(
-        ledger.is_stale(account, place) for place in range(len(ledger.features))
+        return flags.is_any_due() or bool(ledger.stale())
+    return flags.due(account) is not None or any(
+        ledger.is_stale(account, feature_index) for feature_index in range(len(ledger.features))
     )
 
 

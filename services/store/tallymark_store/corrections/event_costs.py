@@ -16,7 +16,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.voids import voided_place, voided_properties
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.periods.boundaries import Period
-from tallymark_store.corrections.plans import Standing
+from tallymark_store.corrections.plans import Overlay
 from tallymark_store.fold.billing.correction_steps import Ints, SealedValue
 from tallymark_store.fold.billing.corrections import are_among
 from tallymark_store.fold.tables.cells import signed
@@ -42,14 +42,14 @@ class Costs(NamedTuple):
         return self if is_chosen.all() else self.only(is_chosen)
 
 
-def as_counted(events: Values, standing: Standing) -> Values:
+def as_counted(events: Values, overlay: Overlay) -> Values:
     """Apply corrections to events: drop the excluded events, and substitute amended values."""
-    skipped = _between(standing.skipped, events.offsets)
+    skipped = _between(overlay.skipped, events.offsets)
     if not len(skipped):
         return events
     values, counts = events.values.copy(), ~are_among(events.offsets, skipped)
-    if standing.values and not counts.all():
-        sealed = np.array(sorted(standing.values, key=lambda row: row[SealedValue.OFFSET]), np.int64)
+    if overlay.values and not counts.all():
+        sealed = np.array(sorted(overlay.values, key=lambda row: row[SealedValue.OFFSET]), np.int64)
         offsets = sealed[:, SealedValue.OFFSET]
         has_value = ~counts & are_among(events.offsets, offsets)
         values[has_value] = sealed[offsets.searchsorted(events.offsets[has_value]), SealedValue.VALUE]
@@ -66,12 +66,12 @@ def _between(ascending: Ints, numbers: Ints) -> Ints:
     ]
 
 
-def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) -> Costs:
+def costs_of(versions: Versions, feature_index: int, slot: UsageSlot, events: Values) -> Costs:
     """Return the costs of a slot's events, omitting the events that don't draw on the feature.
 
     `events.choices` must have been scanned with the dimension values of `Versions.rated_values`.
     """
-    times_ns, prices = (
+    times_ns, rated_values = (
         np.minimum(events.times_ns, events.stored_ns).clip(0),
         versions.rated_values(slot.metric_uid),
     )
@@ -83,10 +83,10 @@ def costs_of(versions: Versions, place: int, slot: UsageSlot, events: Values) ->
     charges = np.zeros((3, len(samples)), np.int64)  # rows: rate, source, precedes_feature
     for kind, sample in enumerate(samples.tolist()):
         when = events.offsets.item(sample), events.times_ns.item(sample), events.stored_ns.item(sample)
-        chosen = zip(prices.items(), events.choices[:, sample].tolist(), strict=True)
+        chosen = zip(rated_values.items(), events.choices[:, sample].tolist(), strict=True)
         properties = {key: values[choice - 1] for (key, values), choice in chosen if choice}
         charge = versions.charge_of(Usage(slot.metric_uid, slot.source, *when, 1, properties))
-        if charge is not None and charge.feature_index == place:
+        if charge is not None and charge.feature_index == feature_index:
             charges[:, kind] = charge.cost, charge.source, charge.precedes_feature
     rates, sources, precedes = (
         np.broadcast_to(row[0], len(kinds)) if len(set(row.tolist())) == 1 else row[kinds] for row in charges
@@ -118,7 +118,7 @@ def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
     return kinds, samples
 
 
-def voided_costs(versions: Versions, place: int, slot: UsageSlot, copies: Sequence[EventRecord]) -> Costs:
+def voided_costs(versions: Versions, feature_index: int, slot: UsageSlot, copies: Sequence[EventRecord]) -> Costs:
     """Return the negated costs of a slot's voided events, given the copies that void them."""
     found = []
     for copy in copies:
@@ -128,7 +128,7 @@ def voided_costs(versions: Versions, place: int, slot: UsageSlot, copies: Sequen
                 stored_ns=voided.stored_ns if voided.stored_ns >= 0 else copy.event_time_ns,
                 properties=voided_properties(copy.properties),
             )
-            if (charge := versions.charge_of(usage)) is not None and charge.feature_index == place:
+            if (charge := versions.charge_of(usage)) is not None and charge.feature_index == feature_index:
                 found.append(
                     (
                         signed(copy.account_id),

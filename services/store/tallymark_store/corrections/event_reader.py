@@ -13,8 +13,8 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.messages import EventRecord, StoreTotals, TotalsResult
-from tallymark_store.corrections.metrics import Concerned, Held
-from tallymark_store.corrections.selection import backfilled_offset, check_count, copies_in_second, storing_of
+from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
+from tallymark_store.corrections.selection import backfilled_offset, check_count, derived_copies, copy_key
 from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.billing.correction_steps import Ints
@@ -48,15 +48,15 @@ class StoreReads(Protocol):
         """
 
 
-def times_of(events: Iterable[Held]) -> tuple[int, int]:
+def times_of(events: Iterable[SlotEvent]) -> tuple[int, int]:
     """Return the half-open range that spans the events' times."""
-    times = [held.event.event_time_ns for held in events]
+    times = [item.event.event_time_ns for item in events]
     return min(times, default=0), max(times, default=-1) + 1
 
 
-def account_of(events: Iterable[Held]) -> int | None:
+def account_of(events: Iterable[SlotEvent]) -> int | None:
     """Return the account to which all the events belong, or None if there isn't exactly one."""
-    accounts = {held.event.account_id for held in events}
+    accounts = {item.event.account_id for item in events}
     return accounts.pop() if len(accounts) == 1 else None
 
 
@@ -82,7 +82,7 @@ class Reader:
     """
 
     def __init__(
-        self, reads: StoreReads, partition: Partition, metrics: Concerned, end: int, offload: Offload
+        self, reads: StoreReads, partition: Partition, metrics: AffectedMetrics, end: int, offload: Offload
     ) -> None:
         self.partition = partition
         self.metrics = metrics
@@ -109,13 +109,13 @@ class Reader:
         """Plan a read, and run it in steps."""
         return await self._reads.run(self.partition, plan)
 
-    async def each_page(self, slot: int, window: Window, take: Callable[[list[EventRecord]], object]) -> None:
+    async def each_page(self, slot: int, window: Window, consume: Callable[[list[EventRecord]], object]) -> None:
         """Pass a window's events to `consume`, one page at a time. `consume` runs in a thread."""
         first: int | None = window.offsets[0]
         while first is not None:
             rest = window._replace(offsets=(first, min(window.offsets[1], self.end)))
             page = await self.run(partial(self.raw.events, slot, rest))
-            await self.offload(take, without_erased(self.erased, page.events))
+            await self.offload(consume, without_erased(self.erased, page.events))
             first = page.next_offset
 
     async def events(
@@ -124,18 +124,18 @@ class Reader:
         """Return a window's events that satisfy `is_wanted`, in offset order."""
         found: list[EventRecord] = []
 
-        def take(events: list[EventRecord]) -> None:
+        def consume(events: list[EventRecord]) -> None:
             found.extend(filter(is_wanted, events))
             check_count(len(found) // 2)
 
-        await self.each_page(slot, window, take)
+        await self.each_page(slot, window, consume)
         return found
 
-    async def reserved(self, events: Sequence[Held], keys: set[str]) -> dict[int, dict[str, str]]:
+    async def reserved(self, events: Sequence[SlotEvent], keys: set[str]) -> dict[int, dict[str, str]]:
         """Return, by event offset, the properties in `keys` that settled usage inherited from reservations."""
         found: dict[int, dict[str, str]] = {}
         for code, settled in (
-            await self.offload(settled_among, [held.event for held in events], keys)
+            await self.offload(settled_among, [item.event for item in events], keys)
         ).items():
             if (slot := self.metrics.schemas.slot_of(grants_metric(code))) >= 0:
                 window = Window(account_of(events), settled.times, (0, self.end))
@@ -143,14 +143,14 @@ class Reader:
                 found |= await self.offload(settled.properties_from, reservations)
         return found
 
-    async def at(self, slots: Iterable[int], window: Window, offsets: Collection[int]) -> list[Held]:
+    async def at(self, slots: Iterable[int], window: Window, offsets: Collection[int]) -> list[SlotEvent]:
         """Return the events at the given offsets, searching the given slots within a window."""
-        found: list[Held] = []
+        found: list[SlotEvent] = []
         for slot in slots if offsets else ():
             narrow = window._replace(offsets=(min(offsets), max(offsets) + 1))
             events = await self.events(slot, narrow, lambda event: event.offset in offsets)
-            found += [Held(slot, event) for event in events]
-        return sorted(found, key=lambda held: held.event.offset)
+            found += [SlotEvent(slot, event) for event in events]
+        return sorted(found, key=lambda item: item.event.offset)
 
     def _voids(self) -> list[int]:
         return [part for slot in self.metrics.slots for part, _ in self.metrics.parts(slot, subtract=True)]
@@ -180,32 +180,32 @@ class Reader:
                 first = page.next_offset
         return found
 
-    async def copies(self, events: Sequence[Held]) -> dict[int, list[Held]]:
+    async def copies(self, events: Sequence[SlotEvent]) -> dict[int, list[SlotEvent]]:
         """Return the copies that derived metrics have of the given events, by the original's offset."""
-        slot, *seconds = self.metrics.slots
-        own = [held for held in events if held.slot == slot] if seconds else []
-        found: dict[int, list[Held]] = {held.event.offset: [] for held in own}
+        slot, *derived_slots = self.metrics.slots
+        own = [item for item in events if item.slot == slot] if derived_slots else []
+        found: dict[int, list[SlotEvent]] = {item.event.offset: [] for item in own}
         if not own:
             return found
-        window, storings = (
+        window, copy_keys = (
             Window(account_of(own), times_of(own), (min(found), self.end)),
-            {storing_of(held.event) for held in own},
+            {copy_key(item.event) for item in own},
         )
-        originals = await self.events(slot, window, lambda event: storing_of(event) in storings)
-        for second in seconds:
-            counted = await self.events(second, window, lambda event: storing_of(event) in storings)
+        originals = await self.events(slot, window, lambda event: copy_key(event) in copy_keys)
+        for derived in derived_slots:
+            counted = await self.events(derived, window, lambda event: copy_key(event) in copy_keys)
             match = partial(
-                copies_in_second, originals, counted, has_values=self.metrics.aggregation(second).has_values
+                derived_copies, originals, counted, has_values=self.metrics.aggregation(derived).has_values
             )
             for offset, copy in (await self.offload(match)).items():
                 if offset in found:
-                    found[offset].append(Held(second, copy))
-            for load in self.metrics.backfills(second):
+                    found[offset].append(SlotEvent(derived, copy))
+            for load in self.metrics.backfills(derived):
                 for copy in await self.events(load, window, lambda event: backfilled_offset(event) in found):
-                    if self.metrics.owner(Held(load, copy)) >= 0:
-                        found[backfilled_offset(copy)].append(Held(load, copy))
+                    if self.metrics.owner(SlotEvent(load, copy)) >= 0:
+                        found[backfilled_offset(copy)].append(SlotEvent(load, copy))
         return found
 
 
 def _voided_offsets(copies: Iterable[EventRecord]) -> list[int]:
-    return [place.offset for copy in copies if (place := voided_place(copy.properties)) is not None]
+    return [voided.offset for copy in copies if (voided := voided_place(copy.properties)) is not None]

@@ -32,8 +32,8 @@ from tallymark_store.wal import DamagedError
 
 _log = logging.getLogger(__name__)
 
-_ACCOUNTS_A_TURN: Final = 25  # takes a few milliseconds on the event loop
-_WORK_A_TURN: Final = 300  # in units of `Replay.work`; bounds accounts with long histories
+_ACCOUNTS_PER_ITERATION: Final = 25  # takes a few milliseconds on the event loop
+_WORK_PER_ITERATION: Final = 300  # in units of `Replay.work`; bounds accounts with long histories
 # A request needs several iterations of the event loop. After a recount of this much work, a pause lets requests finish before the next recount.
 _LONG_WORK: Final = 1_000
 _PAUSE_S: Final = 0.05
@@ -41,8 +41,8 @@ _SHED_POLL_S: Final = 1.0
 _SHED_INTERVAL_NS: Final = (
     3_600 * SECOND_NS
 )  # between searches for old months that late events added
-_SHED_A_TURN: Final = 5  # takes a few milliseconds on the event loop
-_SHED_A_COMMIT: Final = 500  # shedding waits for the fold after this many chains
+_SHED_PER_ITERATION: Final = 5  # takes a few milliseconds on the event loop
+_SHED_PER_COMMIT: Final = 500  # shedding waits for the fold after this many chains
 
 
 class LedgerRecounts:
@@ -121,13 +121,13 @@ class LedgerRecounts:
             ):
                 return
             chains = chains_to_shed(judged.ledger, last_month)
-            for first in range(0, len(chains), _SHED_A_TURN):
+            for first in range(0, len(chains), _SHED_PER_ITERATION):
                 self._check_generation(partition, generation)
-                if await self._in_turns(
-                    partition, chains[first : first + _SHED_A_TURN], last_month=last_month
+                if await self._in_batches(
+                    partition, chains[first : first + _SHED_PER_ITERATION], last_month=last_month
                 ):
                     store.ledger_keeper.recounts_due.set()
-                if not (first + _SHED_A_TURN) % _SHED_A_COMMIT:
+                if not (first + _SHED_PER_ITERATION) % _SHED_PER_COMMIT:
                     await self._wait_folded(partition, generation)
             self._shed[number] = generation, last_month, now_ns
 
@@ -138,7 +138,7 @@ class LedgerRecounts:
         """
         ledger = partition.judged.ledger
         due = [chain for chain in chains if ledger.is_stale(*chain)]
-        if len(due) <= _ACCOUNTS_A_TURN:  # fast path without a task: most reads are for one account
+        if len(due) <= _ACCOUNTS_PER_ITERATION:  # fast path without a task: most reads are for one account
             unmeasured, rest, _, unread = self._write(partition, due)
             due = [*unmeasured, *rest, *unread]
         if due:
@@ -161,12 +161,12 @@ class LedgerRecounts:
             chains,
             measured,
             skips_measuring=skips_measuring,
-            work=_WORK_A_TURN,
+            work=_WORK_PER_ITERATION,
             loaded=loaded,
             last_month=last_month,
         )
 
-    async def _in_turns(
+    async def _in_batches(
         self,
         partition: Partition,
         chains: Sequence[Chain],
@@ -180,8 +180,8 @@ class LedgerRecounts:
         Returns the chains whose usage must be measured first, each with the time range to measure.
         """
         generation, unmeasured = self._store.generation(partition.partition), dict[Chain, Period]()
-        for first in range(0, len(chains), _ACCOUNTS_A_TURN):
-            rest, loaded = chains[first : first + _ACCOUNTS_A_TURN], set[Chain]()
+        for first in range(0, len(chains), _ACCOUNTS_PER_ITERATION):
+            rest, loaded = chains[first : first + _ACCOUNTS_PER_ITERATION], set[Chain]()
             while rest:
                 self._check_generation(partition, generation)
                 found, rest, work, unread = self._write(
@@ -210,12 +210,12 @@ class LedgerRecounts:
     async def _recount(self, partition: Partition, chains: Sequence[Chain]) -> None:
         lock = self._measuring[partition.partition]
         with refusing_damage(self._store):
-            unmeasured = await self._in_turns(partition, chains)
+            unmeasured = await self._in_batches(partition, chains)
             while unmeasured:
                 has_waited = lock.locked()
                 async with lock:
                     if has_waited:
-                        unmeasured = await self._in_turns(partition, list(unmeasured))
+                        unmeasured = await self._in_batches(partition, list(unmeasured))
                     if unmeasured:
                         unmeasured = await self._measure(partition, unmeasured)
 
@@ -225,29 +225,29 @@ class LedgerRecounts:
         Returns the chains that still have to be measured.
         """
         generation = self._store.generation(partition.partition)
-        _, place = next(iter(unmeasured))
-        times = {account: period for (account, own), period in unmeasured.items() if own == place}
-        others = {chain: period for chain, period in unmeasured.items() if chain[1] != place}
+        _, feature_index = next(iter(unmeasured))
+        times = {account: period for (account, own), period in unmeasured.items() if own == feature_index}
+        others = {chain: period for chain, period in unmeasured.items() if chain[1] != feature_index}
         while partition.judged.taken_out:  # the fold hasn't applied a correction's step yet
             await self._wait_folded(partition, generation)
         erased = [account for account in times if partition.judged.erased.offset_of(account) >= 0]
         # A measurement can subtract only the usage rows in memory, and a recount may have shed some of them since the range was determined.
         ledger = partition.judged.ledger
         is_shed = any(
-            period.start_ns < ledger.shed.of(one, place).point.time_ns for one, period in times.items()
+            period.start_ns < ledger.shed.of(one, feature_index).point.time_ns for one, period in times.items()
         )
-        if erased or is_shed or place not in ledger.versions.recount_starts:
-            await self._in_turns(partition, [(account, place) for account in erased], skips_measuring=True)
-            return await self._in_turns(partition, list(unmeasured))
+        if erased or is_shed or feature_index not in ledger.versions.recount_starts:
+            await self._in_batches(partition, [(account, feature_index) for account in erased], skips_measuring=True)
+            return await self._in_batches(partition, list(unmeasured))
         measurement, chains = (
-            Measurement(self.tools, partition, place, times),
-            [(one, place) for one in times],
+            Measurement(self.tools, partition, feature_index, times),
+            [(one, feature_index) for one in times],
         )
         await self._wait_folded(partition, generation)
         try:
             measured = await measurement.run()
         except (InvalidRequestError, UnavailableError) as error:
-            if not self._means_lost_events(error):
+            if not self._is_loss_of_events(error):
                 raise
             if len(times) > 1:  # bisect: other accounts may still have their raw events
                 for half in (chains[::2], chains[1::2]):
@@ -258,9 +258,9 @@ class LedgerRecounts:
                 partition.partition,
                 error,
             )
-            return others | await self._in_turns(partition, chains, skips_measuring=True)
+            return others | await self._in_batches(partition, chains, skips_measuring=True)
         self._check_generation(partition, generation)
-        return others | await self._in_turns(partition, chains, measured)
+        return others | await self._in_batches(partition, chains, measured)
 
     async def measure_draft(
         self, partition: Partition, terms: AccountGrants, times: Period
@@ -277,11 +277,11 @@ class LedgerRecounts:
         try:
             return (await measurement.run())[terms.account]
         except (InvalidRequestError, UnavailableError) as error:
-            if not self._means_lost_events(error):
+            if not self._is_loss_of_events(error):
                 raise
             return None
 
-    def _means_lost_events(self, error: TallymarkError) -> bool:
+    def _is_loss_of_events(self, error: TallymarkError) -> bool:
         return not error.retriable and (
             not isinstance(error, DamagedError) or are_raw_events_lost(self._store, error)
         )

@@ -16,14 +16,14 @@ from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.metrics.parts import counts_at
 
 
-class Held(NamedTuple):
+class SlotEvent(NamedTuple):
     """A stored event, with the slot of the metric or part that it was stored for."""
 
     slot: int
     event: EventRecord
 
 
-class Concerned:
+class AffectedMetrics:
     """The corrected metric, its derived metrics, and the parts of all of them.
 
     Args:
@@ -113,9 +113,9 @@ class Concerned:
         name = BACKFILL_PREFIX + self.schemas.record(self.slots[0]).schema.code
         return [one for one, part in self.parts(slot, subtract=False) if part.name == name]
 
-    def owner(self, held: Held) -> int:
+    def owner(self, item: SlotEvent) -> int:
         """Return the slot of the metric that an event counts for; -1 if its load doesn't count at its time."""
-        return self.owner_at(held.slot, held.event.account_id, held.event.event_time_ns)
+        return self.owner_at(item.slot, item.event.account_id, item.event.event_time_ns)
 
     def owner_at(self, slot: int, account: int, time_ns: int) -> int:
         """Return `owner` for an event with the given slot, account and event time."""
@@ -130,13 +130,13 @@ class Concerned:
         """Return the name of the load in a slot, or "" if the slot holds a metric's own events."""
         return self._parts[slot][1].name if slot in self._parts else ""
 
-    def check_adjustable(self, held: Held, time_ns: int) -> None:
+    def check_adjustable(self, item: SlotEvent, time_ns: int) -> None:
         """Refuse to correct an event in a sealed period if the metric's amounts carry over.
 
         Raises InvalidRequestError.
         """
-        schema = self.schemas.record(held.slot).schema
-        if schema.carries_over and self.is_sealed(held.slot, held.event.account_id, time_ns):
+        schema = self.schemas.record(item.slot).schema
+        if schema.carries_over and self.is_sealed(item.slot, item.event.account_id, time_ns):
             raise sealed_change_error()
 
     def is_sealed(self, slot: int, account: int, time_ns: int) -> bool:

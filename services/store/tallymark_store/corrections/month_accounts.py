@@ -9,7 +9,7 @@ from tallymark_framing.turns import Turns
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
 
-_ACCOUNTS_A_STEP: Final = 200
+_ACCOUNTS_PER_STEP: Final = 200
 
 
 async def recorded_accounts(
@@ -22,7 +22,7 @@ async def recorded_accounts(
     await records.load(offload, kind, [month], after + 1, count=count)
     found: list[int] = []
     turns = Turns()
-    while wanted := min(count - len(found), _ACCOUNTS_A_STEP):
+    while wanted := min(count - len(found), _ACCOUNTS_PER_STEP):
         # Each step begins a new scan, because a checkpoint may have replaced the files.
         some = [account for account, _ in islice(records.scan(kind, month, after), wanted)]
         found += some

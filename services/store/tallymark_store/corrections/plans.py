@@ -19,7 +19,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules.corrections import amended_value, sealed_error
-from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.billing.correction_steps import Ints, SealedValue, Step, Use, packed
@@ -40,36 +40,36 @@ from tallymark_store.ledger.features.versions import Charge
 from tallymark_store.ledger.updates.cap_corrections import capped_properties
 
 
-class Change(msgspec.Struct):
+class AccountChange(msgspec.Struct):
     """A correction's planned changes to one account. The fields without a comment are those of `Step`."""
 
-    events: list[Held] = []  # all affected events, including copies in derived metrics
+    events: list[SlotEvent] = []  # all affected events, including copies in derived metrics
     chosen: int = 0  # the number of selected events of the corrected metric itself
     covered: list[int] = []
     values: list[list[int]] = []
     due: list[int] = []
     kept_out: list[int] = []
-    taken_out: list[Held] = []
-    put_back: list[Held] = []
+    taken_out: list[SlotEvent] = []
+    put_back: list[SlotEvent] = []
 
 
-class Standing(NamedTuple):
+class Overlay(NamedTuple):
     """The combined effect of all corrections on stored events, as if no period were sealed."""
 
     skipped: Ints  # ascending offsets of the events that are voided or amended
     values: list[list[int]]  # rows of `SealedValue`: the amended values that count instead
 
-    def out(self) -> set[int]:
+    def excluded(self) -> set[int]:
         """Return the offsets of the skipped events that have no amended value."""
         return set(self.skipped.tolist()) - {row[SealedValue.OFFSET] for row in self.values}
 
 
-class Counting:
+class OverlayValues:
     """Looks up the value with which a stored event counts under an overlay."""
 
-    def __init__(self, standing: Standing) -> None:
-        self._skipped = set(standing.skipped.tolist())
-        self._values = {row[SealedValue.OFFSET]: row[SealedValue.VALUE] for row in standing.values}
+    def __init__(self, overlay: Overlay) -> None:
+        self._skipped = set(overlay.skipped.tolist())
+        self._values = {row[SealedValue.OFFSET]: row[SealedValue.VALUE] for row in overlay.values}
 
     def value_of(self, event: EventRecord) -> int | None:
         """Return a numeric event's corrected value, or None if the event doesn't count."""
@@ -79,9 +79,9 @@ class Counting:
 class CorrectionPlan(NamedTuple):
     """A correction's planned changes to one partition."""
 
-    changes: dict[int, Change]  # by account
-    before: Standing
-    after: Standing  # includes the replacement events that have yet to be stored
+    changes: dict[int, AccountChange]  # by account
+    before: Overlay
+    after: Overlay  # includes the replacement events that have yet to be stored
     times: tuple[int, int] | None = None  # the time range of the covered ancestors (`_cover_ancestors`)
     uids: tuple[int, ...] = ()  # the metrics of those ancestors
     reverted: Correction | None = None
@@ -101,7 +101,7 @@ class Planner:
     """
 
     def __init__(
-        self, terms: CorrectionTerms, metrics: Concerned, corrections: Corrections, rules: LogRules
+        self, terms: CorrectionTerms, metrics: AffectedMetrics, corrections: Corrections, rules: LogRules
     ) -> None:
         self._terms = terms
         self._metrics = metrics
@@ -109,72 +109,72 @@ class Planner:
         self._rules = rules
         self._wanted, self._covered = excluded_offsets(corrections), _covered_by(corrections)
         self._values = _values_of(corrections)
-        self.standing = _standing(self._wanted, self._covered, self._values)
+        self.overlay = _overlay(self._wanted, self._covered, self._values)
         self._same: list[int] = []  # offsets of amended events whose distinct value stays the same
         # By the offset of a replacement event: the offset of the event that it replaced, and the correction that stored it.
         self._parents = {new: (old, one) for one in corrections for old, new in one.pairs.tolist()}
 
-    def applied(
-        self, chosen: Sequence[Held], copies: Mapping[int, list[Held]], voided: Container[int]
+    def plan_apply(
+        self, chosen: Sequence[SlotEvent], copies: Mapping[int, list[SlotEvent]], voided: Container[int]
     ) -> CorrectionPlan:
         """Return the plan that covers the selected events and their copies in derived metrics.
 
         Raises InvalidRequestError.
         """
-        changes: defaultdict[int, Change] = defaultdict(Change)
+        changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         new: list[list[int]] = []  # the replacement events to store, as rows of `SealedValue`
-        for held in chosen:
-            change = changes[held.event.account_id]
+        for item in chosen:
+            change = changes[item.event.account_id]
             change.chosen += 1
-            for one in (held, *copies.get(held.event.offset, ())):
+            for one in (item, *copies.get(item.event.offset, ())):
                 if one.event.offset not in voided:
                     change.events.append(one)
-                    new += self._cover(change, one, held)
+                    new += self._cover(change, one, item)
         earlier = [
-            self._cover_parents(change.covered + [row[0] for row in change.values], change.covered)
+            self._cover_ancestors(change.covered + [row[0] for row in change.values], change.covered)
             for change in changes.values()
         ]
         covered = _offsets(change.covered for change in changes.values())
         wanted = sorted_distinct(self._wanted, covered)
         values = self._values | {row[0]: row for change in changes.values() for row in change.values}
-        self._flip(changes.values(), wanted)
-        after = _standing(np.setdiff1d(wanted, self._same), sorted_distinct(self._covered, covered), values)
+        self._find_cell_changes(changes.values(), wanted)
+        after = _overlay(np.setdiff1d(wanted, self._same), sorted_distinct(self._covered, covered), values)
         others = [one for found in earlier for one in found]
         times = [time for one in others for time in one.times or ()]
         return CorrectionPlan(
             changes,
-            self.standing,
+            self.overlay,
             after._replace(values=after.values + new),
             (min(times), max(times)) if times else None,
             tuple({uid for one in others for uid in one.uids}),
         )
 
-    def _cover(self, change: Change, held: Held, original: Held) -> list[list[int]]:
+    def _cover(self, change: AccountChange, item: SlotEvent, original: SlotEvent) -> list[list[int]]:
         """Add a covered event to `change`. `original` is the event itself, or the event that it is a copy of.
 
         Returns the row of its replacement event in a list, which is empty if no replacement changes a total.
         """
-        amendment, event = self._terms.amendment, held.event
+        amendment, event = self._terms.amendment, item.event
         time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
-        self._metrics.check_adjustable(held, min(time_ns, event.event_time_ns))
+        self._metrics.check_adjustable(item, min(time_ns, event.event_time_ns))
         if not self._terms.may_adjust and self._metrics.is_sealed(
-            held.slot, event.account_id, min(time_ns, event.event_time_ns)
+            item.slot, event.account_id, min(time_ns, event.event_time_ns)
         ):
             raise sealed_error()
         if amendment is None:
             change.covered.append(event.offset)
             return []
-        if self._metrics.aggregation(held.slot).counts_distinct and amendment != Amendment(
+        if self._metrics.aggregation(item.slot).counts_distinct and amendment != Amendment(
             properties=amendment.properties
         ):
             raise InvalidRequestError(
                 "only the properties of events that count as distinct values can be amended: void the "
                 "events, and send correct ones"
             )
-        row = self._amended_row(held, amendment, time_ns)
+        row = self._amended_row(item, amendment, time_ns)
         is_sealed = any(
             self._metrics.is_sealed(one.slot, event.account_id, at)
-            for one in (held, original)
+            for one in (item, original)
             for at in (time_ns, event.event_time_ns)
         )
         if is_sealed and (amendment.properties or amendment.time_ns is not None):
@@ -183,7 +183,7 @@ class Planner:
                 "dimensions"
             )
         if is_sealed != self._metrics.is_sealed(
-            held.slot, event.account_id, time_ns
+            item.slot, event.account_id, time_ns
         ) or is_sealed != self._metrics.is_sealed(original.slot, event.account_id, time_ns):
             raise InvalidRequestError(
                 "the period is sealed for only one of two metrics that count the events: void them, or wait "
@@ -193,49 +193,49 @@ class Planner:
             change.values.append(row)
             return []
         change.covered.append(event.offset)
-        if held is original:
+        if item is original:
             change.due.append(event.offset)
-        if self._metrics.aggregation(held.slot).counts_distinct:
+        if self._metrics.aggregation(item.slot).counts_distinct:
             self._same.append(event.offset)
             return []
         row[SealedValue.OFFSET] += 2**62  # the replacement will be stored after all existing events
         row[SealedValue.ORDER_TIME] = time_ns
         return [row]
 
-    def _amended_row(self, held: Held, amendment: Amendment, time_ns: int) -> list[int]:
+    def _amended_row(self, item: SlotEvent, amendment: Amendment, time_ns: int) -> list[int]:
         """Return the `SealedValue` of an amended event."""
-        event = held.event
+        event = item.event
         value = self._values[event.offset][SealedValue.VALUE] if event.offset in self._values else event.value
-        if isinstance(value, int) and self._metrics.aggregation(held.slot).has_units:
+        if isinstance(value, int) and self._metrics.aggregation(item.slot).has_units:
             value = amended_value(amendment, value)
         else:
             value = 0
         order_ns = min(time_ns, event.append_time_ns) if event.offset >= self._rules.ordered_from else time_ns
-        return [event.offset, held.slot, signed(event.account_id), time_ns, order_ns, value]
+        return [event.offset, item.slot, signed(event.account_id), time_ns, order_ns, value]
 
-    def sealed_meanwhile(self, refused: Sequence[Held], copies: Mapping[int, list[Held]]) -> CorrectionPlan:
+    def plan_late_adjustments(self, refused: Sequence[SlotEvent], copies: Mapping[int, list[SlotEvent]]) -> CorrectionPlan:
         """Return a plan that turns amendments into adjustments, because their period was sealed meanwhile.
 
         `refused` are the covered events whose replacements the leader refused. The plan omits the amendments that an adjustment can't express.
         """
-        changes: defaultdict[int, Change] = defaultdict(Change)
+        changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         amendment = self._terms.amendment or Amendment()
-        for held in refused:
-            events, time_ns = [held, *copies.get(held.event.offset, ())], held.event.event_time_ns
+        for item in refused:
+            events, time_ns = [item, *copies.get(item.event.offset, ())], item.event.event_time_ns
             events = list(compress(events, _are_among(events, self._covered)))  # a voided copy stays voided
             if amendment.time_ns is None and all(
-                self._metrics.is_sealed(slot, held.event.account_id, time_ns)
+                self._metrics.is_sealed(slot, item.event.account_id, time_ns)
                 and not self._metrics.aggregation(slot).counts_distinct
                 for slot, _ in events
             ):
-                change = changes[held.event.account_id]
+                change = changes[item.event.account_id]
                 change.events += events
                 change.values += [self._amended_row(one, amendment, time_ns) for one in events]
         values = {row[SealedValue.OFFSET]: row for change in changes.values() for row in change.values}
         covered = without(self._covered, np.array(list(values), np.int64))
-        return CorrectionPlan(changes, self.standing, _standing(self._wanted, covered, self._values | values))
+        return CorrectionPlan(changes, self.overlay, _overlay(self._wanted, covered, self._values | values))
 
-    def _cover_parents(self, offsets: Iterable[int], found: list[int]) -> list[Correction]:
+    def _cover_ancestors(self, offsets: Iterable[int], found: list[int]) -> list[Correction]:
         """Append to `found` the offsets of the events that the given events replaced, transitively.
 
         These ancestors record the same usage. Returns the corrections that replaced them.
@@ -249,7 +249,7 @@ class Planner:
                 corrections[id(correction)] = correction
         return list(corrections.values())
 
-    def _flip(self, changes: Iterable[Change], wanted: Ints) -> None:
+    def _find_cell_changes(self, changes: Iterable[AccountChange], wanted: Ints) -> None:
         """Fill in `taken_out` and `put_back`: the events of open periods that leave or rejoin the cells.
 
         `wanted` are the offsets that are to be excluded afterwards.
@@ -261,44 +261,44 @@ class Planner:
                 _are_among(change.events, self._corrections.excluded),
                 strict=True,
             )
-            for held, is_wanted_out, is_out in states:
+            for item, is_wanted_out, is_out in states:
                 if is_wanted_out != is_out and not self._metrics.is_sealed(
-                    held.slot, held.event.account_id, held.event.event_time_ns
+                    item.slot, item.event.account_id, item.event.event_time_ns
                 ):
-                    (change.put_back if is_out else change.taken_out).append(held)
+                    (change.put_back if is_out else change.taken_out).append(item)
 
-    def reverted(
-        self, correction: Correction, events: Sequence[Held], voided: Container[int]
+    def plan_revert(
+        self, correction: Correction, events: Sequence[SlotEvent], voided: Container[int]
     ) -> CorrectionPlan:
         """Return the plan that reverts a correction. `events` are the events at `offsets_to_revert`."""
-        changes: defaultdict[int, Change] = defaultdict(Change)
+        changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         own_values = {row[0]: row for row in correction.sealed_values.tolist()}
-        for held, is_covered in zip(events, _are_among(events, correction.covered), strict=True):
-            change, offset = changes[held.event.account_id], held.event.offset
-            self._metrics.check_adjustable(held, held.event.event_time_ns)
-            change.chosen = correction.accounts.get(held.event.account_id, 0)
+        for item, is_covered in zip(events, _are_among(events, correction.covered), strict=True):
+            change, offset = changes[item.event.account_id], item.event.offset
+            self._metrics.check_adjustable(item, item.event.event_time_ns)
+            change.chosen = correction.accounts.get(item.event.account_id, 0)
             if is_covered or offset in own_values:
                 change.covered += [offset] if is_covered else []
                 change.values += [own_values[offset]] if offset in own_values else []
             elif offset not in voided:
                 change.kept_out.append(offset)
             else:  # a voided replacement: the void must also exclude the event that it replaced
-                self._cover_parents([offset], change.kept_out)
+                self._cover_ancestors([offset], change.kept_out)
                 continue
-            change.events.append(held)
+            change.events.append(item)
         others = [one for one in self._corrections if one is not correction]
         kept = _offsets([correction.kept_out.tolist(), *(change.kept_out for change in changes.values())])
         wanted = sorted_distinct(excluded_offsets(others), kept)
-        self._flip(changes.values(), wanted)
+        self._find_cell_changes(changes.values(), wanted)
         return CorrectionPlan(
             changes,
-            self.standing,
-            _standing(wanted, _covered_by(others), _values_of(others)),
+            self.overlay,
+            _overlay(wanted, _covered_by(others), _values_of(others)),
             reverted=correction,
         )
 
 
-def left_of(correction: Correction) -> set[int]:
+def offsets_to_revert(correction: Correction) -> set[int]:
     """Return the offsets of the events that a correction's revert has not handled yet."""
     new = correction.pairs[:, 1]
     return {
@@ -326,18 +326,18 @@ def amended(terms: CorrectionTerms, event: EventRecord) -> Event:
     )
 
 
-def check_amended(terms: CorrectionTerms, events: Sequence[Held]) -> None:
+def check_amended(terms: CorrectionTerms, events: Sequence[SlotEvent]) -> None:
     """Check that the replacements for the events are valid. Raises InvalidRequestError."""
-    for bad in encode_events([amended(terms, held.event) for held in events], 0, 0, 0).bad:
+    for bad in encode_events([amended(terms, item.event) for item in events], 0, 0, 0).bad:
         raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
 
 
-def standing_of(corrections: Corrections) -> Standing:
+def overlay_of(corrections: Corrections) -> Overlay:
     """Return the combined effect of a partition's corrections."""
-    return _standing(excluded_offsets(corrections), _covered_by(corrections), _values_of(corrections))
+    return _overlay(excluded_offsets(corrections), _covered_by(corrections), _values_of(corrections))
 
 
-class Charging:
+class LedgerEffects:
     """Computes a correction plan's effect on the ledger, from a snapshot of the features. Thread-safe.
 
     Attributes:
@@ -366,18 +366,18 @@ class Charging:
         self.reserved: dict[int, dict[str, str]] = {}
 
     @functools.cached_property
-    def _countings(self) -> list[tuple[Counting, int]]:
-        return [(Counting(self._plan.before), -1), (Counting(self._plan.after), 1)]
+    def _signed_values(self) -> list[tuple[OverlayValues, int]]:
+        return [(OverlayValues(self._plan.before), -1), (OverlayValues(self._plan.after), 1)]
 
     @functools.cached_property
-    def _cap_countings(self) -> list[tuple[Counting, int]]:
+    def _signed_cap_values(self) -> list[tuple[OverlayValues, int]]:
         """Like `_signed_values`, for caps: corrections from before rules version 13 don't affect caps."""
-        plan, countings = self._plan, []
+        plan, signed_values = self._plan, []
         remaining = [one for one in self._earlier if one is not plan.reverted]
-        for standing, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
+        for overlay, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
             counted = sorted_distinct(NO_OFFSETS, *(one.covered for one in earlier))
-            countings.append((Counting(standing._replace(skipped=without(standing.skipped, counted))), sign))
-        return countings
+            signed_values.append((OverlayValues(overlay._replace(skipped=without(overlay.skipped, counted))), sign))
+        return signed_values
 
     @functools.cached_property
     def _uids(self) -> list[int]:
@@ -385,40 +385,40 @@ class Charging:
         return list({record.uid: None for _, record in self._features})
 
     def _charges(
-        self, events: Iterable[Held], countings: list[tuple[Counting, int]]
+        self, events: Iterable[SlotEvent], signed_values: list[tuple[OverlayValues, int]]
     ) -> Iterator[tuple[EventRecord, Charge]]:
         """Yield the changes to each event's cost: a negative charge for its old value, a positive for its new."""
         for slot, event in events:
             if slot not in self._slots:
                 continue
-            values = [(counting.value_of(event), sign) for counting, sign in countings]
+            values = [(counting.value_of(event), sign) for counting, sign in signed_values]
             for value, sign in values if values[0][0] != values[1][0] else ():
                 usage = None if value is None else self._slots[slot].usage_of(event, value)
                 if usage is not None and (charge := self.versions.charge_of(usage)) is not None:
                     yield event, charge._replace(cost=sign * charge.cost)
 
-    def with_charges(self, step: Step, events: Sequence[Held]) -> Step:
+    def with_charges(self, step: Step, events: Sequence[SlotEvent]) -> Step:
         """Return a step with the events' effect on recounted features and on the counts of caps added."""
-        charges = list(self._charges(events, self._countings))
+        charges = list(self._charges(events, self._signed_values))
         charged = [
-            (signed(event.account_id), self._uids[place], source, time_ns, precedes, cost)
-            for event, (place, source, time_ns, cost, precedes) in charges
+            (signed(event.account_id), self._uids[feature_index], source, time_ns, precedes, cost)
+            for event, (feature_index, source, time_ns, cost, precedes) in charges
         ]
         capped, sets, keys = [], dict[tuple[tuple[str, str], ...], int](), self.capped_properties
         if keys is not None and self._earlier:
-            charges = list(self._charges(events, self._cap_countings))
-        for event, (place, source, time_ns, cost, _) in charges:
+            charges = list(self._charges(events, self._signed_cap_values))
+        for event, (feature_index, source, time_ns, cost, _) in charges:
             if keys is not None and time_ns > self._recent_ns:
                 properties = event.properties | self.reserved.get(event.offset, {})
                 named = tuple(one for one in sorted(properties.items()) if one[0] in keys)
                 number = sets.setdefault(named, len(sets))
-                subject = signed(event.account_id), self._uids[place], source
+                subject = signed(event.account_id), self._uids[feature_index], source
                 capped.append((*subject, cost, time_ns, event.append_time_ns, event.offset, number))
         return msgspec.structs.replace(
             step, charged=packed(charged), capped=packed(capped), cap_properties=[*map(dict, sets)]
         )
 
-    def uses(self, events: Iterable[Held], metrics: Concerned) -> Ints:
+    def uses(self, events: Iterable[SlotEvent], metrics: AffectedMetrics) -> Ints:
         """Return the table of `Use` for events, as far as they have used features that aren't recounted."""
         rows = _uses_of(events, metrics, self._features)
         found: Ints = rows[~np.isin(rows[:, Use.FEATURE], list(self._recounted))]
@@ -426,7 +426,7 @@ class Charging:
 
 
 def _uses_of(
-    events: Iterable[Held], metrics: Concerned, features: Sequence[tuple[int, FeatureRecord]]
+    events: Iterable[SlotEvent], metrics: AffectedMetrics, features: Sequence[tuple[int, FeatureRecord]]
 ) -> Ints:
     """Return the table of `Use` for events; `features` has each change of a feature with its offset."""
     rows = []
@@ -436,22 +436,22 @@ def _uses_of(
         if uid in drawing and isinstance(event.value, int):
             counts = not metrics.aggregation(slot).has_values
             if cost := cost_at(event.offset, uid, event.value, event.properties, features, counts=counts):
-                place = event.offset, event.append_time_ns, event.event_time_ns
+                feature_index = event.offset, event.append_time_ns, event.event_time_ns
                 rows.append(
                     (
                         signed(event.account_id),
                         cost.uid,
                         cost.tracks_usage,
-                        *place,
+                        *feature_index,
                         min(cost.amount, limits.VALUE_MAX),
                     )
                 )
     return np.array(sorted(rows), np.int64).reshape(-1, Use.WORDS)
 
 
-def _are_among(events: Sequence[Held], ascending: Ints) -> list[bool]:
+def _are_among(events: Sequence[SlotEvent], ascending: Ints) -> list[bool]:
     found: list[bool] = are_among(
-        np.array([held.event.offset for held in events], np.int64), ascending
+        np.array([item.event.offset for item in events], np.int64), ascending
     ).tolist()
     return found
 
@@ -471,11 +471,11 @@ def _covered_by(corrections: Iterable[Correction]) -> Ints:
     return sorted_distinct(NO_OFFSETS, *covered)
 
 
-def _standing(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Standing:
+def _overlay(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Overlay:
     """Build an overlay from excluded offsets (`wanted`), covered offsets and amended values.
 
     An amended value counts like a replacement event: until a correction covers it, and even if the correction that stored the underlying event is reverted.
     """
     offsets = np.array(list(values), np.int64)
     counting = offsets[~are_among(offsets, covered)]
-    return Standing(sorted_distinct(wanted, offsets), [values[offset] for offset in counting.tolist()])
+    return Overlay(sorted_distinct(wanted, offsets), [values[offset] for offset in counting.tolist()])

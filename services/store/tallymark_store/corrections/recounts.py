@@ -21,7 +21,7 @@ from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.values.identifiers import encode_text
 from tallymark_store.corrections.event_reader import Reader, rows_of
-from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.totals import Bounds
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.correction_steps import Ints
@@ -55,7 +55,7 @@ class Recount:
     """Recounts the affected cells of one slot; with `is_own`, those of one billing month."""
 
     def __init__(self, slot: int, touched: _Touched, fold: Fold, *, is_own: bool = False) -> None:
-        self._mark = OWN_MONTH if is_own else 0  # added to a period's start to address its cell
+        self._start_shift = OWN_MONTH if is_own else 0  # added to a period's start to address its cell
         self._is_set = fold.schemas.record(slot).schema.aggregation.counts_distinct
         self._slot = slot
         self._touched = touched
@@ -131,7 +131,7 @@ class Recount:
     def _cell(self, account: int, bounds: Bounds, combination: int, row: list[int] | None) -> list[int]:
         cell = [
             signed(account),
-            bounds[0] + self._mark,
+            bounds[0] + self._start_shift,
             signed(combination << 32 | self._slot),
             *[0] * (Cell.WORDS - Cell.COUNT),
         ]
@@ -160,7 +160,7 @@ class Recount:
         return [
             [
                 signed(account),
-                period[0] + self._mark,
+                period[0] + self._start_shift,
                 self._slot,
                 lo,
                 hi,
@@ -171,7 +171,7 @@ class Recount:
         ]
 
 
-async def recounts_of(reader: Reader, events: Sequence[Held], skipped: Ints) -> list[Recount]:
+async def recounts_of(reader: Reader, events: Sequence[SlotEvent], skipped: Ints) -> list[Recount]:
     """Recount the cells that contain the given events, ignoring the events at the offsets `skipped`."""
     found = []
     for (slot, month), touched in (await reader.offload(_touched_by, reader.metrics, events)).items():
@@ -191,18 +191,18 @@ def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> 
     )
 
 
-def _touched_by(metrics: Concerned, events: Sequence[Held]) -> dict[tuple[int, Bounds | None], _Touched]:
+def _touched_by(metrics: AffectedMetrics, events: Sequence[SlotEvent]) -> dict[tuple[int, Bounds | None], _Touched]:
     """Return the cells that events contribute to, by slot and billing month (None: the metric's periods)."""
     found: defaultdict[tuple[int, Bounds | None], _Touched] = defaultdict(
         lambda: _Touched(defaultdict(set), defaultdict(set), defaultdict(set))
     )
     schemas = metrics.schemas
-    for slot in sorted({held.slot for held in events}):
+    for slot in sorted({item.slot for item in events}):
         touched, months = found[slot, None], dict[int, Bounds]()  # `months` caches each account's last month
         record, period, day = schemas.record(slot), (0, 0), (0, 0)
         keys, is_set = [one.key for one in record.schema.filters], record.schema.aggregation.counts_distinct
         declared = sorted({0, *(since for values in schemas.declared(slot) for since in values.values())})
-        for event in (held.event for held in events if held.slot == slot):
+        for event in (item.event for item in events if item.slot == slot):
             time_ns = event.event_time_ns
             if not max(period[0], day[0]) <= time_ns < min(period[1], day[1]):
                 period, day = schemas.period_of(slot, time_ns), schemas.day_of(slot, time_ns)

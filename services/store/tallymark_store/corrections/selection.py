@@ -10,7 +10,7 @@ from tallymark_protocol.definitions.voids import AMENDS, offset_in_id
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.messages import EventChoice, EventRecord
 from tallymark_protocol.values.identifiers import decode_event_id, text_of_event_id
-from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 
 
 def id_text(event: EventRecord) -> str:
@@ -29,7 +29,7 @@ def check_count(events: int) -> None:
         )
 
 
-class Chooser:
+class EventSelector:
     """Collects the events that match an `EventChoice`. Feed it each slot's events in offset order.
 
     Args:
@@ -43,38 +43,38 @@ class Chooser:
     """
 
     def __init__(
-        self, choice: EventChoice, metrics: Concerned, voided: Container[int], out: Container[int]
+        self, choice: EventChoice, metrics: AffectedMetrics, voided: Container[int], excluded: Container[int]
     ) -> None:
-        self.firsts: dict[Hashable, Held] = {}
+        self.firsts: dict[Hashable, SlotEvent] = {}
         self._choice = choice
         self._metrics = metrics
         self._voided = voided
-        self._out = out
-        self._where = [(item.key, frozenset(item.values)) for item in choice.where]
+        self._excluded = excluded
+        self._where = [(one.key, frozenset(one.values)) for one in choice.where]
         self._has_values = metrics.aggregation(metrics.slots[0]).has_values
         # Offsets of the events whose id has the choice's prefix, and of the replacements of such events.
         self._with_prefix: set[int] = set()
-        self._chosen: list[Held] = []
+        self._chosen: list[SlotEvent] = []
 
     @property
-    def chosen(self) -> list[Held]:
+    def chosen(self) -> list[SlotEvent]:
         """The selected events, in offset order."""
-        return sorted(self._chosen, key=lambda held: held.event.offset)
+        return sorted(self._chosen, key=lambda item: item.event.offset)
 
     def content(self, event: EventRecord) -> Hashable:
         """Return the content that an event shares with its repeats."""
         value = event.value if self._has_values else 0
         return event.account_id, event.event_time_ns, value, event.operation, *event.properties.items()
 
-    def take(self, slot: int, events: Iterable[EventRecord]) -> None:
+    def add(self, slot: int, events: Iterable[EventRecord]) -> None:
         """Examine more events. Raises InvalidRequestError if too many are selected."""
         for event in events:
             if self._choice.id_prefix:
                 self._note_id(event)
-            held = Held(slot, event)
-            if event.offset in self._voided or self._metrics.owner(held) < 0:
+            item = SlotEvent(slot, event)
+            if event.offset in self._voided or self._metrics.owner(item) < 0:
                 continue
-            found = self._repeat(held) if self._choice.repeats else held
+            found = self._repeat(item) if self._choice.repeats else item
             if found is not None and self._passes(found):
                 self._chosen.append(found)
         check_count(len(self._chosen))
@@ -86,27 +86,27 @@ class Chooser:
         if earlier in self._with_prefix if earlier >= 0 else text.startswith(self._choice.id_prefix):
             self._with_prefix.add(event.offset)
 
-    def _repeat(self, held: Held) -> Held | None:
+    def _repeat(self, item: SlotEvent) -> SlotEvent | None:
         """If a known event has the same content as this event, return the later of the two; else None."""
-        if held.event.offset in self._out:
+        if item.event.offset in self._excluded:
             return None
-        content = self.content(held.event)
-        first = self.firsts.setdefault(content, held)
-        if first.event.offset <= held.event.offset:
-            return None if first is held else held
-        self.firsts[content] = held
+        content = self.content(item.event)
+        first = self.firsts.setdefault(content, item)
+        if first.event.offset <= item.event.offset:
+            return None if first is item else item
+        self.firsts[content] = item
         return first
 
-    def _passes(self, held: Held) -> bool:
-        choice, event = self._choice, held.event
+    def _passes(self, item: SlotEvent) -> bool:
+        choice, event = self._choice, item.event
         return (
-            choice.load in {None, self._metrics.load(held.slot)}
+            choice.load in {None, self._metrics.load(item.slot)}
             and (not choice.id_prefix or event.offset in self._with_prefix)
             and all(event.properties.get(key) in values for key, values in self._where)
         )
 
 
-def storing_of(event: EventRecord) -> tuple[int, int, int]:
+def copy_key(event: EventRecord) -> tuple[int, int, int]:
     """Return the fields that an event shares with its copies in derived metrics: account and both times."""
     return event.account_id, event.event_time_ns, event.append_time_ns
 
@@ -117,7 +117,7 @@ def backfilled_offset(copy: EventRecord) -> int:
     return int(offset) if offset.isascii() and offset.isdecimal() else -1
 
 
-def copies_in_second(
+def derived_copies(
     originals: Sequence[EventRecord], counted: Sequence[EventRecord], *, has_values: bool
 ) -> dict[int, EventRecord]:
     """Match events to their copies in a derived metric, and return the copies by the original's offset.
@@ -131,7 +131,7 @@ def copies_in_second(
     """
 
     def content(event: EventRecord) -> Hashable:
-        return *storing_of(event), event.value if has_values else 0, *event.properties.items()
+        return *copy_key(event), event.value if has_values else 0, *event.properties.items()
 
     copies: defaultdict[Hashable, list[EventRecord]] = defaultdict(list)
     for event in counted:

@@ -13,8 +13,8 @@ from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.messages import Stats, TotalChange
 from tallymark_store.corrections.amounts import amounts_of
 from tallymark_store.corrections.event_reader import Reader, rows_of
-from tallymark_store.corrections.metrics import Concerned
-from tallymark_store.corrections.plans import CorrectionPlan, Standing
+from tallymark_store.corrections.metrics import AffectedMetrics
+from tallymark_store.corrections.plans import CorrectionPlan, Overlay
 from tallymark_store.fold.billing.correction_steps import SealedValue
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.stepped_reads import row_stats
@@ -45,7 +45,7 @@ async def changes_of(reader: Reader, plan: CorrectionPlan) -> list[tuple[int, To
 
 
 def _scanned_together(
-    metrics: Concerned, slot: int, keys: list[tuple[int, Bounds]]
+    metrics: AffectedMetrics, slot: int, keys: list[tuple[int, Bounds]]
 ) -> list[list[tuple[int, Bounds]]]:
     """Split accounts and periods into groups that one scan can count.
 
@@ -61,14 +61,14 @@ def _scanned_together(
     return list(groups.values())
 
 
-def _periods_of(metrics: Concerned, plan: CorrectionPlan) -> dict[int, list[tuple[int, Bounds]]]:
+def _periods_of(metrics: AffectedMetrics, plan: CorrectionPlan) -> dict[int, list[tuple[int, Bounds]]]:
     """Return the accounts and billing periods that a plan affects, by the metric's slot."""
     found: defaultdict[int, set[tuple[int, Bounds]]] = defaultdict(set)
     periods = {slot: _Periods(metrics, slot) for slot in metrics.slots}
     for account, change in plan.changes.items():
-        for held in change.events:
-            if (slot := metrics.owner(held)) >= 0:
-                found[slot].add((account, periods[slot].of(account, held.event.event_time_ns)))
+        for item in change.events:
+            if (slot := metrics.owner(item)) >= 0:
+                found[slot].add((account, periods[slot].of(account, item.event.event_time_ns)))
     for row in plan.after.values:
         # An amendment may move an event into another period.
         if row[SealedValue.OFFSET] >= 2**62 and (slot := row[SealedValue.SLOT]) in periods:
@@ -80,7 +80,7 @@ def _periods_of(metrics: Concerned, plan: CorrectionPlan) -> dict[int, list[tupl
 class _Periods:
     """Looks up a metric's billing periods, and caches the last one, which consecutive events often share."""
 
-    def __init__(self, metrics: Concerned, slot: int) -> None:
+    def __init__(self, metrics: AffectedMetrics, slot: int) -> None:
         self._find = partial(metrics.period_of, slot)
         self._account, self._last = -1, (0, 0)
 
@@ -92,7 +92,7 @@ class _Periods:
 
 
 async def counted_totals(
-    reader: Reader, slot: int, keys: list[tuple[int, Bounds]], standing: Standing, rules: LogRules
+    reader: Reader, slot: int, keys: list[tuple[int, Bounds]], overlay: Overlay, rules: LogRules
 ) -> Totals:
     """Count a metric and its parts from raw events under an overlay, for the given accounts and periods."""
     metrics = reader.metrics
@@ -104,11 +104,11 @@ async def counted_totals(
         pieces, numbers = (periods, range(len(periods))) if part is None else clipped(periods, part.spans)
         if pieces:
             scan = await reader.run(
-                partial(reader.raw.totals, part_slot, only, pieces, standing.skipped, reader.end)
+                partial(reader.raw.totals, part_slot, only, pieces, overlay.skipped, reader.end)
             )
             rows = rows_of(scan.rows, accounts, only)
 
-            def take(
+            def consume(
                 rows: Iterable[list[int]] = rows,
                 numbers: Iterable[int] = numbers,
                 subtracts: bool = bool(part and part.subtracts),
@@ -119,20 +119,20 @@ async def counted_totals(
                     if total is not None:
                         total.add(row_stats(metrics.aggregation(slot), row), subtracts=subtracts)
 
-            await reader.offload(take)
-    await reader.offload(_add_values, metrics, slot, standing, totals)
+            await reader.offload(consume)
+    await reader.offload(_add_values, metrics, slot, overlay, totals)
     found: Totals = await reader.offload(lambda: {key: total.stats() for key, total in totals.items()})
     return found
 
 
 def _add_values(
-    metrics: Concerned, slot: int, standing: Standing, totals: dict[tuple[int, Bounds], CountedTotals]
+    metrics: AffectedMetrics, slot: int, overlay: Overlay, totals: dict[tuple[int, Bounds], CountedTotals]
 ) -> None:
     """Add the overlay's amended values to the totals."""
     by_account: defaultdict[int, list[Bounds]] = defaultdict(list)
-    for account, bounds in totals if standing.values else ():
+    for account, bounds in totals if overlay.values else ():
         by_account[account].append(bounds)
-    for offset, own, number, time_ns, order_ns, value in standing.values:
+    for offset, own, number, time_ns, order_ns, value in overlay.values:
         account = number & limits.ACCOUNT_ID_MAX
         for bounds in by_account.get(account, ()):
             if bounds[0] <= time_ns < bounds[1] and metrics.owner_at(own, account, time_ns) == slot:
@@ -141,7 +141,7 @@ def _add_values(
 
 
 def _differences(
-    metrics: Concerned, slot: int, before: Totals, after: Totals
+    metrics: AffectedMetrics, slot: int, before: Totals, after: Totals
 ) -> list[tuple[int, TotalChange]]:
     record, found = metrics.schemas.record(slot), []
 

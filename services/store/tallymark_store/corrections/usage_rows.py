@@ -31,8 +31,8 @@ from tallymark_store.corrections.event_costs import (
     runs_of,
     voided_costs,
 )
-from tallymark_store.corrections.plans import Standing, standing_of
-from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, posted_amount, whole_days
+from tallymark_store.corrections.plans import Overlay, overlay_of
+from tallymark_store.corrections.whole_days import REACH_NS, Amount, DayCosts, overage_amount, whole_days
 from tallymark_store.corrections.work import Tools
 from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.ledger.features.versions import OWN_EVENTS, UNMEASURED, UsageSlot
@@ -45,8 +45,8 @@ from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.value_pages import Values
 from tallymark_store.queries.stepped_reads import SteppedRead
 
-_ALONE_MAX: Final = 16  # up to this many accounts get a scan each; more share one scan
-_ACCOUNTS_A_TURN: Final = 50
+_SEPARATE_SCANS_MAX: Final = 16  # up to this many accounts get a scan each; more share one scan
+_ACCOUNTS_PER_ITERATION: Final = 50
 
 _Amounts = list[tuple[int, int, Costs]]  # account, `Charge.source`, and the costs of their events
 
@@ -57,15 +57,15 @@ class Measurement:
     The fold must have applied all of the log's corrections before a measurement is created.
     """
 
-    def __init__(self, tools: Tools, partition: Partition, place: int, times: Mapping[int, Period]) -> None:
+    def __init__(self, tools: Tools, partition: Partition, feature_index: int, times: Mapping[int, Period]) -> None:
         ledger, schemas = partition.judged.ledger, partition.judged.schemas
         ledger.sync_metrics(schemas)
-        self._tools, self._partition, self._place = tools, partition, place
+        self._tools, self._partition, self._feature_index = tools, partition, feature_index
         self._times = dict(times)
         self._end = partition.log_end
         self._versions = ledger.versions
         self._corrections = partition.fold.corrections.fixed_copy()
-        self._slots = ledger.usage_slots(schemas, place)
+        self._slots = ledger.usage_slots(schemas, feature_index)
         self._voids = {
             one.slot: own
             for slot, own in self._slots.items()
@@ -74,10 +74,10 @@ class Measurement:
         }
         # The slots of the overage metric and of the withheld overage metric; -1 before a metric's first event.
         self._tracking_slots = [
-            schemas.slot_of_uid(uid) for uid in ledger.features[place].tracking_uids or ()
+            schemas.slot_of_uid(uid) for uid in ledger.features[feature_index].tracking_uids or ()
         ]
-        self._stored = _rows_of(ledger.tables, list(times), place)
-        self._measured_ns = {account: ledger.measured_ns(account, place) for account in times}
+        self._stored = _rows_of(ledger.tables, list(times), feature_index)
+        self._measured_ns = {account: ledger.measured_ns(account, feature_index) for account in times}
         self._rows: defaultdict[int, list[UsageRow]] = defaultdict(list)
         self._heads: dict[int, dict[int, int]] = {}  # the start of each head, by account and source
 
@@ -91,48 +91,48 @@ class Measurement:
         """
         offload = self._tools.offload
         await offload(self._subtract_stored)
-        standing = await offload(standing_of, self._corrections)
+        overlay = await offload(overlay_of, self._corrections)
         await self._load_days()
-        await self._measure_posted(standing)
+        await self._measure_overage(overlay)
         for slot, usage in self._slots.items():
-            days = DayCosts(self._partition.fold, self._versions, self._place, slot, usage)
-            windows = self._add_days(slot, self._times, standing, days.dimensions, days, usage.source, "cost")
+            days = DayCosts(self._partition.fold, self._versions, self._feature_index, slot, usage)
+            windows = self._add_days(slot, self._times, overlay, days.dimensions, days, usage.source, "cost")
             async for page in self._values(slot, windows, self._versions.rated_values(usage.metric_uid)):
-                await self._add(await offload(self._costs, usage, page, standing), "cost")
+                await self._add(await offload(self._costs, usage, page, overlay), "cost")
         for slot, usage in self._voids.items():
             async for copies in self._events(slot):
-                costs = await offload(voided_costs, self._versions, self._place, usage, copies)
+                costs = await offload(voided_costs, self._versions, self._feature_index, usage, copies)
                 await self._add(await offload(self._within, costs), "cost")
         await offload(self._add_heads)
         return self._rows
 
     def _terms(self, account: int) -> AccountGrants:
         """Return the account's grants, which define the intervals of the measured rows."""
-        return AccountGrants(self._partition.judged.ledger, account, self._place)
+        return AccountGrants(self._partition.judged.ledger, account, self._feature_index)
 
     async def _load_days(self) -> None:
         """Have a thread read the spilled day cells that `_add_days` may need."""
         slots = [slot for slot in (*self._slots, *self._tracking_slots) if slot >= 0]
-        for account, period in self._times.items() if len(self._times) <= _ALONE_MAX else ():
+        for account, period in self._times.items() if len(self._times) <= _SEPARATE_SCANS_MAX else ():
             days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns
-            units = groups_between(self._partition.fold.state.spilled, slots, [account], [days])
-            if not units.are_loaded():
-                await self._tools.offload(units.load)
+            groups = groups_between(self._partition.fold.state.spilled, slots, [account], [days])
+            if not groups.are_loaded():
+                await self._tools.offload(groups.load)
 
-    async def _measure_posted(self, standing: Standing) -> None:
+    async def _measure_overage(self, overlay: Overlay) -> None:
         """Add back the overage of the subtracted rows, at the times of the logged overage events."""
         times = {one: self._times[one] for one, rows in self._rows.items() if any(row.over for row in rows)}
         for slot, field in zip(self._tracking_slots, ("over", "withheld"), strict=True):
             if times and slot >= 0:
-                windows = self._add_days(slot, times, standing, [], posted_amount, OWN_EVENTS, field)
+                windows = self._add_days(slot, times, overlay, [], overage_amount, OWN_EVENTS, field)
                 async for page in self._values(slot, windows, {}):
-                    await self._add(await self._tools.offload(_posted, page, times), field)
+                    await self._add(await self._tools.offload(_overage_amounts, page, times), field)
 
     def _windows(self, times: Mapping[int, Period]) -> Iterator[Window]:
         """Yield scan windows that contain all events in the accounts' time ranges, and possibly more."""
         periods = times.values()
         everybody = {None: Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))}
-        for account, period in (times if len(times) <= _ALONE_MAX else everybody).items():
+        for account, period in (times if len(times) <= _SEPARATE_SCANS_MAX else everybody).items():
             # An event with a future time draws at its append time, so later event times may draw in the range.
             bounds = period.start_ns, min(period.end_ns + limits.TIME_FUTURE_NS_MAX, TIME_END_NS)
             yield Window(account, bounds, (0, self._end))
@@ -141,7 +141,7 @@ class Measurement:
         self,
         slot: int,
         times: Mapping[int, Period],
-        standing: Standing,
+        overlay: Overlay,
         dimensions: list[int],
         amount_of: Amount,
         source: int,
@@ -154,7 +154,7 @@ class Measurement:
         partition = self._partition
         for window in self._windows(times):
             account, (start_ns, end_ns), runs = window.account, window.times, []
-            if account is not None and self._are_cells_current(standing):
+            if account is not None and self._are_cells_current(overlay):
                 end_at = partial(_interval_end, self._terms(account))
                 runs = whole_days(
                     partition.fold, account, slot, times[account], dimensions, amount_of, end_at
@@ -175,14 +175,14 @@ class Measurement:
                     start_ns = days[1]
             yield from (*windows, window._replace(times=(start_ns, end_ns)))
 
-    def _are_cells_current(self, standing: Standing) -> bool:
+    def _are_cells_current(self, overlay: Overlay) -> bool:
         """Return whether the cells count exactly the measurement's events, apart from later log records."""
         partition = self._partition
         return (
-            self._place in partition.judged.ledger.versions.recount_starts
+            self._feature_index in partition.judged.ledger.versions.recount_starts
             and partition.index.log_start <= self._end
-            and not standing.values
-            and np.array_equal(standing.skipped, partition.fold.corrections.excluded)
+            and not overlay.values
+            and np.array_equal(overlay.skipped, partition.fold.corrections.excluded)
         )
 
     async def _values(
@@ -192,7 +192,7 @@ class Measurement:
         for window in windows:
             scan = reads.of(partition).raw.values(slot, window, choices)
             while not scan.is_over:
-                yield await reads.run(partition, _give_up, SteppedRead([scan], scan.values))
+                yield await reads.run(partition, _refuse_replan, SteppedRead([scan], scan.values))
 
     async def _events(self, slot: int) -> AsyncIterator[list[EventRecord]]:
         reads, partition = self._tools.reads, self._partition
@@ -254,8 +254,8 @@ class Measurement:
                 time_ns = last_ns if heads else period.end_ns - 1
                 rows.append(UsageRow(time_ns, time_ns, time_ns, OWN_EVENTS, 0, over, withheld))
 
-    def _costs(self, usage: UsageSlot, page: Values, standing: Standing) -> _Amounts:
-        return self._within(costs_of(self._versions, self._place, usage, as_counted(page, standing)))
+    def _costs(self, usage: UsageSlot, page: Values, overlay: Overlay) -> _Amounts:
+        return self._within(costs_of(self._versions, self._feature_index, usage, as_counted(page, overlay)))
 
     def _within(self, costs: Costs) -> _Amounts:
         """Return the costs that lie in the accounts' ranges and belong in usage rows, grouped by source."""
@@ -271,9 +271,9 @@ class Measurement:
     async def _add(self, found: _Amounts, field: str) -> None:
         """Sum costs per interval, and add a row for each sum, with the amount in `field`."""
         for number, (account, source, costs) in enumerate(found, 1):
-            if not number % _ACCOUNTS_A_TURN:
+            if not number % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
-            if self._place not in self._partition.judged.ledger.versions.recount_starts:
+            if self._feature_index not in self._partition.judged.ledger.versions.recount_starts:
                 return  # the feature was deleted meanwhile
             for first_ns, last_ns, total in by_interval(costs, partial(_interval_end, self._terms(account))):
                 row = UsageRow(first_ns, last_ns + 1, last_ns, source, 0)
@@ -300,27 +300,27 @@ def _interval_end(terms: AccountGrants, time_ns: int) -> int:
     return terms.interval_at(time_ns, terms.month_at(time_ns)).end_ns
 
 
-def _give_up() -> NoReturn:
+def _refuse_replan() -> NoReturn:
     """Raise instead of planning a scan again after damage: the scan's earlier pages are already counted."""
     raise UnavailableError("a file of the archive was damaged while usage was being measured: try again")
 
 
-def _rows_of(tables: Tables, accounts: Sequence[int], place: int) -> Rows:
+def _rows_of(tables: Tables, accounts: Sequence[int], feature_index: int) -> Rows:
     """Return a copy of the accounts' usage rows for one feature."""
     usages = tables.usages
-    if len(accounts) > _ALONE_MAX:
+    if len(accounts) > _SEPARATE_SCANS_MAX:
         is_own = np.isin(usages["account"], np.array(accounts, np.uint64))
-        rows = np.flatnonzero(is_own & (usages["feature"] == place))
+        rows = np.flatnonzero(is_own & (usages["feature"] == feature_index))
     else:
-        firsts = (core.first_grant(tables.native, account, place) for account in accounts)
+        firsts = (core.first_grant(tables.native, account, feature_index) for account in accounts)
         rows = np.array(
             [row for first in firsts if first >= 0 for row in tables.usage_chain(first)], np.int64
         )
     return usages.take(rows)
 
 
-def _posted(events: Values, times: Mapping[int, Period]) -> _Amounts:
+def _overage_amounts(events: Values, times: Mapping[int, Period]) -> _Amounts:
     """Return the amounts of the overage events that lie within their accounts' ranges."""
     zeros = np.zeros_like(events.values)
-    posted = Costs(events.accounts, events.times_ns, events.values, zeros, zeros).only(events.values != 0)
-    return [(account, OWN_EVENTS, own) for account, own in by_account(posted, times)]
+    overage = Costs(events.accounts, events.times_ns, events.values, zeros, zeros).only(events.values != 0)
+    return [(account, OWN_EVENTS, own) for account, own in by_account(overage, times)]

@@ -84,7 +84,7 @@ def whole_days(
     return sorted(sorted(runs, key=len)[-_RUNS_MAX:], key=lambda run: run[0].first_ns)
 
 
-def posted_amount(_day: Period, row: DayRow) -> int | None:
+def overage_amount(_day: Period, row: DayRow) -> int | None:
     """Return the sum of a day's overage events, as an `Amount`.
 
     An event with the value 0 creates no row, so a cell that ends with one doesn't give the row's last time.
@@ -102,22 +102,22 @@ class DayCosts:
         dimensions: the indexes of the dimensions that rates depend on.
     """
 
-    def __init__(self, fold: Fold, versions: Versions, place: int, slot: int, usage: UsageSlot) -> None:
-        self._versions, self._place, self._usage = versions, place, usage
-        self._prices = versions.rated_values(usage.metric_uid)
-        self.dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in self._prices]
+    def __init__(self, fold: Fold, versions: Versions, feature_index: int, slot: int, usage: UsageSlot) -> None:
+        self._versions, self._feature_index, self._usage = versions, feature_index, usage
+        self._rated_values = versions.rated_values(usage.metric_uid)
+        self.dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in self._rated_values]
         declared, (first, _) = fold.schemas.declared(slot), fold.schemas.offsets_of(slot)
         # By dimension, whether the cell of undeclared values may contain events that have their own rate.
-        self._hides_prices = [
+        self._hides_rates = [
             any(declared[dimension].get(value, first + 1) > first for value in values)
-            for dimension, values in zip(self.dimensions, self._prices.values(), strict=True)
+            for dimension, values in zip(self.dimensions, self._rated_values.values(), strict=True)
         ]
         self._instants: Sequence[int] = versions.bounds(usage.metric_uid)[0]
         # When recounts began. The cost of an event that was stored earlier depends on its offset, which cells don't have.
         self._begun_ns = max(
             one.append_ns
             for own, one in versions.recount_starts.items()
-            if own == place or one.has_opening_balance
+            if own == feature_index or one.has_opening_balance
         )
 
     def __call__(self, day: Period, row: DayRow) -> int | None:
@@ -126,18 +126,18 @@ class DayCosts:
         if first_ns <= self._begun_ns or any(first_ns < one < day.end_ns for one in self._instants):
             return None
         if any(
-            one.kind == _OTHER and hides for one, hides in zip(row.group, self._hides_prices, strict=True)
+            one.kind == _OTHER and hides for one, hides in zip(row.group, self._hides_rates, strict=True)
         ):
             return None
         properties = {
-            key: one.value for key, one in zip(self._prices, row.group, strict=True) if not one.kind
+            key: one.value for key, one in zip(self._rated_values, row.group, strict=True) if not one.kind
         }
         usage = self._usage
         unit = Usage(
             usage.metric_uid, usage.source, stats.last_offset, day.start_ns, day.start_ns, 1, properties
         )
         charge = self._versions.charge_of(unit)
-        if charge is None or charge.feature_index != self._place:
+        if charge is None or charge.feature_index != self._feature_index:
             return 0
         if not usage.has_values:
             return charge.cost * stats.count

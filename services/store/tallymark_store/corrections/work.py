@@ -34,20 +34,20 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.rules.corrections import check_same, reverted_error
 from tallymark_protocol.rules.joins import Bounds, Term
 from tallymark_protocol.totals.bill_lines import spans_periods
-from tallymark_store.corrections.awaited_lines import awaited_of
 from tallymark_store.corrections.event_reader import Reader, StoreReads, account_of, times_of
-from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.plans import (
-    Change,
-    Charging,
+    AccountChange,
+    LedgerEffects,
     CorrectionPlan,
     Planner,
     amended,
     check_amended,
-    left_of,
+    offsets_to_revert,
 )
+from tallymark_store.corrections.postponed_adjustments import postponed_lines
 from tallymark_store.corrections.recounts import Recount, recounts_of, tables_of
-from tallymark_store.corrections.selection import Chooser, id_text
+from tallymark_store.corrections.selection import EventSelector, id_text
 from tallymark_store.corrections.totals import changes_of
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -66,7 +66,7 @@ _CHANGES_SHOWN: Final = 1_000
 _EXAMPLES: Final = 5
 
 
-class _DisturbedError(Exception):
+class _StalePlanError(Exception):
     """New log records have invalidated the plan, so the attempt must restart."""
 
 
@@ -79,7 +79,7 @@ class Tools(NamedTuple):
     rng: random.Random
 
 
-class Work:
+class CorrectionRun:
     """Previews, applies or reverts one correction. A partition has at most one run at a time."""
 
     def __init__(
@@ -111,7 +111,7 @@ class Work:
         for _ in range(_ATTEMPTS_MAX):
             try:
                 return await self._attempt()
-            except _DisturbedError:
+            except _StalePlanError:
                 continue
         raise UnavailableError("the events are being corrected by a concurrent call: try again")
 
@@ -123,7 +123,7 @@ class Work:
         corrections, uid = self._partition.fold.corrections, self._uid(reader)
         for unfinished in [one for one in corrections if one.uid == uid and len(one.due)]:
             await self._store_due(reader, unfinished)
-            raise _DisturbedError
+            raise _StalePlanError
         known = corrections.by_name.get((uid, self._terms.name))
         if known is not None and type(self._call) is not CorrectionPreview:
             check_same(known.terms, self._terms)
@@ -159,7 +159,7 @@ class Work:
             return None
         uid = schemas.record(slots[0]).uid
         uids = {other for one in partition.fold.corrections if one.uid == uid for other in one.uids}
-        metrics = Concerned(
+        metrics = AffectedMetrics(
             schemas,
             [slot for slot in slots if slot >= 0],
             sorted(uids),
@@ -205,35 +205,37 @@ class Work:
         window = Window(choice.account_id, (choice.start_ns, choice.end_ns), offsets)
         voided = await reader.voided(window)
         planner = await self._planner(reader, terms)
-        out = await reader.offload(planner.standing.out)
-        chooser = Chooser(choice, metrics, voided, out)
+        excluded = await reader.offload(planner.overlay.excluded)
+        selector = EventSelector(choice, metrics, voided, excluded)
         for slot in (
             metrics.slots[0],
             *(slot for slot, _ in metrics.parts(metrics.slots[0], subtract=False)),
         ):
             if choice.repeats or choice.load in {None, metrics.load(slot)}:
-                await reader.each_page(slot, window, partial(chooser.take, slot))
+                await reader.each_page(slot, window, partial(selector.add, slot))
         chosen = [
-            held for held in chooser.chosen if known is None or held.event.account_id not in known.accounts
+            item for item in selector.chosen if known is None or item.event.account_id not in known.accounts
         ]
         if terms.amendment is not None:
-            chosen = [held for held in chosen if held.event.offset not in out]  # excluded events get no replacement
+            chosen = [
+                item for item in chosen if item.event.offset not in excluded
+            ]  # excluded events get no replacement
             await reader.offload(check_amended, terms, chosen)
         copies = await reader.copies(chosen)
-        plan = await reader.offload(planner.applied, chosen, copies, voided)
-        self._check_room(plan, len(out))
+        plan = await reader.offload(planner.plan_apply, chosen, copies, voided)
+        self._check_limits(plan, len(excluded))
         self._check_unsealed(plan)
-        events = (held for change in plan.changes.values() for held in change.events)
+        events = (item for change in plan.changes.values() for item in change.events)
         await reader.offload(self._awaited, metrics, events)  # only validates, before any step is written
         changes = await changes_of(reader, plan)
         if not is_preview and not self._call.is_dry_run:
             await self._write(reader, plan, changes)
         examples = chosen[:: max(len(chosen) // _EXAMPLES, 1)][:_EXAMPLES]
-        firsts = [chooser.firsts[chooser.content(held.event)] for held in examples if choice.repeats]
+        firsts = [selector.firsts[selector.content(item.event)] for item in examples if choice.repeats]
         return msgspec.structs.replace(
             self._effect(plan, changes),
             until=until,
-            out_already=sum(held.event.offset in out for held in chosen),
+            out_already=sum(item.event.offset in excluded for item in chosen),
             examples=self._shown(metrics, examples),
             firsts=self._shown(metrics, firsts),
         )
@@ -249,10 +251,10 @@ class Work:
             self._partition.judged.rules.announced.check_change(known.times[0], "the correction")
         window = Window(known.terms.choice.account_id, known.times or (0, 0), (0, reader.end))
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
-        events = await reader.at(slots, window, await reader.offload(left_of, known))
+        events = await reader.at(slots, window, await reader.offload(offsets_to_revert, known))
         voided = await reader.voided(window)
         plan = await reader.offload(
-            (await self._planner(reader, known.terms)).reverted, known, events, voided
+            (await self._planner(reader, known.terms)).plan_revert, known, events, voided
         )
         changes = await changes_of(reader, plan)
         if not self._call.is_dry_run:
@@ -263,12 +265,12 @@ class Work:
     def _check_unsealed(self, plan: CorrectionPlan) -> None:
         """Refuse a plan that changes events in months that retention has sealed, or moves events there."""
         announced, amendment = self._partition.judged.rules.announced, self._terms.amendment
-        if announced.sealed_ns and (events := [held for one in plan.changes.values() for held in one.events]):
+        if announced.sealed_ns and (events := [item for one in plan.changes.values() for item in one.events]):
             announced.check_change(times_of(events)[0], "the correction")
             if amendment is not None and amendment.time_ns is not None:
                 announced.check_change(amendment.time_ns, "the amendment")
 
-    def _check_room(self, plan: CorrectionPlan, covered: int) -> None:
+    def _check_limits(self, plan: CorrectionPlan, covered: int) -> None:
         covered += sum(len(change.events) for change in plan.changes.values())
         if (
             covered > limits.CORRECTED_EVENTS_MAX
@@ -304,14 +306,14 @@ class Work:
             change, is_sealed=fold.bills.closed.is_closed(account, bill_at(months, last_ns))
         )
 
-    def _deferred(self, metrics: Concerned, events: Iterable[Held]) -> list[int]:
+    def _deferred(self, metrics: AffectedMetrics, events: Iterable[SlotEvent]) -> list[int]:
         """Return the joined accounts that have events in sealed periods among `events`.
 
         A later review creates their adjustments, on the bill of the account that they are joined to.
         """
         if not self._joined or self._partition.judged.rules.version < V12_PLANS_AND_BILLS:
             return []
-        joined = (held for held in events if held.event.account_id in self._joined)
+        joined = (item for item in events if item.event.account_id in self._joined)
         return sorted(
             {
                 event.account_id
@@ -321,11 +323,11 @@ class Work:
             }
         )
 
-    def _awaited(self, metrics: Concerned, events: Iterable[Held]) -> list[tuple[int, int, int, int]]:
-        return awaited_of(metrics, events) if self._partition.judged.rules.version >= V13_TERMS else []
+    def _awaited(self, metrics: AffectedMetrics, events: Iterable[SlotEvent]) -> list[tuple[int, int, int, int]]:
+        return postponed_lines(metrics, events) if self._partition.judged.rules.version >= V13_TERMS else []
 
     def _own_adjustments(
-        self, metrics: Concerned, changes: list[tuple[int, TotalChange]], deferred: list[int]
+        self, metrics: AffectedMetrics, changes: list[tuple[int, TotalChange]], deferred: list[int]
     ) -> list[tuple[int, TotalChange]]:
         """Return the changes of sealed periods that the step itself records as adjustments.
 
@@ -348,7 +350,7 @@ class Work:
             (uid, one) for uid, one in changes if one.account_id not in deferred or not is_joined(uid, one)
         ]
 
-    def _shown(self, metrics: Concerned, events: list[Held]) -> list[EventRecord]:
+    def _shown(self, metrics: AffectedMetrics, events: list[SlotEvent]) -> list[EventRecord]:
         listed = [
             msgspec.structs.replace(event, metric_code=self._codes[0], load=metrics.load(slot))
             for slot, event in events
@@ -362,30 +364,30 @@ class Work:
     ) -> None:
         """Write one step per batch of accounts, and wait until all steps are committed."""
         partition = self._partition
-        taken = [held for change in plan.changes.values() for held in change.taken_out]
-        back = [held for change in plan.changes.values() for held in change.put_back]
+        taken = [item for change in plan.changes.values() for item in change.taken_out]
+        back = [item for change in plan.changes.values() for item in change.put_back]
         skipped = without(merged(partition.fold.corrections.excluded, _offsets(taken)), _offsets(back))
         recounts = await recounts_of(reader, taken + back, skipped)
         counted, batches = reader.end, list(_batches(plan.changes))
-        charging = Charging(
+        effects = LedgerEffects(
             partition.judged.ledger, partition.judged.schemas, partition.fold.corrections, plan, reader.now_ns
         )
-        if charging.capped_properties:
-            charging.reserved = await reader.reserved(taken + back, charging.capped_properties)
+        if effects.capped_properties:
+            effects.reserved = await reader.reserved(taken + back, effects.capped_properties)
         for accounts in batches:
             own = [plan.changes[account] for account in accounts]
-            step = await reader.offload(self._step, reader, plan, accounts, changes, charging)
-            events = [held for change in own for held in change.events]
+            step = await reader.offload(self._step, reader, plan, accounts, changes, effects)
+            events = [item for change in own for item in change.events]
             counted = await self._reach_log_end(reader, recounts, events, counted)
-            if partition.judged.ledger.versions is not charging.versions:
-                raise _DisturbedError
+            if partition.judged.ledger.versions is not effects.versions:
+                raise _StalePlanError
             cells, members = tables_of(recounts, accounts, partition.log_end)
             step = msgspec.structs.replace(
                 step, cells=packed(cells), members=packed(members), is_last=accounts is batches[-1]
             )
             self._append(step, step.accounts)
             due = {offset for change in own for offset in change.due}
-            await self._replace(reader, step, [held for held in events if held.event.offset in due])
+            await self._replace(reader, step, [item for item in events if item.event.offset in due])
             await self._wait_folded()
 
     def _append(self, step: Step, accounts: Container[int]) -> None:
@@ -395,7 +397,7 @@ class Work:
         own = [(*key, amount) for key, amount in refunded.items() if key[0] in accounts]
         records.append_correction(partition, msgspec.structs.replace(step, refunded=own))
         if refunds := partition.judged.refunds:
-            records.append_correction(partition, _following(step, refunds=refunds))
+            records.append_correction(partition, _follow_up_step(step, refunds=refunds))
         if partition.judged.ledger.features:
             self._store.ledger_keeper.write_pending(partition)
 
@@ -405,14 +407,14 @@ class Work:
         plan: CorrectionPlan,
         accounts: list[int],
         changes: list[tuple[int, TotalChange]],
-        charging: Charging,
+        effects: LedgerEffects,
     ) -> Step:
         """Return the step for a batch of accounts, still without the recounted cells."""
         own, metrics = [plan.changes[account] for account in accounts], reader.metrics
-        events = [held for change in own for held in change.events]
+        events = [item for change in own for item in change.events]
         taken, back = (
-            [held for one in own for held in one.taken_out],
-            [held for one in own for held in one.put_back],
+            [item for one in own for item in one.taken_out],
+            [item for one in own for item in one.put_back],
         )
         times = [*times_of(events), *(plan.times or ())] if events else []
         chosen = {account: change.chosen for account, change in zip(accounts, own, strict=True)}
@@ -422,7 +424,7 @@ class Work:
             self._terms,
             is_revert=isinstance(self._call, CorrectionRevert),
             uids=sorted(
-                {*plan.uids, *(metrics.schemas.record(slot).uid for slot in {held.slot for held in events})}
+                {*plan.uids, *(metrics.schemas.record(slot).uid for slot in {item.slot for item in events})}
             ),
             times=(min(times), max(times)) if times else None,
             accounts=chosen,
@@ -439,13 +441,13 @@ class Work:
             ),
             deferred=deferred,
             awaited=self._awaited(metrics, events),
-            given_back=packed(charging.uses(taken, metrics)),
-            used_again=packed(charging.uses(back, metrics)),
+            given_back=packed(effects.uses(taken, metrics)),
+            used_again=packed(effects.uses(back, metrics)),
         )
-        return charging.with_charges(step, events)
+        return effects.with_charges(step, events)
 
     async def _reach_log_end(
-        self, reader: Reader, recounts: list[Recount], events: list[Held], counted: int
+        self, reader: Reader, recounts: list[Recount], events: list[SlotEvent], counted: int
     ) -> int:
         """Extend the recounts from the offset `counted` to the log's end, and return that end.
 
@@ -454,9 +456,9 @@ class Work:
         partition, scans = self._partition, [scan for recount in recounts for scan in recount.scans]
         window, offsets = (
             Window(account_of(events), times_of(events), (0, 0)),
-            {held.event.offset for held in events},
+            {item.event.offset for item in events},
         )
-        accounts = {held.event.account_id for held in events}
+        accounts = {item.event.account_id for item in events}
         voided: set[int] = set()
         # The first round reads, in steps, the records that arrived during the long scans. The second round reads the few remaining records without yielding.
         for is_last in (False, True):
@@ -472,7 +474,7 @@ class Work:
             )
             is_current &= partition.judged.erased.end == reader.erased.end
             if not is_current or partition.index.log_start > reader.end:
-                raise _DisturbedError
+                raise _StalePlanError
             for scan in scans:
                 scan.extend(end)
             read = SteppedRead(scans, lambda: None)
@@ -484,7 +486,7 @@ class Work:
                 voided = await reader.voided_later(window._replace(offsets=(reader.end, end)))
             counted = end
         if not offsets.isdisjoint(voided):
-            raise _DisturbedError
+            raise _StalePlanError
         return counted
 
     # ------------------------------------------------------------ replacement events
@@ -495,13 +497,13 @@ class Work:
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in correction.uids]
         events = await reader.at(slots, window, set(correction.due.tolist()))
         step = Step(correction.uid, correction.terms, is_last=correction.is_finished)
-        if erased := set(correction.due.tolist()) - {held.event.offset for held in events}:
+        if erased := set(correction.due.tolist()) - {item.event.offset for item in events}:
             self._check_leading()
             refused = packed([(offset, -1) for offset in sorted(erased)])
-            self._store.control_records.append_correction(self._partition, _following(step, replaced=refused))
+            self._store.control_records.append_correction(self._partition, _follow_up_step(step, replaced=refused))
         await self._replace(reader, step, events)
 
-    async def _replace(self, reader: Reader, step: Step, events: list[Held]) -> None:
+    async def _replace(self, reader: Reader, step: Step, events: list[SlotEvent]) -> None:
         """Store the replacements for a step's amended events, and write a step that records their offsets.
 
         A replacement's id is deterministic, so a retry can't store it twice.
@@ -512,7 +514,7 @@ class Work:
         if not events:
             return
         store, number, name = self._store, self._call.partition, step.terms.name
-        new = [amended(step.terms, held.event) for held in events]
+        new = [amended(step.terms, item.event) for item in events]
         producer, refusals = self._tools.rng.getrandbits(64), set()
         for chunk in encode_events(new, producer, 1, store.clock.now_ns()).chunks:
             self._check_leading()
@@ -529,11 +531,11 @@ class Work:
         times = [event.timestamp for event in new if isinstance(event.timestamp, int)]
         window = Window(account_of(events), (min(times), max(times) + 1), (events[0].event.offset, later.end))
         parents = {
-            id_of_amended(held.event.partition, held.event.offset, name): held.event.offset for held in events
+            id_of_amended(item.event.partition, item.event.offset, name): item.event.offset for item in events
         }
         stored = [
-            Held(slot, event)
-            for slot in sorted({held.slot for held in events})
+            SlotEvent(slot, event)
+            for slot in sorted({item.slot for item in events})
             for event in await later.events(
                 slot,
                 window._replace(offsets=(min(parents.values()), later.end)),
@@ -543,19 +545,19 @@ class Work:
         copies = await later.copies(events)
         pairs = _pairs(later.metrics, parents, stored, copies, await later.copies(stored))
         uids = [later.metrics.schemas.record(slot).uid for slot in later.metrics.slots]
-        link = _following(step, replaced=packed(pairs), times=window.times, uids=uids)
+        follow_up = _follow_up_step(step, replaced=packed(pairs), times=window.times, uids=uids)
         lacking = {old for old, new in pairs if new < 0}
-        adjusted: list[Held] = []
+        adjusted: list[SlotEvent] = []
         if lacking and self._partition.judged.rules.version >= V11_LATE_AMENDMENTS:
             # An adjustment needs the period's raw events. Without them, the refusal is reported to the caller.
             with contextlib.suppress(InvalidRequestError):
-                refused = [held for held in events if held.event.offset in lacking]
-                link, adjusted = await self._with_adjustments(link, refused, copies)
-        lacking -= {held.event.offset for held in adjusted}
+                refused = [item for item in events if item.event.offset in lacking]
+                follow_up, adjusted = await self._with_adjustments(follow_up, refused, copies)
+        lacking -= {item.event.offset for item in adjusted}
         self._check_leading()
         if self._partition.judged.erased.end != reader.erased.end:
-            raise _DisturbedError  # after an erasure, the step would bring erased text back in its terms
-        self._append(link, {held.event.account_id for held in adjusted})
+            raise _StalePlanError  # after an erasure, the step would bring erased text back in its terms
+        self._append(follow_up, {item.event.account_id for item in adjusted})
         if lacking:
             await self._wait_folded()
             why = ", ".join(
@@ -564,31 +566,31 @@ class Work:
             raise _refused_error(len(lacking), why, name)
 
     async def _with_adjustments(
-        self, link: Step, refused: list[Held], copies: Mapping[int, list[Held]]
-    ) -> tuple[Step, list[Held]]:
+        self, follow_up: Step, refused: list[SlotEvent], copies: Mapping[int, list[SlotEvent]]
+    ) -> tuple[Step, list[SlotEvent]]:
         """Add adjustments to a step for the replacements that were refused because their period was sealed.
 
         Returns the step, and the events that the adjustments cover. The result is the same as if the correction had started after the seal.
         """
         reader = await self._begin()
         if reader is None:
-            return link, []
+            return follow_up, []
         plan = await reader.offload(
-            (await self._planner(reader, link.terms)).sealed_meanwhile, refused, copies
+            (await self._planner(reader, follow_up.terms)).plan_late_adjustments, refused, copies
         )
-        events = [held for change in plan.changes.values() for held in change.events]
+        events = [item for change in plan.changes.values() for item in change.events]
         judged, corrections = self._partition.judged, self._partition.fold.corrections
-        charging = Charging(judged.ledger, judged.schemas, corrections, plan, reader.now_ns)
+        effects = LedgerEffects(judged.ledger, judged.schemas, corrections, plan, reader.now_ns)
         deferred = self._deferred(reader.metrics, events)
-        link = msgspec.structs.replace(
-            link,
+        follow_up = msgspec.structs.replace(
+            follow_up,
             deferred=deferred,
             awaited=self._awaited(reader.metrics, events),
             values=packed([row for change in plan.changes.values() for row in change.values]),
             adjustments=self._own_adjustments(reader.metrics, await changes_of(reader, plan), deferred),
-            used_again=packed(await reader.offload(charging.uses, events, reader.metrics)),
+            used_again=packed(await reader.offload(effects.uses, events, reader.metrics)),
         )
-        return await reader.offload(charging.with_charges, link, events), events
+        return await reader.offload(effects.with_charges, follow_up, events), events
 
 
 def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:
@@ -597,7 +599,7 @@ def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:
     )
 
 
-def _backfilled_since(metrics: Concerned, correction: Correction) -> list[str]:
+def _backfilled_since(metrics: AffectedMetrics, correction: Correction) -> list[str]:
     """Return the codes of the derived metrics that were backfilled after a correction, without its events."""
     schemas, since = metrics.schemas, min(correction.terms.until.values(), default=0)
     name = BACKFILL_PREFIX + correction.terms.metric_code
@@ -614,35 +616,35 @@ def _backfilled_since(metrics: Concerned, correction: Correction) -> list[str]:
     ]
 
 
-def _following(step: Step, **fields: Any) -> Step:
+def _follow_up_step(step: Step, **fields: Any) -> Step:
     """Return a follow-up step of the same correction, with only the given fields."""
     return Step(step.uid, step.terms, step.is_revert, step.is_last, **fields)
 
 
 def _pairs(
-    metrics: Concerned,
+    metrics: AffectedMetrics,
     parents: dict[str, int],
-    stored: list[Held],
-    old: dict[int, list[Held]],
-    new: dict[int, list[Held]],
+    stored: list[SlotEvent],
+    old: dict[int, list[SlotEvent]],
+    new: dict[int, list[SlotEvent]],
 ) -> list[tuple[int, int]]:
     """Return the pairs of `Step.replaced`: each covered offset with its replacement's offset, or -1.
 
     `parents` maps the replacements' ids to the covered offsets. `old` and `new` are the copies, in derived metrics, of the covered events and of the replacements.
     """
-    own = {parents[id_text(held.event)]: held.event.offset for held in stored}
+    own = {parents[id_text(item.event)]: item.event.offset for item in stored}
     pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]
     for parent, offset in own.items():
-        copied = {metrics.owner(held): held.event.offset for held in old.get(parent, ())}
+        copied = {metrics.owner(item): item.event.offset for item in old.get(parent, ())}
         pairs += [(copied.get(slot, parent), copy.offset) for slot, copy in new.get(offset, ())]
     return pairs
 
 
-def _offsets(events: list[Held]) -> Ints:
-    return np.array([held.event.offset for held in events], np.int64)
+def _offsets(events: list[SlotEvent]) -> Ints:
+    return np.array([item.event.offset for item in events], np.int64)
 
 
-def _batches(changes: dict[int, Change]) -> Iterator[list[int]]:
+def _batches(changes: dict[int, AccountChange]) -> Iterator[list[int]]:
     """Yield the accounts of each step. Yields at least one batch, which may be empty."""
     accounts: list[int] = []
     events = 0

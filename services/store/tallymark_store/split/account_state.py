@@ -27,7 +27,7 @@ from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
 from tallymark_store.split.totals import gathered_texts
 
 # The candidate numbers of one name's hash differ by less than this. Unrelated names' numbers rarely do.
-_NEIGHBOURS: Final = 1 << 20
+_COLLISION_DISTANCE: Final = 1 << 20
 
 
 class AccountState:
@@ -50,35 +50,35 @@ class AccountState:
         self._fold = fold
         names = AccountNames.of_parts(parts)
         self._names = names.table()
-        _check_second_choices(names, successors.new_count)
+        _check_hash_collisions(names, successors.new_count)
         tables = {
             name: parts[name]["account"] for name in parts if name.removeprefix("ledger.") in _OF_ACCOUNTS
         }
         tables |= {"names": self._names.numbers, "erased": fold.erased.accounts}
-        self._places = {name: successors.of(accounts) for name, accounts in tables.items()}
+        self._row_successors = {name: successors.of(accounts) for name, accounts in tables.items()}
 
-    def share(self, place: int) -> dict[str, Section | None]:
+    def parts_of(self, successor: int) -> dict[str, Section | None]:
         """Return a successor's checkpoint parts that differ from the source's. None marks a part to omit."""
-        erased = self._fold.erased.table()[self._places["erased"] == place]
-        corrections = self._corrections_of(place)
+        erased = self._fold.erased.table()[self._row_successors["erased"] == successor]
+        corrections = self._corrections_of(successor)
         bills = self._fold.bills.subset(
-            lambda accounts: self._successors.of(accounts) == place, corrections.adjustments
+            lambda accounts: self._successors.of(accounts) == successor, corrections.adjustments
         )
         return {
-            **self._names_of(place),
-            **self._ledger_of(place),
-            "refusals": Refusals.decode(self._parts["refusals"]).encode(partial(self._is_of, place)),
+            **self._names_of(successor),
+            **self._ledger_of(successor),
+            "refusals": Refusals.decode(self._parts["refusals"]).encode(partial(self._owns, successor)),
             "fold.corrections": corrections.encoded() or None,
             "fold.bills": bills.encoded() or None,
             "fold.erased": erased if len(erased) else None,
-            "fold.amounts": self._amounts_of(place),
+            "fold.amounts": self._amounts_of(successor),
         }
 
-    def _is_of(self, place: int, account: int) -> bool:
-        return self._successors.of_one(account) == place
+    def _owns(self, successor: int, account: int) -> bool:
+        return self._successors.of_one(account) == successor
 
-    def _names_of(self, place: int) -> dict[str, Section | None]:
-        table, is_own = self._names, self._places["names"] == place
+    def _names_of(self, successor: int) -> dict[str, Section | None]:
+        table, is_own = self._names, self._row_successors["names"] == successor
         lengths = np.diff(table.ends, prepend=0)
         texts, ends = gathered_texts(
             np.frombuffer(table.texts, np.uint8), (table.ends - lengths)[is_own], lengths[is_own]
@@ -86,29 +86,29 @@ class AccountState:
         own = AccountNames(Table(table.numbers[is_own], ends, texts.tobytes()))
         return {**{name: None for name in self._parts if name.startswith("names.")}, **own.parts()}
 
-    def _amounts_of(self, place: int) -> bytes | None:
+    def _amounts_of(self, successor: int) -> bytes | None:
         if "fold.amounts" not in self._parts:
             return None
-        ends = sorted(item for item in self._fold.amounts_end.items() if self._is_of(place, item[0]))
+        ends = sorted(item for item in self._fold.amounts_end.items() if self._owns(successor, item[0]))
         return msgspec.msgpack.encode((ends, self._fold.changes_from_ns))
 
     # ------------------------------------------------------------ the ledger
 
-    def _ledger_of(self, place: int) -> dict[str, Section | None]:
+    def _ledger_of(self, successor: int) -> dict[str, Section | None]:
         parts = self._parts
-        is_own = {name: places == place for name, places in self._places.items() if name in parts}
+        is_own = {name: row_successors == successor for name, row_successors in self._row_successors.items() if name in parts}
         own: dict[str, Any] = {name: parts[name][mask] for name, mask in is_own.items()}
         if "ledger.billings" in own and not len(own["ledger.billings"]):
             own |= {"ledger.billings": None, "ledger.zones": None}
         if "ledger.subscriptions" in parts:
             subscriptions = Subscriptions(bytes(parts["ledger.subscriptions"]))
             own["ledger.subscriptions"] = (
-                subscriptions.encode(self._fold.applied, partial(self._is_of, place)) or None
+                subscriptions.encode(self._fold.applied, partial(self._owns, successor)) or None
             )
         if "ledger.caps" in parts:
             own["ledger.caps"] = (
                 AccountCaps(bytes(parts["ledger.caps"])).encode(
-                    self._fold.applied, partial(self._is_of, place)
+                    self._fold.applied, partial(self._owns, successor)
                 )
                 or None
             )
@@ -120,7 +120,7 @@ class AccountState:
             own["ledger.counts"], own["ledger.count_texts"] = to_checkpoint(counts), texts
         if "ledger.grants" in own:
             _renumber(own["ledger.grants"], "next", is_own["ledger.grants"])
-            own["ledger.reservations"] = self._reservations_of(place)
+            own["ledger.reservations"] = self._reservations_of(successor)
         if "ledger.months" in own:
             _renumber(own["ledger.months"], "next", is_own["ledger.months"])
             side_rows = parts["ledger.annexes"]
@@ -132,46 +132,46 @@ class AccountState:
             _renumber(own["ledger.annexes"], "usage", is_own["ledger.usages"])
             notes = Notes(bytes(parts["ledger.notes"])).all
             own["ledger.notes"] = msgspec.msgpack.encode(
-                [one for one in notes if self._is_of(place, one.account)]
+                [one for one in notes if self._owns(successor, one.account)]
             )
         if "ledger.shed" in parts:
             summaries = ShedSummaries(bytes(parts["ledger.shed"]))
-            own["ledger.shed"] = summaries.encode(self._fold.applied, partial(self._is_of, place)) or None
+            own["ledger.shed"] = summaries.encode(self._fold.applied, partial(self._owns, successor)) or None
         return own
 
-    def _reservations_of(self, place: int) -> bytes:
+    def _reservations_of(self, successor: int) -> bytes:
         encoded = self._parts["ledger.reservations"]
         listed = msgspec.msgpack.decode(encoded) if encoded else []
-        places = self._successors.of(np.array([account for account, *_ in listed], np.uint64))
-        own = [listed[row] for row in np.flatnonzero(places == place).tolist()]
+        row_successors = self._successors.of(np.array([account for account, *_ in listed], np.uint64))
+        own = [listed[row] for row in np.flatnonzero(row_successors == successor).tolist()]
         return msgspec.msgpack.encode(own) if own else b""
 
     # ------------------------------------------------------------ corrections
 
-    def _corrections_of(self, place: int) -> Corrections:
+    def _corrections_of(self, successor: int) -> Corrections:
         old = self._fold.corrections
         return Corrections(
             {
-                key: self._correction_of(place, one)
+                key: self._correction_of(successor, one)
                 for key, one in old.by_name.items()
-                if (account := one.terms.choice.account_id) is None or self._is_of(place, account)
+                if (account := one.terms.choice.account_id) is None or self._owns(successor, account)
             },
-            old.excluded[self._has(place, old.excluded)],
+            old.excluded[self._may_own(successor, old.excluded)],
             {
                 name: found
                 for name, found in old.adjustments.items()
-                if self._is_of(place, found[1].change.account_id)
+                if self._owns(successor, found[1].change.account_id)
             },
-            {key: amount for key, amount in old.refunded.items() if self._is_of(place, key[0])},
+            {key: amount for key, amount in old.refunded.items() if self._owns(successor, key[0])},
         )
 
-    def _correction_of(self, place: int, old: Correction) -> Correction:
+    def _correction_of(self, successor: int, old: Correction) -> Correction:
         """Return a correction restricted to a successor's events, with `terms.until` by the new partitions."""
         successors, until = self._successors, old.terms.until
         numbers = (
             range(successors.new_count)
             if old.terms.choice.account_id is None
-            else [successors.numbers[place]]
+            else [successors.numbers[successor]]
         )
         until = {
             number: until[number % successors.old_count]
@@ -185,18 +185,18 @@ class AccountState:
             terms=msgspec.structs.replace(old.terms, until=until),
             accounts={
                 account: old.accounts[account]
-                for account in accounts[successors.of(accounts) == place].tolist()
+                for account in accounts[successors.of(accounts) == successor].tolist()
             },
-            covered=old.covered[self._has(place, old.covered)],
-            values=values[successors.of(values[:, SealedValue.ACCOUNT]) == place].reshape(-1),
-            due=old.due[self._has(place, old.due)],
-            replaced=replaced[self._has(place, replaced[:, 0])].reshape(-1),
-            kept_out=old.kept_out[self._has(place, old.kept_out)],
+            covered=old.covered[self._may_own(successor, old.covered)],
+            values=values[successors.of(values[:, SealedValue.ACCOUNT]) == successor].reshape(-1),
+            due=old.due[self._may_own(successor, old.due)],
+            replaced=replaced[self._may_own(successor, replaced[:, 0])].reshape(-1),
+            kept_out=old.kept_out[self._may_own(successor, old.kept_out)],
         )
 
-    def _has(self, place: int, offsets: Ints) -> Mask:
+    def _may_own(self, successor: int, offsets: Ints) -> Mask:
         """Return a mask of the offsets whose events belong to a successor, or whose owner is unknown."""
-        return np.isin(self._owners.of(offsets), (place, UNKNOWN))
+        return np.isin(self._owners.of(offsets), (successor, UNKNOWN))
 
 
 # The ledger's tables that have an `account` column.
@@ -210,10 +210,10 @@ def _renumber(rows: Rows, field: str, is_kept: Mask) -> None:
     rows[field] = np.concatenate(([0], is_kept.cumsum()))[rows[field]]
 
 
-def _check_second_choices(names: AccountNames, new_count: int) -> None:
+def _check_hash_collisions(names: AccountNames, new_count: int) -> None:
     """Check that names with colliding hashes still resolve to their numbers with `new_count` partitions."""
     numbers = names.table().numbers
-    for number in numbers[1:][np.diff(numbers) < _NEIGHBOURS].tolist():
+    for number in numbers[1:][np.diff(numbers) < _COLLISION_DISTANCE].tolist():
         name = names.name_of(number).encode()
         if name and names.find(name, new_count) != (number, True):
             raise InvalidRequestError(

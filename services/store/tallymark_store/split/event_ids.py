@@ -44,27 +44,27 @@ class IdSplit:
         """Split the next id file. Its events must be split already. Raises IdFileError, DiskError."""
         counts = np.zeros(1 + len(self._disks), np.int64)  # element 0: the ids that every successor gets
         for words in file.pieces():
-            places = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
-            counts += np.bincount(places - UNKNOWN, minlength=len(counts))
+            row_successors = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
+            counts += np.bincount(row_successors - UNKNOWN, minlength=len(counts))
         name = checkpoint.ids_name(file.start, file.end)
         with contextlib.ExitStack() as stack:
             writers = {
-                place: stack.enter_context(
+                successor: stack.enter_context(
                     contextlib.closing(
-                        IdWriter(self._disks[place], name, start=file.start, end=file.end, capacity=count)
+                        IdWriter(self._disks[successor], name, start=file.start, end=file.end, capacity=count)
                     )
                 )
-                for place, count in enumerate((counts[0] + counts[1:]).tolist())
+                for successor, count in enumerate((counts[0] + counts[1:]).tolist())
                 if count
             }
             for words in file.pieces():
-                places = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
-                for place, rows in enumerate(self._successors.rows(places)):
+                row_successors = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
+                for successor, rows in enumerate(self._successors.rows(row_successors)):
                     if len(rows):
-                        writers[place].add(words.reshape(-1, ENTRY_WORDS)[rows].reshape(-1))
-            for place, writer in writers.items():
+                        writers[successor].add(words.reshape(-1, ENTRY_WORDS)[rows].reshape(-1))
+            for successor, writer in writers.items():
                 writer.finish()
-                self.files[place].append((name, file.start, file.end))
+                self.files[successor].append((name, file.start, file.end))
 
     def limit_files(self) -> None:
         """Merge the files of any successor that has reached the most id files that a checkpoint can list.

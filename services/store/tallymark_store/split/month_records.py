@@ -23,7 +23,7 @@ class MonthsSplit:
     def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
         self._successors = successors
         self._disks = disks
-        self._has_share: dict[
+        self._has_records: dict[
             str, list[bool]
         ] = {}  # by split file: whether each successor got records
 
@@ -40,10 +40,10 @@ class MonthsSplit:
         flush = records.begin_flush()
         records.end_flush(flush, write_months(folder, fold.partition, fold.applied, flush))
         for file in records.files:
-            if file.name not in self._has_share:
-                self._has_share[file.name] = self._split_file(file)
+            if file.name not in self._has_records:
+                self._has_records[file.name] = self._split_file(file)
         return [
-            [name for name in records.names if self._has_share[name][successor]]
+            [name for name in records.names if self._has_records[name][successor]]
             for successor in range(len(self._disks))
         ]
 

@@ -49,7 +49,7 @@ from tallymark_store.split.event_ids import IdSplit
 from tallymark_store.split.month_records import MonthsSplit
 from tallymark_store.split.raw_events import ArchiveSplit
 from tallymark_store.split.successors import Owners, Successors
-from tallymark_store.split.totals import Share, TotalsSplit
+from tallymark_store.split.totals import SuccessorTotals, TotalsSplit
 from tallymark_store.verify.scratch_files import spill_ended_time
 from tallymark_store.wal import RecordMeta, WalConfig, open_wal
 
@@ -153,7 +153,7 @@ class PartitionSplit:
         index = self.partition.index
         return RecordEnd(index.log_end, index.last_epoch(), index.last_append_ns())
 
-    def take(self, records: Iterable[tuple[RecordMeta, bytes]]) -> None:
+    def apply(self, records: Iterable[tuple[RecordMeta, bytes]]) -> None:
         """Apply the next committed records.
 
         Raises RemoteProtocolError if they don't continue the log, and DiskError.
@@ -258,11 +258,11 @@ class PartitionSplit:
         parts |= totals_parts(snapshot)
         month_files = self._months.split(fold, self.checkpoint_folder)
         accounts = AccountState(self._successors, self._owners, parts, fold)
-        for place, share in enumerate(self._totals.shares(fold, snapshot)):
-            number, disk = self._successors.numbers[place], self._checkpoints[place]
+        for successor, totals in enumerate(self._totals.split_memory(fold, snapshot)):
+            number, disk = self._successors.numbers[successor], self._checkpoints[successor]
             copy = copies[number]
             own = {name: parts[name] for name in _COMMON if name in parts}
-            changed = accounts.share(place) | totals_parts(self._fold_parts(number, share, snapshot))
+            changed = accounts.parts_of(successor) | totals_parts(self._fold_parts(number, totals, snapshot))
             assert not parts.keys() - own.keys() - changed.keys(), (
                 "every part of a checkpoint is split or shared"
             )
@@ -274,29 +274,29 @@ class PartitionSplit:
                 state_file=checkpoint.state_name(manifest.offset),
                 # Another store accepts a checkpoint as a snapshot only if it lists members.
                 memberships=[(-1, [(copy.node_id, copy.copy_id)])],
-                id_files=self._ids.files[place],
-                cell_files=share.cell_files,
+                id_files=self._ids.files[successor],
+                cell_files=totals.cell_files,
                 alert_files=manifest.alert_files if number == fold.partition else [],
             )
-            listed = checkpoint.with_month_files(listed, month_files[place])
+            listed = checkpoint.with_month_files(listed, month_files[successor])
             checkpoint.write_container(disk, listed.state_file, state)
             checkpoint.publish(disk, listed)
             if earlier := checkpoint.unlisted(disk.list(), listed):
                 checkpoint.remove(disk, earlier)
-            self._raw_events.publish(place, self._archive, copy.copy_id)
+            self._raw_events.publish(successor, self._archive, copy.copy_id)
 
-    def _fold_parts(self, number: int, share: Share, snapshot: Mapping[str, Any]) -> dict[str, Any]:
+    def _fold_parts(self, number: int, totals: SuccessorTotals, snapshot: Mapping[str, Any]) -> dict[str, Any]:
         """Return a successor's parts of the fold's snapshot, except the parts that `AccountState` splits."""
         fold = self.partition.fold
         predecessors = (*fold.rules.predecessors, Predecessor(fold.partition, fold.applied))
         rules = msgspec.structs.replace(fold.rules, predecessors=predecessors)
-        alerts, positions, filed_alerts = snapshot["alerts"], fold.alerts.positions, fold.alerts.files.end
+        alerts, positions, spilled_alerts = snapshot["alerts"], fold.alerts.positions, fold.alerts.files.end
         if number != fold.partition:
             # Start a new alert history with a random name, so that two moves of the same source cluster never give their alerts the same ids.
-            alerts, positions, filed_alerts = alerts[:0], AlertPositions(), 0
+            alerts, positions, spilled_alerts = alerts[:0], AlertPositions(), 0
             positions.begin(new_name(self._rng), self.partition.judged.last_append_ns, 0)
-        return share.tables | {
-            "fold_meta": meta_of(number, fold.applied, rules, (*share.spilled, filed_alerts), is_whole=False),
+        return totals.tables | {
+            "fold_meta": meta_of(number, fold.applied, rules, (*totals.spilled, spilled_alerts), is_whole=False),
             "fold_rules": encode_rules(rules),
             "alerts": alerts,
             "first_alert": snapshot.get("first_alert") if number == fold.partition else None,

@@ -41,9 +41,9 @@ class ArchiveSplit:
                 for number, disk in zip(self._successors.numbers, self._disks, strict=True)
             ]
             for group in row_groups(open_file(source, file.name)):
-                places = self._successors.of(group.column("account").to_numpy())
-                owners[group.column("offset").to_numpy() - start] = places
-                for writer, rows in zip(writers, self._successors.rows(places), strict=True):
+                row_successors = self._successors.of(group.column("account").to_numpy())
+                owners[group.column("offset").to_numpy() - start] = row_successors
+                for writer, rows in zip(writers, self._successors.rows(row_successors), strict=True):
                     if len(rows):
                         # Compact the dictionaries: an erasure clears only the files of the account's own partition, so no text of another successor's account may remain.
                         writer.add(compacted(group.take(rows), also_small=True))
@@ -52,14 +52,14 @@ class ArchiveSplit:
                     files.append(made)
         self._owners.note(start, owners)
 
-    def publish(self, place: int, old: manifests.Manifest, copy_id: str) -> None:
+    def publish(self, successor: int, old: manifests.Manifest, copy_id: str) -> None:
         """Write a successor's manifest, with the offset range and the gaps of the source manifest `old`."""
         manifest = msgspec.structs.replace(
             old,
-            partition=self._successors.numbers[place],
+            partition=self._successors.numbers[successor],
             copy_id=copy_id,
-            files=tuple(self._files[place]),
+            files=tuple(self._files[successor]),
             # The owners of dropped events are unknown, so the counts become upper bounds.
             dropped=tuple(msgspec.structs.replace(item, is_at_most=True) for item in old.dropped),
         )
-        manifests.publish(self._disks[place], manifest)
+        manifests.publish(self._disks[successor], manifest)

@@ -47,20 +47,20 @@ class Successors:
 
     def of(self, accounts: npt.NDArray[Any]) -> Ints:
         """Return the successor of each account. The account numbers may be uint64, or reinterpreted as int64."""
-        homes = mixed(accounts.astype(np.uint64)) % np.uint64(self.new_count)
-        return homes.astype(np.int64) // self.old_count
+        partitions = mixed(accounts.astype(np.uint64)) % np.uint64(self.new_count)
+        return partitions.astype(np.int64) // self.old_count
 
     def of_one(self, account: int) -> int:
         """Return the successor of an account."""
         return partition_of(account, self.new_count) // self.old_count
 
-    def rows(self, places: Ints) -> Iterator[Ints]:
+    def rows(self, row_successors: Ints) -> Iterator[Ints]:
         """Yield each successor's row indexes in ascending order, given each row's successor.
 
         A row whose successor is UNKNOWN goes to all successors.
         """
-        order = np.argsort(places.astype(np.int16), kind="stable")
-        edges = np.searchsorted(places[order], np.arange(len(self) + 1))
+        order = np.argsort(row_successors.astype(np.int16), kind="stable")
+        edges = np.searchsorted(row_successors[order], np.arange(len(self) + 1))
         common = order[: edges[0]]
         for first, end in itertools.pairwise(edges.tolist()):
             yield sorted_distinct(common, order[first:end]) if len(common) else order[first:end]
@@ -73,19 +73,19 @@ class Owners:
         self._file = disk.create(_OWNERS)
         self._mapped: npt.NDArray[np.int16] | None = np.zeros(0, _OWNER)
 
-    def note(self, start: int, places: npt.NDArray[np.int16]) -> None:
+    def note(self, start: int, row_successors: npt.NDArray[np.int16]) -> None:
         """Record the successors of consecutive offsets from `start` on."""
-        self._file.write(start * _OWNER.itemsize, [(places + 1).astype(_OWNER).view(np.uint8)])
+        self._file.write(start * _OWNER.itemsize, [(row_successors + 1).astype(_OWNER).view(np.uint8)])
         self._mapped = None
 
     def of(self, offsets: Ints) -> Ints:
         """Return the successor of each offset; UNKNOWN where the archive has no event."""
         if self._mapped is None:
             self._mapped = self._file.map().view(_OWNER)
-        places = np.full(len(offsets), UNKNOWN, np.int64)
+        row_successors = np.full(len(offsets), UNKNOWN, np.int64)
         is_noted = (offsets >= 0) & (offsets < len(self._mapped))
-        places[is_noted] = self._mapped[offsets[is_noted]] - 1
-        return places
+        row_successors[is_noted] = self._mapped[offsets[is_noted]] - 1
+        return row_successors
 
     def close(self) -> None:
         """Close the file."""

@@ -39,7 +39,7 @@ _RECORDS: Final = "records"  # the name of a temporary file
 _NO_COMBOS: Final = np.zeros(0, np.int64)
 
 
-class _Filed(NamedTuple):
+class _CellFiles(NamedTuple):
     """A successor's cell files."""
 
     names: list[str]  # one for each month
@@ -50,7 +50,7 @@ class _Filed(NamedTuple):
     members: int
 
 
-class Share(NamedTuple):
+class SuccessorTotals(NamedTuple):
     """A successor's totals."""
 
     tables: dict[str, npt.NDArray[Any]]  # parts of the fold's snapshot
@@ -69,7 +69,7 @@ class TotalsSplit:
     def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
         self._successors = successors
         self._disks = disks
-        self._filed = [_Filed([], _NO_COMBOS, _NO_COMBOS, 0, 0) for _ in disks]
+        self._cell_files = [_CellFiles([], _NO_COMBOS, _NO_COMBOS, 0, 0) for _ in disks]
         self._erased = NOBODY  # the erased accounts at the time when the files were split
 
     # ------------------------------------------------------------ files
@@ -90,10 +90,10 @@ class TotalsSplit:
             bins = RecordBins(file)
             for files in [spilled.files] if spilled.unsorted else spilled.by_month().values():
                 for records in merged_records(fold.partition, files):
-                    places = self._successors.of(records[:, Cell.ACCOUNT]).astype(np.int64)
-                    bins.add(places * KEY_COUNT + keys_of_records(records), records)
-            for place, numbers in itertools.groupby(bins.numbers, lambda number: number // KEY_COUNT):
-                self._filed[place] = self._write_files(place, bins, list(numbers))
+                    row_successors = self._successors.of(records[:, Cell.ACCOUNT]).astype(np.int64)
+                    bins.add(row_successors * KEY_COUNT + keys_of_records(records), records)
+            for successor, numbers in itertools.groupby(bins.numbers, lambda number: number // KEY_COUNT):
+                self._cell_files[successor] = self._write_files(successor, bins, list(numbers))
         scratch.remove(_RECORDS)
 
     def follow_erasures(self, fold: Fold, scratch: Disk) -> None:
@@ -101,10 +101,10 @@ class TotalsSplit:
 
         Raises as `split_files`.
         """
-        if fold.erased is not self._erased and any(len(filed.combos) for filed in self._filed):
+        if fold.erased is not self._erased and any(len(cell_files.combos) for cell_files in self._cell_files):
             self.split_files(fold, scratch)
 
-    def _write_files(self, place: int, bins: RecordBins, months: list[int]) -> _Filed:
+    def _write_files(self, successor: int, bins: RecordBins, months: list[int]) -> _CellFiles:
         combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
         for records in itertools.chain.from_iterable(map(bins.pieces, months)):
             kinds = cell_groups.combos_of(records)
@@ -116,35 +116,35 @@ class TotalsSplit:
         for name, month in zip(names, months, strict=True):
             renumbered = (_with_combos(records.copy(), combos) for records in bins.pieces(month))
             count = bins.count(month)
-            write_cells(self._disks[place], name, self._successors.numbers[place], renumbered, count, count)
-        return _Filed(names, combos, of_others, cells, members)
+            write_cells(self._disks[successor], name, self._successors.numbers[successor], renumbered, count, count)
+        return _CellFiles(names, combos, of_others, cells, members)
 
     # ------------------------------------------------------------ memory
 
-    def shares(self, fold: Fold, snapshot: Mapping[str, Any]) -> Iterator[Share]:
+    def split_memory(self, fold: Fold, snapshot: Mapping[str, Any]) -> Iterator[SuccessorTotals]:
         """Yield each successor's totals, given the fold's snapshot. Raises DamagedError."""
         cells, members = snapshot["cells"], snapshot["members"]
-        places = self._successors.of(cells[:, Cell.ACCOUNT])
+        row_successors = self._successors.of(cells[:, Cell.ACCOUNT])
         hidden = _hidden_in_files(fold)
         new_rows = np.zeros(len(cells), np.int64)  # each cell's row in its successor's table
-        of_cells = self._successors.rows(places)
-        of_members = self._successors.rows(places[members[:, Member.OWNER] & _LOW])
-        for number, filed, rows, entries in zip(
-            self._successors.numbers, self._filed, of_cells, of_members, strict=True
+        of_cells = self._successors.rows(row_successors)
+        of_members = self._successors.rows(row_successors[members[:, Member.OWNER] & _LOW])
+        for number, cell_files, rows, entries in zip(
+            self._successors.numbers, self._cell_files, of_cells, of_members, strict=True
         ):
             new_rows[rows] = np.arange(len(rows))
             own, own_members = cells[rows], members[entries]
-            owners = own_members[:, Member.OWNER]
-            own_members[:, Member.OWNER] = owners & ~_LOW | new_rows[owners & _LOW]
+            owner_words = own_members[:, Member.OWNER]
+            own_members[:, Member.OWNER] = owner_words & ~_LOW | new_rows[owner_words & _LOW]
             _relink_days(own, new_rows)
             threshold_rows = snapshot["threshold_rows"][close_threshold_gaps(own)]
             kinds = cell_groups.combos_of(own)
             combos = np.concatenate(
-                (filed.combos, np.setdiff1d(kinds[cell_groups.has_combo(kinds)], filed.combos))
+                (cell_files.combos, np.setdiff1d(kinds[cell_groups.has_combo(kinds)], cell_files.combos))
             )
-            dimensions = _dimensions_of(snapshot, combos, is_heir=number == fold.partition)
+            dimensions = _dimensions_of(snapshot, combos, is_first=number == fold.partition)
             if fold.erased.end:
-                kept = sorted_distinct(filed.combos_of_others, combos_of_others(own, fold.erased))
+                kept = sorted_distinct(cell_files.combos_of_others, combos_of_others(own, fold.erased))
                 dimensions = _only_with_texts_of(
                     1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
                 )
@@ -154,8 +154,8 @@ class TotalsSplit:
                 "threshold_rows": threshold_rows,
             }
             hidden_cells, hidden_members = hidden[rows].sum(axis=0).tolist()
-            spilled = filed.cells - hidden_cells, filed.members - hidden_members
-            yield Share(tables | dimensions, filed.names, spilled)
+            spilled = cell_files.cells - hidden_cells, cell_files.members - hidden_members
+            yield SuccessorTotals(tables | dimensions, cell_files.names, spilled)
 
 
 def _hidden_in_files(fold: Fold) -> Ints:
@@ -189,7 +189,7 @@ def _relink_days(cells: Ints, new_rows: Ints) -> None:
     links[linked] = links[linked] & ~_LOW | new_rows[(links[linked] & _LOW) - 1] + 1
 
 
-def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) -> dict[str, npt.NDArray[Any]]:
+def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_first: bool) -> dict[str, npt.NDArray[Any]]:
     """Return a snapshot's dimension tables, reduced to the `used` combinations and their free values."""
     keys, values = snapshot["dimension_keys"].copy(), snapshot["dimension_values"]
     combos = snapshot["combos"][np.concatenate(([NO_COMBO], used))]
@@ -197,7 +197,7 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) ->
         (np.ones(VALUES, np.bool_), keys[values[:, DimensionValue.OWNER], Dimension.ANY] == 0)
     )
     is_kept[combos[:, C_CODES:]] = True
-    if is_heir:
+    if is_first:
         # The text that replaces an erased value contains the partition's number. The first successor keeps that number, so it must keep all such values, or it would issue the same text again.
         is_kept[VALUES:] |= values[:, DimensionValue.SINCE] == REPLACED
     combos[:, C_CODES:] = (is_kept.cumsum() - 1)[combos[:, C_CODES:]]

@@ -91,7 +91,7 @@ async def backup(
     refused, data is damaged, a partition has no leader, or metrics kept changing. 3 if no server responds.
     130 if the command was interrupted.
     """
-    from tallymark_node.backup.writer import Taker, document
+    from tallymark_node.backup.writer import BackupWriter, document
     from tallymark_node.config import load
     from tallymark_node.protection import cluster_secrets
     from tallymark_runtime.object_stores.targets import without_secrets
@@ -104,7 +104,7 @@ async def backup(
     found = await find_coordinator(options, coordinator, coordinator_prefix)
     try:
         with interruptible():  # an interruption ends a running upload
-            taker = Taker(
+            backup_writer = BackupWriter(
                 open_target(target, tell=lambda sentence: tell(f"note: {sentence}")),
                 found,
                 new_random(),
@@ -113,7 +113,7 @@ async def backup(
                 timeout_s=options.timeout,
                 progress=progress,
             )
-            summary = await taker.take(RealClock().now_ns())
+            summary = await backup_writer.run(RealClock().now_ns())
     except asyncio.CancelledError:
         raise Failure(
             f"stopped: `tallymark cluster restore {shown} --list` lists the backups",

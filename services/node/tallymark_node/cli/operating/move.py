@@ -162,21 +162,21 @@ async def _wait_for_the_port(options: Options) -> None:
 
 def _report(outcome: Outcome, data_dir: Path, start: str, *, as_json: bool) -> None:
 
-    note, closed_s = outcome.note, outcome.closed_s
+    marker, closed_s = outcome.marker, outcome.closed_s
     if as_json:
         output.document(
             {
                 "data_dir": str(data_dir),
-                "partitions": note.partition_count,
-                "old_partitions": note.old_partition_count,
-                "cluster": note.successor,
+                "partitions": marker.partition_count,
+                "old_partitions": marker.old_partition_count,
+                "cluster": marker.successor,
                 "switch_seconds": None if closed_s is None else round(closed_s, 3),
             }
         )
     else:
         took = "" if closed_s is None else f"; the switch took {closed_s:.1f} s"
         output.line(
-            f"moved from {note.old_partition_count} to {note.partition_count} partitions in "
+            f"moved from {marker.old_partition_count} to {marker.partition_count} partitions in "
             f"{data_dir}{took}: start {start}"
         )
     if not outcome.has_ended:

@@ -34,15 +34,15 @@ from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_subjects
+from tallymark_store.calls.bills.legacy_shedding import BillShedding
 from tallymark_store.calls.bills.pages import BillsPage
-from tallymark_store.calls.bills.shedding import BillShedding
 from tallymark_store.calls.bills.stored_bills import last_closed
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
-from tallymark_store.corrections.awaited_lines import final_lines
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
+from tallymark_store.corrections.postponed_adjustments import final_lines
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.adjustments import without_free_values
 from tallymark_store.fold.billing.bill_pages import page_of
@@ -112,7 +112,7 @@ class BillCalls:
                 await store.wait_applied(partition)
                 found = self._open_since(partition, call.account_id)
             else:
-                async with self._corrections.turn(partition):
+                async with self._corrections.locked(partition):
                     found = await self._change(partition, call)
         except DamagedError as error:
             refuse_damaged(store, partition, error)
@@ -147,7 +147,7 @@ class BillCalls:
         if accounts is None:
             chains = ledger.stale()
         else:
-            chains = [(account, place) for account in accounts for place in range(len(ledger.features))]
+            chains = [(account, feature_index) for account in accounts for feature_index in range(len(ledger.features))]
         end, generation = partition.log_end, self._store.generation(partition.partition)
         await self._recounts.catch_up(partition, chains)
         records = self._store.control_records
@@ -184,9 +184,7 @@ class BillCalls:
             raise UnavailableError("retention deleted months while the bills were being read: try again")
         if partition.fold is not fold or fold.schemas.changes != schemas:
             raise UnavailableError("a metric or a load changed while the bills were being read: try again")
-        if (
-            min(partition.frozen_end, partition.log_end) > as_of
-        ):  # the ledger was ahead of the fold
+        if min(partition.frozen_end, partition.log_end) > as_of:  # the ledger was ahead of the fold
             raise UnavailableError("a subscription changed while closed bills were being read: try again")
         return found
 
@@ -243,7 +241,7 @@ class BillCalls:
             refused = self._store_bills(partition, call)
         elif isinstance(call, BillsAdjust):
             refused = [account for account in call.accounts if bills.flags.was_reviewed(account, call.as_of)]
-            append(partition, _allowed(partition, call, set(refused)))
+            append(partition, _review_record(partition, call, set(refused)))
         elif isinstance(call, BillsWatch):
             if is_new := call.until_ns > bills.flags.until_ns:
                 append(partition, call)
@@ -307,7 +305,7 @@ def _pages(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
     yield page
 
 
-def _allowed(partition: Partition, call: BillsAdjust, refused: set[int]) -> BillsAdjust:
+def _review_record(partition: Partition, call: BillsAdjust, refused: set[int]) -> BillsAdjust:
     """Return a review's record without the refused accounts, and without text that may name an erased one."""
     lines = []
     for line in call.adjustments:

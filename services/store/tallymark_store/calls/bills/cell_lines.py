@@ -36,7 +36,7 @@ class LineCells(NamedTuple):
     has_days: bool  # whether the line consists of whole days that have day cells
     amounts: AmountCells | None = None  # set for a metric over time
     # The ranges of these cells that may be spilled to files: the kind (1: periods, 0: days), start and end.
-    filed: tuple[tuple[int, int, int], ...] = ()
+    spilled_ranges: tuple[tuple[int, int, int], ...] = ()
 
     def has(self, keys: Sequence[object]) -> bool:
         """Return whether cells can normally answer the line, grouped by `keys`. `read` may still return None."""
@@ -124,7 +124,7 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
         )
         later = start + max(levels_until_ns(fold) - start_ns, 1)
         return (
-            LineCells(slots, period, start, False, amounts, _filed(fold, [(1, start, later)]))
+            LineCells(slots, period, start, False, amounts, _spilled_among(fold, [(1, start, later)]))
             if is_whole
             else None
         )
@@ -138,10 +138,10 @@ def line_cells(fold: Fold, slot: int, months: AccountMonths, period: Period, now
     ranges = [] if start is None else [(1, start, start + 1)]
     if has_days and (schema.filters or start is None):
         ranges.append((0, start_ns, end_ns))
-    return LineCells(slots, period, start, has_days, filed=_filed(fold, ranges))
+    return LineCells(slots, period, start, has_days, spilled_ranges=_spilled_among(fold, ranges))
 
 
-def _filed(fold: Fold, ranges: Sequence[tuple[int, int, int]]) -> tuple[tuple[int, int, int], ...]:
+def _spilled_among(fold: Fold, ranges: Sequence[tuple[int, int, int]]) -> tuple[tuple[int, int, int], ...]:
     return tuple(one for one in ranges if fold.state.spilled.may_have(*one))
 
 

@@ -36,7 +36,7 @@ from tallymark_store.partition.partition import Partition
 
 _MONTHS_MAX: Final = 12  # calendar months that an all-accounts query may span
 _MONTH_NS_MAX: Final = 35 * DAY_NS
-_FORGOTTEN_NS: Final = 100 * DAY_NS  # a billing's start that long before a period is irrelevant
+_IRRELEVANT_AGE_NS: Final = 100 * DAY_NS  # a billing's start that long before a period is irrelevant
 
 
 class Subject(NamedTuple):
@@ -50,7 +50,7 @@ class Subject(NamedTuple):
     sealed_ns: int = 0  # for a feature: the months that end before this instant are sealed
 
 
-class Slot(NamedTuple):
+class LineSpec(NamedTuple):
     """Describes one line that a bill may have: its subject, its time range, and how to read it."""
 
     subject: Subject
@@ -72,7 +72,7 @@ class Layout:
     def __init__(
         self,
         bill: BillPeriod,
-        slots: Callable[[], list[Slot]],
+        specs: Callable[[], list[LineSpec]],
         *,
         has_ended: bool,
         has_adjustments: bool = True,
@@ -81,31 +81,31 @@ class Layout:
         self.has_ended = has_ended
         self.has_adjustments = has_adjustments
         self.is_before_signup = False
-        self._make_slots = slots
+        self._make_specs = specs
 
     @cached_property
-    def _slots(self) -> list[Slot]:
-        return self._make_slots()
+    def _specs(self) -> list[LineSpec]:
+        return self._make_specs()
 
     @cached_property
-    def usage(self) -> list[Slot]:
+    def usage(self) -> list[LineSpec]:
         """The lines of metrics."""
-        return [slot for slot in self._slots if not slot.subject.source.is_feature]
+        return [spec for spec in self._specs if not spec.subject.source.is_feature]
 
     @cached_property
-    def with_edges(self) -> list[Slot]:
+    def with_edges(self) -> list[LineSpec]:
         """The lines of metrics that may need raw events."""
-        return [slot for slot in self.usage if slot.has_edges]
+        return [spec for spec in self.usage if spec.has_edges]
 
     @cached_property
-    def filed(self) -> list[LineCells]:
+    def spilled_ranges(self) -> list[LineCells]:
         """The cells of the metrics' lines that may be spilled to files."""
-        return [slot.cells for slot in self.usage if slot.cells is not None and slot.cells.filed]
+        return [spec.cells for spec in self.usage if spec.cells is not None and spec.cells.spilled_ranges]
 
     @cached_property
-    def features(self) -> list[Slot]:
+    def features(self) -> list[LineSpec]:
         """The lines of features."""
-        return [slot for slot in self._slots if slot.subject.source.is_feature]
+        return [spec for spec in self._specs if spec.subject.source.is_feature]
 
 
 def subjects_of(store: Store, partition: Partition) -> list[Subject]:
@@ -141,11 +141,11 @@ def _feature_subject(
     store: Store, partition: Partition, feature: FeatureRecord, overage: MetricRecord
 ) -> Subject:
     ledger = partition.judged.ledger
-    place = ledger.feature_index_of(feature.uid)
-    zone = feature.zone if place < 0 else ledger.features[place].zone
+    feature_index = ledger.feature_index_of(feature.uid)
+    zone = feature.zone if feature_index < 0 else ledger.features[feature_index].zone
     source = LineSource(overage.uid, feature.feature.code, int(overage.schema.agg_type), is_feature=True)
     sealed_ns = store.ledger_keeper.sealed_ns(partition, feature)
-    return Subject(source, overage, partial(month_of, zone=zone), zone, place, sealed_ns)
+    return Subject(source, overage, partial(month_of, zone=zone), zone, feature_index, sealed_ns)
 
 
 def is_wanted(source: LineSource, read: BillsRead) -> bool:
@@ -230,23 +230,23 @@ class Layouts:
         horizons = self._fold.rules.horizons
         self._first_ns = horizons.reviewed_ns if read.view is View.REVIEW else 0
         self._first_month = horizons.month if read.view is View.JOINED else 0
-        self._spec = read.asked.period
+        self._period = read.asked.period
         self._line: Subject | None = None  # set if the period refers to this subject's own periods
         if read.asked.by_line and len(self._wanted) == 1:
             (subject,) = self._wanted
-            month = named_month(self._spec, now_ns, subject.zone)
+            month = named_month(self._period, now_ns, subject.zone)
             is_billed = subject.source.is_feature or not is_internal(subject.source.code)
             if month is not None and is_billed:
-                self._spec = month_spec(month)
+                self._period = month_spec(month)
             else:
                 self._line = subject
-        self.ends = resolve(self._spec, now_ns, PeriodType.CALENDAR, 1, UTC)
-        self._floor_ns = self.ends.start_ns - _FORGOTTEN_NS
-        if self._spec.kind in OWN_KINDS:
+        self.ends = resolve(self._period, now_ns, PeriodType.CALENDAR, 1, UTC)
+        self._floor_ns = self.ends.start_ns - _IRRELEVANT_AGE_NS
+        if self._period.kind in OWN_KINDS:
             self.ends = Period(now_ns - _MONTH_NS_MAX, now_ns + _MONTH_NS_MAX)
-        self.month = None if self._line is not None else named_month(self._spec, now_ns)
+        self.month = None if self._line is not None else named_month(self._period, now_ns)
         self._known: dict[object, list[Layout]] = {}
-        self.is_long = len(NO_BILLINGS.named(self._spec, now_ns, UTC)) > _MONTHS_MAX
+        self.is_long = len(NO_BILLINGS.named(self._period, now_ns, UTC)) > _MONTHS_MAX
         if self.is_long and self._line is None and read.accounts is None:
             raise _too_long()
         self.common = self._layouts(NO_BILLINGS)
@@ -285,8 +285,8 @@ class Layouts:
             found = [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
         else:
             found = [
-                Layout(bill, partial(self._slots, months, bill), has_ended=self._has_ended(months, bill))
-                for bill in bill_periods(months, self._spec, self._now_ns)
+                Layout(bill, partial(self._specs, months, bill), has_ended=self._has_ended(months, bill))
+                for bill in bill_periods(months, self._period, self._now_ns)
                 if bill.month >= self._first_month and not (self._first_ns and bill.start_ns < self._first_ns)
             ]
         for one, following in pairwise(found):
@@ -294,16 +294,16 @@ class Layouts:
             one.is_before_signup = is_first and one.bill.month == following.bill.month
         return found
 
-    def filled(self, layout: Layout) -> Layout:
+    def for_reading(self, layout: Layout) -> Layout:
         """Return the layout to read lines from.
 
         For a long period this is a copy, so that the cached lines of only one bill are in memory at a time.
         """
         return copy.copy(layout) if self.is_long else layout
 
-    def _slots(self, months: AccountMonths, bill: BillPeriod) -> list[Slot]:
+    def _specs(self, months: AccountMonths, bill: BillPeriod) -> list[LineSpec]:
         return [
-            self._slot(months, subject, one)
+            self._line_spec(months, subject, one)
             for subject in self._wanted
             if self._has_usage or subject.source.is_feature
             for one in self._ranges(months, bill, subject)
@@ -315,7 +315,7 @@ class Layouts:
 
         The current bill has the running line, even if that is a 30-day window which ends in the next month.
         """
-        if self._spec.kind is PeriodKind.CURRENT_BILLING_PERIOD:
+        if self._period.kind is PeriodKind.CURRENT_BILLING_PERIOD:
             return [months.month_at(self._now_ns, subject.base)]
         return line_ranges(months, bill, subject.base, subject.zone)
 
@@ -332,38 +332,38 @@ class Layouts:
 
     def _own_ranges(self, months: AccountMonths, subject: Subject) -> list[Period]:
         """Resolve the requested period, which doesn't name a month, to a metric's or a feature's ranges."""
-        spec, schema = self._spec, subject.record.schema
+        period, schema = self._period, subject.record.schema
         if subject.source.is_feature:
-            return months.named(spec, self._now_ns, subject.zone)
+            return months.named(period, self._now_ns, subject.zone)
         base = base_of(schema, subject.zone)
-        if not months.billings or (base is None and spec.kind in OWN_KINDS):
-            return [resolve(spec, self._now_ns, schema.period_type, schema.billing_cycle_day, subject.zone)]
+        if not months.billings or (base is None and period.kind in OWN_KINDS):
+            return [resolve(period, self._now_ns, schema.period_type, schema.billing_cycle_day, subject.zone)]
         if self.is_long:
             raise _too_long()
-        return months.named(spec, self._now_ns, subject.zone, base)
+        return months.named(period, self._now_ns, subject.zone, base)
 
     def _of_range(self, months: AccountMonths, subject: Subject, period: Period) -> Layout:
         """Return a layout with a single line, under the bill that contains this line, or under a dummy bill."""
-        slots = [self._slot(months, subject, period)]
+        specs = [self._line_spec(months, subject, period)]
         is_billed = subject.source.is_feature or not is_internal(subject.source.code)
         for shift_ns in (0, -MARGIN_NS, MARGIN_NS) if is_billed else ():
             bill = bill_at(months, period.end_ns - 1 + shift_ns)
             if period in (ranges := line_ranges(months, bill, subject.base, subject.zone)):
                 has_ended = self._has_ended(months, bill)
-                return Layout(bill, slots.copy, has_ended=has_ended, has_adjustments=period == ranges[-1])
+                return Layout(bill, specs.copy, has_ended=has_ended, has_adjustments=period == ranges[-1])
         bill = BillPeriod(-1, period.start_ns, period.end_ns, is_own=False, is_bounded=True)
-        return Layout(bill, slots.copy, has_ended=period.end_ns <= self._now_ns, has_adjustments=False)
+        return Layout(bill, specs.copy, has_ended=period.end_ns <= self._now_ns, has_adjustments=False)
 
-    def _slot(self, months: AccountMonths, subject: Subject, period: Period) -> Slot:
+    def _line_spec(self, months: AccountMonths, subject: Subject, period: Period) -> LineSpec:
         if subject.source.is_feature:
-            return Slot(subject, period.start_ns, period.end_ns, period.end_ns < subject.sealed_ns)
+            return LineSpec(subject, period.start_ns, period.end_ns, period.end_ns < subject.sealed_ns)
         is_sealed = period.end_ns <= months.open_since(subject.record.schema, subject.zone, self._sealing_ns)
         cells, has_edges = None, self._has_edges(months, subject, period)
         if subject.number >= 0:
             cells = line_cells(self._fold, subject.number, months, period, self._now_ns)
         if cells is not None and cells.has(keys_for(subject.source, self._group_by)):
             has_edges = False
-        return Slot(subject, period.start_ns, period.end_ns, is_sealed, cells, has_edges)
+        return LineSpec(subject, period.start_ns, period.end_ns, is_sealed, cells, has_edges)
 
     def _has_edges(self, months: AccountMonths, subject: Subject, period: Period) -> bool:
         if (

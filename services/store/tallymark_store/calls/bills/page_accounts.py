@@ -28,7 +28,7 @@ from tallymark_store.partition.partition import Partition
 
 _JOINED_MAX: Final = 100  # joined accounts per page: the query node reads each one separately
 _EXAMINED_MAX: Final = 20_000  # a soft limit on the accounts that a page checks for a plan
-_EXAMINED_A_STEP: Final = 500
+_EXAMINED_PER_STEP: Final = 500
 
 
 def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
@@ -79,11 +79,11 @@ class PageAccounts:
             await self._add_own_months(subjects, has_plans=has_plans)
         for layout in layouts.common:
             if needs_lines(fold, read.view, layout):
-                for slot in layout.features:
-                    near = Period(slot.start_ns - MARGIN_NS, slot.start_ns + MARGIN_NS)
-                    self._add_first_of(await self._users_of(slot.subject.number, near))
-                for slot in layout.usage:
-                    accounts, has_more = await self._usage.list_accounts(slot)
+                for spec in layout.features:
+                    near = Period(spec.start_ns - MARGIN_NS, spec.start_ns + MARGIN_NS)
+                    self._add_first_of(await self._users_of(spec.subject.number, near))
+                for spec in layout.usage:
+                    accounts, has_more = await self._usage.list_accounts(spec)
                     self._add(accounts, has_more=has_more)
         await self._add_stored(has_plans=has_plans)
         accounts = sorted(account for account in self._found if account <= self._last)
@@ -108,13 +108,13 @@ class PageAccounts:
     def _add_first(self, accounts: list[int]) -> None:
         self._add(accounts, has_more=len(accounts) >= self._count)
 
-    async def _users_of(self, place: int, starts: Period) -> npt.NDArray[np.uint64]:
+    async def _users_of(self, feature_index: int, starts: Period) -> npt.NDArray[np.uint64]:
         """Return the next accounts that may have used a feature in a month that starts within `starts`."""
-        if place < 0:
+        if feature_index < 0:
             return np.zeros(0, np.uint64)
         ended, after = EndedMonths(self._partition.judged.ledger, self._fold.month_records), self._read.after
         await ended.load(self._offload, ended.shed_months(starts), after + 1, count=self._count)
-        return np.array(users_of(ended, place, starts, after, self._count), np.uint64)
+        return np.array(users_of(ended, feature_index, starts, after, self._count), np.uint64)
 
     # ------------------------------------------------------------ closed bills
 
@@ -176,8 +176,8 @@ class PageAccounts:
         first = accounts.searchsorted(np.uint64(self._read.after), "right") if self._read.after >= 0 else 0
         accounts = accounts[first : accounts.searchsorted(np.uint64(self._last), "right")]
         turns, count = Turns(), 0
-        for start in range(0, len(accounts), _EXAMINED_A_STEP):
-            some = accounts[start : start + _EXAMINED_A_STEP].tolist()
+        for start in range(0, len(accounts), _EXAMINED_PER_STEP):
+            some = accounts[start : start + _EXAMINED_PER_STEP].tolist()
             found = [one for one in some if one in self._found or subscriptions.has_plan(one, period)]
             self._found.update(found)
             count += len(found)

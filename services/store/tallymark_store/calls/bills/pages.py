@@ -43,7 +43,7 @@ from tallymark_protocol.totals.bill_lines import (
     within_limit,
 )
 from tallymark_protocol.wire.codec import encode
-from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
+from tallymark_store.calls.bills.layouts import Layout, Layouts, LineSpec, Subject, is_wanted
 from tallymark_store.calls.bills.page_accounts import PageAccounts, needs_lines
 from tallymark_store.calls.bills.stored_bills import StoredBillReader, last_closed
 from tallymark_store.calls.bills.usage_lines import UsageLines
@@ -56,8 +56,8 @@ from tallymark_store.ledger.reads.plan_usage import PlanUsage
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.partition.partition import Partition
 
-_ACCOUNTS_A_TURN: Final = 50  # takes a few milliseconds on the event loop
-_BILLS_A_TURN: Final = 3  # for a single account
+_ACCOUNTS_PER_ITERATION: Final = 50  # takes a few milliseconds on the event loop
+_BILLS_PER_ITERATION: Final = 3  # for a single account
 _PAGE_S: Final = 1.0  # a soft limit per page, checked between accounts
 _PAGE_BYTES: Final = 3 * 1024 * 1024  # a soft limit on a page's usage lines and adjustments
 _ZERO: Final = int128.ZERO
@@ -106,7 +106,7 @@ class BillsPage:
         if read.view is View.JOINED:
             self._has_plans &= read.has_plans
         self._is_any_plan = bool(ledger.subscriptions.accounts or ledger.versions.default_plans)
-        self._places = {one.source.uid: one.number for one in subjects if one.source.is_feature}
+        self._feature_indexes = {one.source.uid: one.number for one in subjects if one.source.is_feature}
 
     async def run(self, as_of: int) -> StoredBills:
         """Return the page. An account whose lines can't be read is listed as `Unanswered`.
@@ -118,7 +118,7 @@ class BillsPage:
             (sorted(set(read.accounts)), False) if read.accounts is not None else await self._next_accounts()
         )
         if fold.billings.count and len(self._accounts) > 1 and not self._layouts.is_long:
-            count = await self._usage.prepare(self._accounts, self._usage_slots)
+            count = await self._usage.prepare(self._accounts, self._specs_with_edges)
             self._accounts, has_more = self._accounts[:count], has_more or count < len(self._accounts)
         self._stored.accounts = self._accounts
         bills: list[BillInfo] = []
@@ -131,7 +131,7 @@ class BillsPage:
                 unanswered.append(
                     Unanswered(account, self._partition.judged.names.name_of(account) or "", error.message)
                 )
-            if not done % _ACCOUNTS_A_TURN:
+            if not done % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
             if done < len(self._accounts) and (self._bytes > _PAGE_BYTES or loop.time() > until_s):
                 has_more = True
@@ -196,9 +196,9 @@ class BillsPage:
         is_kept = bool(own) or read.accounts is not None
         found = []
         for outline in layouts:
-            if len(layouts) > _BILLS_A_TURN:
+            if len(layouts) > _BILLS_PER_ITERATION:
                 await self._turns.step()
-            layout = self._layouts.filled(outline)
+            layout = self._layouts.for_reading(outline)
             bill = await self._bill(
                 account,
                 layout,
@@ -218,7 +218,7 @@ class BillsPage:
                 or account in self._joined
                 or not is_empty(bill)
                 or bill.present is not None
-                or (read.view is View.CLOSING and self._counts(bill, layout))
+                or (read.view is View.CLOSING and self._is_reported(bill, layout))
             ):
                 found.append(bill)
         if account in self._joined or any(one.settlement is None for one in own):
@@ -240,7 +240,7 @@ class BillsPage:
         if flag is None or flag.is_sealed or account in self._joined:
             return False
         return all(layout.bill.end_ns <= flag.since_ns for layout in layouts) and all(
-            slot.end_ns <= flag.since_ns for layout in layouts for slot in (*layout.usage, *layout.features)
+            spec.end_ns <= flag.since_ns for layout in layouts for spec in (*layout.usage, *layout.features)
         )
 
     def _with_plans(self, bill: BillInfo, usage: PlanUsage) -> BillInfo:
@@ -253,7 +253,7 @@ class BillsPage:
             plans = plan_lines(self._partition.judged.ledger, account, Period(bill.start_ns, bill.end_ns))
 
         def with_features(features: list[FeatureLine]) -> list[PlanLine]:
-            months = [(self._places[line.uid], line) for line in features if is_used(line)]
+            months = [(self._feature_indexes[line.uid], line) for line in features if is_used(line)]
             return usage.lines(plans, months) if plans else []
 
         if bill.state != "closed":
@@ -276,9 +276,9 @@ class BillsPage:
         months = self._fold.billings.months_of(account) if self._fold.billings.count else NO_BILLINGS
         return months, self._layouts.of(months)
 
-    def _usage_slots(self, account: int) -> list[Slot]:
+    def _specs_with_edges(self, account: int) -> list[LineSpec]:
         """Return the usage lines that `_bill` will read for an account and that need raw events."""
-        view, found = self._read.view, list[Slot]()
+        view, found = self._read.view, list[LineSpec]()
         _, layouts = self._months[account] = self._months_of(account)
         for layout in layouts:
             if not layout.with_edges:
@@ -295,8 +295,8 @@ class BillsPage:
     def _all_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
         known = {(line.uid, line.start_ns): line for line in lines}
         return [
-            known.get((slot.subject.source.uid, slot.start_ns)) or self._usage.empty(slot)
-            for slot in layout.usage
+            known.get((spec.subject.source.uid, spec.start_ns)) or self._usage.empty(spec)
+            for spec in layout.usage
         ]
 
     def _with_empty_lines(self, bill: BillInfo, layout: Layout) -> BillInfo:
@@ -308,7 +308,7 @@ class BillsPage:
         ]
         return msgspec.structs.replace(bill, usage=self._all_lines(bill.usage, layout), features=features)
 
-    def _counts(self, bill: BillInfo, layout: Layout) -> bool:
+    def _is_reported(self, bill: BillInfo, layout: Layout) -> bool:
         """Return whether a closing reports a bill that it skips: a running bill, or a stored closed bill."""
         return bill.state == "running" or (
             bill.state == "closed" and self._stored.bill(bill.account_id, layout.bill) is not None
@@ -352,10 +352,10 @@ class BillsPage:
         usage: list[UsageLine] = []
         corrected = self._corrected_lines(account, layout) if view is View.REVIEW else set()
         if view is not View.REVIEW or closed is not None or is_joined or corrected:
-            if layout.filed:
-                await self._usage.load(layout.filed, self._accounts, account)
-            for line in self._usage.at_once(layout.usage, account):
-                if not isinstance(line, Slot):
+            if layout.spilled_ranges:
+                await self._usage.load(layout.spilled_ranges, self._accounts, account)
+            for line in self._usage.without_queries(layout.usage, account):
+                if not isinstance(line, LineSpec):
                     usage.append(line)
                 elif has_usage(queried := await self._usage.queried(line, account)):
                     usage.append(queried)
@@ -384,15 +384,15 @@ class BillsPage:
         """Return the uids and starts of the lines that may have a postponed adjustment from a correction."""
         terms_ns = self._fold.rules.terms_ns
         return {
-            (slot.subject.source.uid, slot.start_ns)
-            for slot in layout.usage
-            if spans_periods(slot.subject.record.schema)
+            (spec.subject.source.uid, spec.start_ns)
+            for spec in layout.usage
+            if spans_periods(spec.subject.record.schema)
             for one in self._fold.corrections
             if account in one.accounts
             and max(one.created_ns, one.reverted_ns) >= terms_ns
             and one.times is not None
-            and one.times[0] < slot.end_ns
-            and slot.start_ns <= one.times[1]
+            and one.times[0] < spec.end_ns
+            and spec.start_ns <= one.times[1]
         }
 
     def _closed_bill(self, account: int, layout: Layout, name: str) -> BillInfo | None:
@@ -411,7 +411,7 @@ class BillsPage:
             return msgspec.structs.replace(stored, usage=[], features=[], plans=[])
         # A query for one of a metric's own periods returns only that period's line.
         is_partial = read.asked.by_line and not period.is_own  # in a billing month, all lines have the same range
-        only = {slot.start_ns for slot in (*layout.usage, *layout.features)} if is_partial else None
+        only = {spec.start_ns for spec in (*layout.usage, *layout.features)} if is_partial else None
         usage = []
         for line in stored.usage:
             source = self._stored_sources[line.uid]
@@ -429,13 +429,13 @@ class BillsPage:
         return msgspec.structs.replace(stored, usage=usage, features=features, account=name, plans=plans)
 
     def _feature_lines(
-        self, account: int, slots: list[Slot], *, keeps_empty: bool
+        self, account: int, specs: list[LineSpec], *, keeps_empty: bool
     ) -> tuple[list[FeatureLine], list[FeatureLine]]:
         """Return an account's feature lines as billed, and as they would be if no month were sealed."""
         shown, present = [], []
-        for subject, start_ns, end_ns, is_sealed, *_ in slots:
-            uid, place = subject.source.uid, subject.number
-            if place < 0 or (found := self._ended.month_at(account, place, start_ns)) is None:
+        for subject, start_ns, end_ns, is_sealed, *_ in specs:
+            uid, feature_index = subject.source.uid, subject.number
+            if feature_index < 0 or (found := self._ended.month_at(account, feature_index, start_ns)) is None:
                 line = kept = FeatureLine(uid, start_ns, end_ns, _ZERO, _ZERO, 0, is_sealed)
             else:
                 month, sealed = found

@@ -19,7 +19,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillsRead, Row, StoreTotals, TotalsResult, UsageLine, View
 from tallymark_protocol.totals.bill_lines import has_usage, keys_for, total_of_groups
 from tallymark_store.calls.bills.cell_lines import LineCells
-from tallymark_store.calls.bills.layouts import Slot, Subject
+from tallymark_store.calls.bills.layouts import LineSpec, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.files.wanted_groups import groups_between
 from tallymark_store.fold.rules import NEVER
@@ -28,7 +28,7 @@ from tallymark_store.queries.reads import Reads
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # a soft limit per page, checked between accounts
-_ACCOUNTS_A_TURN: Final = 25  # takes a few milliseconds on the event loop
+_ACCOUNTS_PER_ITERATION: Final = 25  # takes a few milliseconds on the event loop
 _LOADED_MAX: Final = 128  # the most accounts whose spilled cells are loaded together
 _PREPARE_S: Final = 1.0  # a soft limit on the planning in `prepare`
 
@@ -60,8 +60,8 @@ class UsageLines:
         # The queries that `prepare` planned, by account, `id(spec)`, and whether the query is grouped.
         self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
 
-    def _keys(self, slot: Slot) -> list[str]:
-        return self._keys_of[slot.subject.source.uid]
+    def _keys(self, spec: LineSpec) -> list[str]:
+        return self._keys_of[spec.subject.source.uid]
 
     # ------------------------------------------------------------ all accounts
 
@@ -78,36 +78,36 @@ class UsageLines:
             found = self._active[start_ns, end_ns] = accounts[: limit + 1].tolist()
         return found[:limit], len(found) > limit
 
-    async def list_accounts(self, slot: Slot) -> tuple[list[int], bool]:
+    async def list_accounts(self, spec: LineSpec) -> tuple[list[int], bool]:
         """Return the page's accounts that may have a line, and whether more follow. Ignores billing days.
 
         If the line needs raw events, one query reads it for all these accounts, and the results are cached.
         """
-        keys, bounds = self._keys(slot), (slot.start_ns, slot.end_ns)
-        if slot.subject.number < 0 or slot.start_ns >= slot.end_ns:
+        keys, bounds = self._keys(spec), (spec.start_ns, spec.end_ns)
+        if spec.subject.number < 0 or spec.start_ns >= spec.end_ns:
             return [], False
-        if slot.cells is not None and slot.cells.has(keys):
+        if spec.cells is not None and spec.cells.has(keys):
             return await self.active_accounts(*bounds)
-        lines = self._listed[id(slot)] = {}
+        lines = self._listed[id(spec)] = {}
         try:
-            is_set = slot.subject.record.schema.aggregation.counts_distinct
-            rows, has_more = await self._list(slot, bounds, keys)
+            is_set = spec.subject.record.schema.aggregation.counts_distinct
+            rows, has_more = await self._list(spec, bounds, keys)
             for account, own in rows.items():
-                lines[account] = None if keys and is_set else self._line(slot, own, keys)
+                lines[account] = None if keys and is_set else self._line(spec, own, keys)
         except InvalidRequestError:  # the raw events of some account were deleted
             accounts, has_more = await self.active_accounts(*bounds)
             lines |= dict.fromkeys(accounts)
         return list(lines), has_more
 
     async def _list(
-        self, slot: Slot, bounds: tuple[int, int], keys: list[str]
+        self, spec: LineSpec, bounds: tuple[int, int], keys: list[str]
     ) -> tuple[dict[int, list[Row]], bool]:
         found: defaultdict[int, list[Row]] = defaultdict(list)
         after, count, limit = self._read.after, 0, self._read.asked.limit
         while len(found) < limit and count < ROWS_MAX:
             call = StoreTotals(
                 self._partition.partition,
-                slot.subject.record.schema.code,
+                spec.subject.record.schema.code,
                 None,
                 [bounds],
                 group_by=keys,
@@ -124,7 +124,7 @@ class UsageLines:
 
     # ------------------------------------------------------------ many accounts with billing days
 
-    async def prepare(self, accounts: Sequence[int], slots_of: Callable[[int], Sequence[Slot]]) -> int:
+    async def prepare(self, accounts: Sequence[int], specs_of: Callable[[int], Sequence[LineSpec]]) -> int:
         """Read the raw events that the accounts' lines need, in one shared scan per metric.
 
         Returns how many of the accounts were handled: at least one. If a scan fails, `queried` reads each line separately.
@@ -133,10 +133,10 @@ class UsageLines:
         reads, shared = self._reads.of(partition).sharing()
         count, size, until_s = 0, 0, loop.time() + _PREPARE_S
         for count, account in enumerate(accounts, 1):
-            for slot in self.at_once(slots_of(account), account):
-                if isinstance(slot, Slot):
-                    size += self._plan(reads, slot, account)
-            if not count % _ACCOUNTS_A_TURN:
+            for spec in self.without_queries(specs_of(account), account):
+                if isinstance(spec, LineSpec):
+                    size += self._plan(reads, spec, account)
+            if not count % _ACCOUNTS_PER_ITERATION:
                 await asyncio.sleep(0)
                 if partition.fold is not self._fold:
                     return count
@@ -148,116 +148,116 @@ class UsageLines:
             await self._reads.run(partition, shared.read)
         return count
 
-    def _plan(self, reads: Reads, slot: Slot, account: int) -> int:
+    def _plan(self, reads: Reads, spec: LineSpec, account: int) -> int:
         """Plan the queries that `queried` needs for a line, and return their number of rows so far."""
-        keys, size = self._keys(slot), 0
-        is_set = slot.subject.record.schema.aggregation.counts_distinct
+        keys, size = self._keys(spec), 0
+        is_set = spec.subject.record.schema.aggregation.counts_distinct
         for own in [keys, []] if keys and is_set else [keys]:
             with contextlib.suppress(InvalidRequestError):
-                read = reads.plan_totals(self._call(slot, account, own), self._reads.now_ns(self._partition))
-                self._prepared[account, id(slot), bool(own)] = read
+                read = reads.plan_totals(self._call(spec, account, own), self._reads.now_ns(self._partition))
+                self._prepared[account, id(spec), bool(own)] = read
                 size += read.size
         return size
 
     # ------------------------------------------------------------ one account
 
-    def at_once(self, slots: Sequence[Slot], account: int) -> list[UsageLine | Slot]:
+    def without_queries(self, specs: Sequence[LineSpec], account: int) -> list[UsageLine | LineSpec]:
         """Return an account's non-empty lines. A line that needs `queried` is returned as its `LineSpec`."""
-        found: list[UsageLine | Slot] = []
-        for slot in slots:
-            if slot.subject.number < 0:
+        found: list[UsageLine | LineSpec] = []
+        for spec in specs:
+            if spec.subject.number < 0:
                 continue
-            if self._listed and (lines := self._listed.get(id(slot))) is not None:
-                line = lines[account] or slot if account in lines else None
+            if self._listed and (lines := self._listed.get(id(spec))) is not None:
+                line = lines[account] or spec if account in lines else None
             else:
-                line = self._from_cells(slot, account)
+                line = self._from_cells(spec, account)
             if line is not None:
                 found.append(line)
         return found
 
-    def _from_cells(self, slot: Slot, account: int) -> UsageLine | Slot | None:
+    def _from_cells(self, spec: LineSpec, account: int) -> UsageLine | LineSpec | None:
         """Return a line from cells, its `LineSpec` if it needs a query, or None if it has no usage."""
-        if slot.cells is None:
-            return slot
-        uid = slot.subject.source.uid
-        found = slot.cells.read(self._fold, account, self._dimensions[uid])
+        if spec.cells is None:
+            return spec
+        uid = spec.subject.source.uid
+        found = spec.cells.read(self._fold, account, self._dimensions[uid])
         if found is None or len(found[1]) > limits.QUERY_ROWS_MAX:
-            return slot
+            return spec
         stats, rows = found
         if not rows:
             is_used = stats is not None and (stats.count or stats.held or any(stats.sum))
             return (
-                UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed)
+                UsageLine(uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed)
                 if stats and is_used
                 else None
             )
         if stats is None or stats.alert_flags or len(rows) > limits.BILL_GROUPS_MAX:
-            return line if has_usage(line := self._line(slot, rows, self._keys(slot))) else None
-        return UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed, rows)
+            return line if has_usage(line := self._line(spec, rows, self._keys(spec))) else None
+        return UsageLine(uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed, rows)
 
-    async def load(self, slots: Sequence[LineCells], accounts: Sequence[int], account: int) -> None:
+    async def load(self, lines: Sequence[LineCells], accounts: Sequence[int], account: int) -> None:
         """Load the spilled cells that an account's lines need, in a thread, unless they are in memory.
 
         Reads ahead for the following `accounts`, which must be ascending. The read-ahead doubles each time.
         """
-        starts = tuple(sorted({one for cells in slots for one in cells.filed}))
+        starts = tuple(sorted({one for cells in lines for one in cells.spilled_ranges}))
         last, count = self._loaded.get(starts, (-1, 1))
         if account > last:
             first = bisect_left(accounts, account)
             some, numbers = (
                 accounts[first : first + count],
-                {slot for cells in slots for slot, _ in cells.slots},
+                {slot for cells in lines for slot, _ in cells.slots},
             )
             self._loaded[starts] = some[-1], min(2 * count, _LOADED_MAX)
-            units = groups_between(self._fold.state.spilled, numbers, some, starts)
-            if not units.are_loaded():
-                await self._reads.offload(units.load)
+            groups = groups_between(self._fold.state.spilled, numbers, some, starts)
+            if not groups.are_loaded():
+                await self._reads.offload(groups.load)
 
-    async def queried(self, slot: Slot, account: int) -> UsageLine:
+    async def queried(self, spec: LineSpec, account: int) -> UsageLine:
         """Read a line by a query. The line may be empty, and has no groups if they need deleted raw events."""
-        keys = self._keys(slot)
-        if slot.start_ns >= slot.end_ns:
-            return self.empty(slot)
+        keys = self._keys(spec)
+        if spec.start_ns >= spec.end_ns:
+            return self.empty(spec)
         try:
-            groups = await self._rows(slot, account, keys) if keys else None
+            groups = await self._rows(spec, account, keys) if keys else None
         except InvalidRequestError:
             groups = None
-        if groups is not None and not slot.subject.record.schema.aggregation.counts_distinct:
-            return self._line(slot, groups, keys)
+        if groups is not None and not spec.subject.record.schema.aggregation.counts_distinct:
+            return self._line(spec, groups, keys)
         return msgspec.structs.replace(
-            self._line(slot, await self._rows(slot, account, []), []), groups=groups
+            self._line(spec, await self._rows(spec, account, []), []), groups=groups
         )
 
-    def _call(self, slot: Slot, account: int, keys: list[str]) -> StoreTotals:
+    def _call(self, spec: LineSpec, account: int, keys: list[str]) -> StoreTotals:
         return StoreTotals(
             self._partition.partition,
-            slot.subject.record.schema.code,
+            spec.subject.record.schema.code,
             account,
-            [(slot.start_ns, slot.end_ns)],
+            [(spec.start_ns, spec.end_ns)],
             group_by=keys,
         )
 
-    async def _rows(self, slot: Slot, account: int, keys: list[str]) -> list[Row]:
-        prepared = self._prepared.pop((account, id(slot), bool(keys)), None)
+    async def _rows(self, spec: LineSpec, account: int, keys: list[str]) -> list[Row]:
+        prepared = self._prepared.pop((account, id(spec), bool(keys)), None)
         if prepared is not None and prepared.done:
             return (await self._reads.run(self._partition, lambda: prepared)).rows
-        reads, partition, call = self._reads, self._partition, self._call(slot, account, keys)
+        reads, partition, call = self._reads, self._partition, self._call(spec, account, keys)
         found = await reads.run(
             partition, lambda: reads.of(partition).plan_totals(call, reads.now_ns(partition))
         )
         return found.rows
 
-    def _line(self, slot: Slot, rows: list[Row], keys: list[str]) -> UsageLine:
-        uid = slot.subject.source.uid
+    def _line(self, spec: LineSpec, rows: list[Row], keys: list[str]) -> UsageLine:
+        uid = spec.subject.source.uid
         if not keys:
-            return UsageLine(uid, slot.start_ns, slot.end_ns, rows[0].stats, slot.is_sealed)
+            return UsageLine(uid, spec.start_ns, spec.end_ns, rows[0].stats, spec.is_sealed)
         groups = [row for row in rows if row.stats.count or row.stats.held or any(row.stats.sum)]
         is_kept = self._read.view is View.SHOWN or len(groups) <= limits.BILL_GROUPS_MAX
         stats = total_of_groups(groups, self._ordered)
-        return UsageLine(uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed, groups if is_kept else None)
+        return UsageLine(uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed, groups if is_kept else None)
 
     @staticmethod
-    def empty(slot: Slot) -> UsageLine:
+    def empty(spec: LineSpec) -> UsageLine:
         """Return a line without usage."""
-        stats = empty_stats(slot.subject.record.schema.aggregation)
-        return UsageLine(slot.subject.source.uid, slot.start_ns, slot.end_ns, stats, slot.is_sealed)
+        stats = empty_stats(spec.subject.record.schema.aggregation)
+        return UsageLine(spec.subject.source.uid, spec.start_ns, spec.end_ns, stats, spec.is_sealed)

@@ -33,7 +33,7 @@ class SingleChanges:
         self._reads = reads
         self._own = OwnEvents(store.appends, store.clock, rng)
         self._levels = Levels(store, reads, self._own)
-        self._turns: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._latest = LatestCalls()
 
     @handles
@@ -45,7 +45,7 @@ class SingleChanges:
         if isinstance(call, EventFind):
             return VoidResult(await events.named(name))
         metrics = [await self._metric(code) for code in (name.metric_code, *asked.derived_metrics)]
-        async with self._turn(name.account_id, name.metric_code):
+        async with self._lock(name.account_id, name.metric_code):
             partition = self._store.leading(asked.partition)
             made_at = entry_offset(partition, asked.audit)  # the audit entry shares the void's record
             # A retry must not void new usage that has reused the event id since the first attempt.
@@ -73,7 +73,7 @@ class SingleChanges:
         if self._store.catalog.revision < asked.metrics_revision:
             await self._store.catalog.wait_revision(asked.metrics_revision)
         metric = await self._metric(call.metric_code)
-        async with self._turn(call.account_id, call.metric_code):
+        async with self._lock(call.account_id, call.metric_code):
             partition = self._store.leading(asked.partition)
             subject = call.account_id, call.metric_code, call.time_ns, *call.properties.items()
             if self._latest.note(call.order, subject, 0)[0] > call.order.sequence:
@@ -84,7 +84,7 @@ class SingleChanges:
         self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
     ) -> None:
         """Run `Levels.restore` under the lock of the account and metric."""
-        async with self._turn(account, metric.schema.code):
+        async with self._lock(account, metric.schema.code):
             await self._levels.restore(partition, metric, account, since_ns)
 
     async def _metric(self, code: str) -> MetricRecord:
@@ -93,8 +93,8 @@ class SingleChanges:
             raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
         return record
 
-    def _turn(self, account: int, code: str) -> asyncio.Lock:
-        lock = self._turns.get((account, code))
+    def _lock(self, account: int, code: str) -> asyncio.Lock:
+        lock = self._locks.get((account, code))
         if lock is None:
-            lock = self._turns[account, code] = asyncio.Lock()
+            lock = self._locks[account, code] = asyncio.Lock()
         return lock

@@ -49,7 +49,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
 _ATTEMPTS_MAX: Final = 64  # retries while older SDKs set the same level concurrently
-_MISSING: Final = GroupValue(1)
+_MISSING_VALUE: Final = GroupValue(1)
 # The id of a level's change: a hash that identifies the amount, the number of earlier changes, an attempt counter, and "ends" for the opposite change.
 _ID: Final = re.compile(r"level (?P<name>[0-9a-f]{16}) [0-9]+\.[0-9]+(?P<ends> ends)?")
 
@@ -80,7 +80,7 @@ class Levels:
             call = msgspec.structs.replace(call, time_ns=min(call.time_ns, self._now_ns(partition)))
         group, disk_version = (
             _group_of(metric.schema, call.properties),
-            self._life_of(partition, metric, call.account_id, call.time_ns),
+            self._amount_span(partition, metric, call.account_id, call.time_ns),
         )
         name = _name_of(disk_version.start_ns, tuple(sorted(call.properties.items())))
         account, code = call.account_id, call.metric_code
@@ -105,7 +105,7 @@ class Levels:
             ):
                 events.append(Event(account, code, -change, next_ns, call.properties, id=f"{event_id} ends"))
             if latest is None:  # the period may have been sealed during the reads
-                self._life_of(partition, metric, account, call.time_ns)
+                self._amount_span(partition, metric, account, call.time_ns)
             refused = await self._own.store(partition, events, is_restricted=True)
             if len(refused) < len(events):
                 return change
@@ -182,7 +182,7 @@ class Levels:
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())
 
-    def _life_of(self, partition: Partition, metric: MetricRecord, account: int, time_ns: int) -> Period:
+    def _amount_span(self, partition: Partition, metric: MetricRecord, account: int, time_ns: int) -> Period:
         """Return the time range whose changes add up to the amount at an instant.
 
         Raises InvalidRequestError if no level can be set at that instant.
@@ -321,7 +321,7 @@ def _group_of(schema: MetricSchema, properties: dict[str, str]) -> dict[str, Gro
                 f"the dimension {dimension.key!r} doesn't declare {value!r:.80}, so that value has no level "
                 "of its own: declare it"
             )
-        group[dimension.key] = _MISSING if value is None else GroupValue(0, value)
+        group[dimension.key] = _MISSING_VALUE if value is None else GroupValue(0, value)
     for key in properties:
         if key not in group:
             raise InvalidRequestError(

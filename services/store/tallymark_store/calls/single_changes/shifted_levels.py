@@ -44,7 +44,7 @@ class ShiftedLevels:
         self._store = store
         self._reads = reads
         self._restore = restore
-        self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
+        self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
 
     async def run(self) -> None:
         """Poll for stale levels and restore them, until the store stops."""
@@ -62,22 +62,22 @@ class ShiftedLevels:
 
         Raises TallymarkError.
         """
-        marks = partition.fold.bills.levels
-        if marks.accounts or marks.loads:
-            await shield(shared_task(self._restore_marked(partition)))
+        stale = partition.fold.bills.levels
+        if stale.accounts or stale.loads:
+            await shield(shared_task(self._restore_stale(partition)))
 
-    async def _restore_marked(self, partition: Partition) -> None:
-        async with self._turns[partition.partition]:
-            marks, as_of = partition.fold.bills.levels, partition.applied
-            loads, accounts = dict(marks.loads), iter(sorted(marks.accounts.items()))
+    async def _restore_stale(self, partition: Partition) -> None:
+        async with self._locks[partition.partition]:
+            stale, as_of = partition.fold.bills.levels, partition.applied
+            loads, accounts = dict(stale.loads), iter(sorted(stale.accounts.items()))
             for load, (uid, _) in sorted(loads.items()):
                 await self._restore_after_load(partition, uid, load)
-                await self._note(partition, LevelsRestored(as_of, [], [load]))
+                await self._append_restored(partition, LevelsRestored(as_of, [], [load]))
             while some := list(islice(accounts, _ACCOUNTS_MAX)):
                 for account, (since_ns, _) in some:
-                    for uid in marks.metrics:
+                    for uid in stale.metrics:
                         await self._restore_account(partition, uid, account, since_ns)
-                await self._note(partition, LevelsRestored(as_of, [account for account, _ in some], []))
+                await self._append_restored(partition, LevelsRestored(as_of, [account for account, _ in some], []))
 
     async def _restore_after_load(self, partition: Partition, uid: int, load: int) -> None:
         """Restore the levels of a load's accounts, or of all accounts if the load was deleted."""
@@ -114,7 +114,7 @@ class ShiftedLevels:
         )
         return record if record is not None and record.uid == uid else None
 
-    async def _note(self, partition: Partition, change: LevelsRestored) -> None:
+    async def _append_restored(self, partition: Partition, change: LevelsRestored) -> None:
         store, generation = self._store, self._store.generation(partition.partition)
         store.control_records.append_correction(store.leading(partition.partition), change)
         await store.wait_committed(partition, partition.log_end, generation)

@@ -42,7 +42,7 @@ from tallymark_protocol.rules.corrections import sealed_change_error, sealed_err
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.calls.single_changes.levels import is_of_level
 from tallymark_store.calls.single_changes.stored_events import StoredEvents, place_of
-from tallymark_store.corrections.selection import backfilled_offset, copies_in_second, id_text
+from tallymark_store.corrections.selection import backfilled_offset, derived_copies, id_text
 from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
@@ -86,7 +86,7 @@ class Void:
         self._own = own
         self._asked = asked
         self._call = call
-        self._metric, *self._seconds = metrics
+        self._metric, *self._derived = metrics
         self._partition = store.leading(asked.partition)
         self._is_by_id = call.event.place is None
 
@@ -179,7 +179,7 @@ class Void:
     async def _voided_before(self, event: EventRecord, copy: EventRecord) -> VoidResult:
         """Return the result for an already voided event, with any recounts that an interrupted call left."""
         reason = copy.properties.get(REASON, "")
-        plan = await self._plan_for_seconds(event, reason)
+        plan = await self._plan_for_derived(event, reason)
         shown = msgspec.structs.replace(event, properties=voided_properties(copy.properties))
         return VoidResult(shown, reason, recounts=plan.recounts)
 
@@ -225,21 +225,21 @@ class Void:
 
     # ------------------------------------------------------------ voiding by subtracted copies
 
-    async def _plan_for_seconds(self, event: EventRecord, reason: str) -> _VoidRecords:
+    async def _plan_for_derived(self, event: EventRecord, reason: str) -> _VoidRecords:
         plan = _VoidRecords([], [])
-        originals = await self._stored_with(event, event.metric_code) if self._seconds else []
-        for metric in self._seconds:
+        originals = await self._stored_with(event, event.metric_code) if self._derived else []
+        for metric in self._derived:
             code, aggregation = metric.schema.code, metric.schema.aggregation
             counted = await self._stored_with(event, code)
-            twin = copies_in_second(originals, counted, has_values=aggregation.has_values).get(event.offset)
-            twin = twin or await self._backfilled(event, code)
-            if twin is None:
+            counterpart = derived_copies(originals, counted, has_values=aggregation.has_values).get(event.offset)
+            counterpart = counterpart or await self._backfilled(event, code)
+            if counterpart is None:
                 continue
-            if twin.load or twin.correction or not aggregation.subtracts:
-                terms, is_done = self._correction_of(metric, twin, None, reason)
+            if counterpart.load or counterpart.correction or not aggregation.subtracts:
+                terms, is_done = self._correction_of(metric, counterpart, None, reason)
                 plan.recounts.extend([] if is_done else [terms])
-            elif await self._copy_of(twin) is None:
-                plan.subtracted.append(twin)
+            elif await self._copy_of(counterpart) is None:
+                plan.subtracted.append(counterpart)
         return plan
 
     async def _backfilled(self, event: EventRecord, code: str) -> EventRecord | None:
@@ -267,8 +267,8 @@ class Void:
         return [one for one in await self._events.read(code, times=times, offsets=offsets) if not one.load]
 
     async def _by_copies(self, event: EventRecord, amended: Event | None) -> VoidResult | None:
-        reserved = await self._reserved_marks(event)
-        plan, entry = await self._plan_for_seconds(event, self._call.reason), self._asked.audit
+        reserved = await self._reservation_properties(event)
+        plan, entry = await self._plan_for_derived(event, self._call.reason), self._asked.audit
         if plan.recounts and entry is not None:
             return VoidResult(event, self._call.reason, recounts=plan.recounts)
         subtracted = [event, *plan.subtracted]
@@ -279,17 +279,17 @@ class Void:
         if unopened:
             return VoidResult(unopened=unopened)
         # A concurrent void would store different copies under the same ids, so the judge accepts only one call.
-        marks = reserved if amended is None else reserved | {AMENDED: "yes"}
-        events = [self._copy(one, part, marks) for one, part in zip(subtracted, parts, strict=True)]
+        extra_properties = reserved if amended is None else reserved | {AMENDED: "yes"}
+        events = [self._copy(one, part, extra_properties) for one, part in zip(subtracted, parts, strict=True)]
         if amended is not None:
             counting = self._store.derived_metrics.counting(event.metric_code)
             events.insert(0, amended)
             events += [  # a metric that is no longer derived gets no copy automatically
                 msgspec.structs.replace(
-                    amended, metric_code=twin.metric_code, id=id_of_amended(twin.partition, twin.offset)
+                    amended, metric_code=counterpart.metric_code, id=id_of_amended(counterpart.partition, counterpart.offset)
                 )
-                for twin in plan.subtracted
-                if twin.metric_code not in counting
+                for counterpart in plan.subtracted
+                if counterpart.metric_code not in counting
             ]
         if entry is not None:
             entry = msgspec.structs.replace(entry, subject=f"the event at {place_of(event)}")
@@ -305,7 +305,7 @@ class Void:
             return None
         return VoidResult(event, self._call.reason, True, recounts=plan.recounts)
 
-    async def _reserved_marks(self, event: EventRecord) -> dict[str, str]:
+    async def _reservation_properties(self, event: EventRecord) -> dict[str, str]:
         """Return the properties that tell caps what a settled event inherited from its reservation.
 
         They are added to the event's voiding copy.
@@ -316,9 +316,9 @@ class Void:
                 ids = [encode_event_id(name) for _, name in settled.events]
                 made = await self._events.read(grants_metric(code), times=settled.times, ids=ids)
                 found = settled.properties_from(made).get(event.offset, {})
-        marks = {RESERVED + key: value for key, value in found.items()}
+        extra_properties = {RESERVED + key: value for key, value in found.items()}
         return {
-            key: value for key, value in marks.items() if len(key.encode()) <= limits.PROPERTY_KEY_BYTES_MAX
+            key: value for key, value in extra_properties.items() if len(key.encode()) <= limits.PROPERTY_KEY_BYTES_MAX
         }
 
     def _part_for_copies(self, code: str) -> str:
@@ -331,7 +331,7 @@ class Void:
         is_current = metric is not None and part is not None and part.schema.filters == metric.schema.filters
         return part.schema.code if is_current and part is not None else ""
 
-    def _copy(self, event: EventRecord, part: str, marks: dict[str, str]) -> Event:
+    def _copy(self, event: EventRecord, part: str, extra_properties: dict[str, str]) -> Event:
         schemas = self._partition.fold.schemas
         undeclared = undeclared_in(
             schemas, schemas.slot_of(event.metric_code), event.properties, event.offset
@@ -346,7 +346,7 @@ class Void:
         )
         event_id = id_of_copy(event.partition, event.offset)
         return Event(
-            event.account_id, part, event.value, event.event_time_ns, properties | marks, id=event_id
+            event.account_id, part, event.value, event.event_time_ns, properties | extra_properties, id=event_id
         )
 
     def _check_adjustable(self, account: int, time_ns: int) -> None:

@@ -31,34 +31,34 @@ class AccountComparison:
     """
 
     def __init__(
-        self, partition: Partition, draft: Draft, account: int, place: int, *, months: int, now_ns: int
+        self, partition: Partition, draft: Draft, account: int, feature_index: int, *, months: int, now_ns: int
     ) -> None:
-        self._partition, self._draft, self._account, self._place = partition, draft, account, place
+        self._partition, self._draft, self._account, self._feature_index = partition, draft, account, feature_index
         self._ledger = ledger = partition.judged.ledger
         self._now_ns = now_ns
         self.gaps: set[tuple[GapKind, str]] = set()
-        self._months = [ledger.month_of(account, place, now_ns)]
+        self._months = [ledger.month_of(account, feature_index, now_ns)]
         while len(self._months) <= months and self._months[0].start_ns > 0:
-            self._months.insert(0, ledger.month_of(account, place, self._months[0].start_ns - 1))
-        beginning, kept_ns = ledger.versions.recount_starts[place], first_kept_ns(partition, place)
-        rows_ns = beginning.append_ns if beginning.has_opening_balance else 0
+            self._months.insert(0, ledger.month_of(account, feature_index, self._months[0].start_ns - 1))
+        recount_start, kept_ns = ledger.versions.recount_starts[feature_index], first_kept_ns(partition, feature_index)
+        rows_ns = recount_start.append_ns if recount_start.has_opening_balance else 0
         while self._months and (self._months[0].start_ns < rows_ns or self._months[0].end_ns <= kept_ns):
             del self._months[0]
             self.gaps.add(("months", ""))
         self.times = Period(max(self._months[0].start_ns, 0) if self._months else now_ns + 1, now_ns + 1)
         self._actual: Outcome | None = None
-        self._is_within_feature = beginning.append_ns <= self.times.start_ns
+        self._is_within_feature = recount_start.append_ns <= self.times.start_ns
 
     def drafted(self) -> Ledger:
         """Return the ledger in which the account has the draft."""
-        return self._draft.ledger_of(self._account, self._place, self.times.start_ns, self._now_ns)
+        return self._draft.ledger_of(self._account, self._feature_index, self.times.start_ns, self._now_ns)
 
     def _outcome(
         self, ledger: Ledger, measured: Sequence[UsageRow] | None, *, skips_measuring: bool
     ) -> Outcome | None:
         ended = EndedMonths(ledger, self._partition.fold.month_records)
         return outcome_of(
-            ended, self._account, self._place, self.times, measured, skips_measuring=skips_measuring
+            ended, self._account, self._feature_index, self.times, measured, skips_measuring=skips_measuring
         )
 
     def rows(self, costs: DailyCosts, measured: Sequence[UsageRow] | None = None) -> list[WhatIfRow] | None:
@@ -71,7 +71,7 @@ class AccountComparison:
         ended, what_if = EndedMonths(self._ledger, self._partition.fold.month_records), None
         if measured is None:
             both = outcomes_of_single_allowance(
-                ended, self._draft, self._account, self._place, self._months, self._now_ns
+                ended, self._draft, self._account, self._feature_index, self._months, self._now_ns
             )
             self._actual, what_if = both or (None, None)
         what_if = what_if or self._outcome(self.drafted(), measured, skips_measuring=measured is not None)
@@ -83,10 +83,10 @@ class AccountComparison:
         if what_if is None:
             return None
         caps = self._caps(costs, subscription, what_if) if self._draft.has_caps and what_if.intervals else []
-        code = self._ledger.features[self._place].feature.code
-        if self._partition.refusals.of(self._account, self._place, code).count:
+        code = self._ledger.features[self._feature_index].feature.code
+        if self._partition.refusals.of(self._account, self._feature_index, code).count:
             self.gaps.add(("refused", ""))
-        if self._draft.has_longer_window(self._place, subscription and subscription[1], len(self._months)):
+        if self._draft.has_longer_window(self._feature_index, subscription and subscription[1], len(self._months)):
             self.gaps.add(("window", ""))
         days = AccountDays(costs, self._account, self.times.end_ns)
         replayed = self._replayed(actual, days), self._replayed(what_if, days)
@@ -101,12 +101,12 @@ class AccountComparison:
             what_if is None
             or what_if.had_overage
             or not self._is_within_feature
-            or has_grants(self._ledger, self._account, self._place)
+            or has_grants(self._ledger, self._account, self._feature_index)
         ):
             found = self._outcome(self._ledger, None, skips_measuring=True)
             assert found is not None, "nothing is measured"
             return found
-        left = self._ledger.balance(self._account, self._place, self._now_ns, self._now_ns).left
+        left = self._ledger.balance(self._account, self._feature_index, self._now_ns, self._now_ns).left
         intervals = [Drawn(*one[:3], 0, 0) for one in what_if.intervals]
         return what_if._replace(intervals=intervals, left=None if left == UNLIMITED else max(left, 0))
 
@@ -117,10 +117,10 @@ class AccountComparison:
         if subscription is not None:
             timeline = self._ledger.subscriptions.of(self._account)[subscription[0]]
             times = Period(max(times.start_ns, started_ns(timeline, subscription[1])), times.end_ns)
-        found, replay = [], CapReplay(drafted, costs, self._account, self._place, times, what_if.intervals)
-        for held in new_caps(self._ledger, drafted, self._account, self._place, self._now_ns):
-            if (excess := replay.excess(held)) is None:
-                self.gaps.add(("cap", held.cap.code))
+        found, replay = [], CapReplay(drafted, costs, self._account, self._feature_index, times, what_if.intervals)
+        for effective in new_caps(self._ledger, drafted, self._account, self._feature_index, self._now_ns):
+            if (excess := replay.excess(effective)) is None:
+                self.gaps.add(("cap", effective.cap.code))
             elif excess.windows:
                 found.append(excess)
         return found

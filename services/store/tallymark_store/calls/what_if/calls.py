@@ -26,9 +26,9 @@ from tallymark_store.queries.daily_costs import DailyCosts
 
 _STEP_S: Final = 0.5  # after this long, a step returns with a cursor
 _TURN_S: Final = 0.002  # after this long, the replay yields to the event loop
-_ACCOUNTS_A_STEP: Final = 2_000
-_ROWS_A_STEP: Final = 2_000
-_ACCOUNTS_A_LOAD: Final = 100  # accounts whose spilled data is loaded together
+_ACCOUNTS_PER_STEP: Final = 2_000
+_ROWS_PER_STEP: Final = 2_000
+_ACCOUNTS_PER_LOAD: Final = 100  # accounts whose spilled data is loaded together
 
 
 class WhatIfCalls:
@@ -74,18 +74,18 @@ class _Step:
         until_s, turn_s = loop.time() + _STEP_S, 0.0
         for done, account in enumerate(accounts):
             if done and (
-                done == _ACCOUNTS_A_STEP or len(self._rows) >= _ROWS_A_STEP or loop.time() > until_s
+                done == _ACCOUNTS_PER_STEP or len(self._rows) >= _ROWS_PER_STEP or loop.time() > until_s
             ):
                 cursor = account
                 break
-            if not done % _ACCOUNTS_A_LOAD:
-                await self._load(accounts[done : done + _ACCOUNTS_A_LOAD])
+            if not done % _ACCOUNTS_PER_LOAD:
+                await self._load(accounts[done : done + _ACCOUNTS_PER_LOAD])
             if loop.time() > turn_s:
                 await asyncio.sleep(0)
                 turn_s = loop.time() + _TURN_S
             self._follow_definitions()
-            for place in self._places(account):
-                await self._compare(account, place)
+            for feature_index in self._affected_features(account):
+                await self._compare(account, feature_index)
         gaps = [WhatIfGap(*key, count) for key, count in self._gaps.items()]
         return WhatIfPage(named(self._partition.judged.names, self._rows), gaps, cursor)
 
@@ -102,11 +102,11 @@ class _Step:
             self._ledger.sync_metrics(judged.schemas)
             self._known, self._draft, self._costs = known, Draft(self._ledger, self._step, self._record), {}
 
-    def _costs_of(self, place: int) -> DailyCosts:
-        if place not in self._costs:
+    def _costs_of(self, feature_index: int) -> DailyCosts:
+        if feature_index not in self._costs:
             partition = self._partition
-            self._costs[place] = DailyCosts(partition.fold, self._ledger, partition.judged.schemas, place)
-        return self._costs[place]
+            self._costs[feature_index] = DailyCosts(partition.fold, self._ledger, partition.judged.schemas, feature_index)
+        return self._costs[feature_index]
 
     def _times(self) -> Period:
         """Return a range that contains the replayed months of all accounts."""
@@ -122,8 +122,8 @@ class _Step:
             grants["account"][np.isin(grants["feature"], list(self._draft.defaults))],
         ]
         # The ledger has no rows for accounts whose usage is all older than the feature, so search the cells.
-        newer = [place for place in self._draft.defaults if ledger.unmeasured_ns(place) > times.start_ns]
-        slots = [slot for place in newer for slot in ledger.usage_slots(partition.judged.schemas, place)]
+        newer = [feature_index for feature_index in self._draft.defaults if ledger.unmeasured_ns(feature_index) > times.start_ns]
+        slots = [slot for feature_index in newer for slot in ledger.usage_slots(partition.judged.schemas, feature_index)]
         if slots:
             await self._store.wait_applied(partition)
             folded = [slot for slot in slots if slot < partition.fold.schemas.count]
@@ -133,14 +133,14 @@ class _Step:
             )
         accounts = np.concatenate(sources)
         found: list[int] = sorted_distinct(accounts[accounts >= np.uint64(self._step.cursor)]).tolist()
-        return found[: _ACCOUNTS_A_STEP + 1]
+        return found[: _ACCOUNTS_PER_STEP + 1]
 
-    def _places(self, account: int) -> list[int]:
+    def _affected_features(self, account: int) -> list[int]:
         """Return the indexes of the features whose allowance the draft may change for an account."""
         if self._partition.judged.erased.offset_of(account) >= 0:
             return []
         found = self._draft.subscription(account, self._now())
-        return sorted({*self._draft.defaults, *(self._draft.changed_places(found[1]) if found else ())})
+        return sorted({*self._draft.defaults, *(self._draft.changed_features(found[1]) if found else ())})
 
     async def _load(self, accounts: Sequence[int]) -> None:
         """Load the accounts' month records and spilled cells in a thread, and wait for the fold to catch up."""
@@ -148,28 +148,28 @@ class _Step:
         ended = EndedMonths(self._ledger, partition.fold.month_records)
         await ended.load(self._offload, ended.shed_months(times), accounts[0], accounts[-1])
         for costs in list(self._costs.values()):
-            if not (units := costs.wanted_groups(accounts, times)).are_loaded():
-                await self._offload(units.load)
+            if not (groups := costs.wanted_groups(accounts, times)).are_loaded():
+                await self._offload(groups.load)
         await self._store.wait_applied(partition)
 
-    async def _compare(self, account: int, place: int) -> None:
+    async def _compare(self, account: int, feature_index: int) -> None:
         partition, ledger = self._partition, self._ledger
-        if ledger.is_stale(account, place):
-            await self._store.ledger_keeper.wait_exact(partition, [(account, place)])
+        if ledger.is_stale(account, feature_index):
+            await self._store.ledger_keeper.wait_exact(partition, [(account, feature_index)])
             self._follow_definitions()
-        if place not in ledger.versions.recount_starts:
+        if feature_index not in ledger.versions.recount_starts:
             return
         comparison = AccountComparison(
-            partition, self._draft, account, place, months=self._step.months, now_ns=self._now()
+            partition, self._draft, account, feature_index, months=self._step.months, now_ns=self._now()
         )
-        rows = comparison.rows(self._costs_of(place))
+        rows = comparison.rows(self._costs_of(feature_index))
         if rows is None:
-            terms = AccountGrants(comparison.drafted(), account, place)
+            terms = AccountGrants(comparison.drafted(), account, feature_index)
             measured = await self._recounts.measure_draft(partition, terms, comparison.times)
             self._follow_definitions()
             if measured is None:
                 comparison.gaps = {("events", "")}
-            elif place in ledger.versions.recount_starts:
-                rows = comparison.rows(self._costs_of(place), measured)
+            elif feature_index in ledger.versions.recount_starts:
+                rows = comparison.rows(self._costs_of(feature_index), measured)
         self._rows += rows or []
-        self._gaps.update((kind, ledger.features[place].feature.code, cap) for kind, cap in comparison.gaps)
+        self._gaps.update((kind, ledger.features[feature_index].feature.code, cap) for kind, cap in comparison.gaps)

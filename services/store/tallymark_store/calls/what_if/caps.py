@@ -25,11 +25,11 @@ from tallymark_store.queries.daily_costs import DailyCosts
 _MONDAY: Final = 4  # the day number of 1970-01-05, a Monday
 
 
-def new_caps(ledger: Ledger, draft: Ledger, account: int, place: int, now_ns: int) -> list[EffectiveCap]:
+def new_caps(ledger: Ledger, draft: Ledger, account: int, feature_index: int, now_ns: int) -> list[EffectiveCap]:
     """Return the caps with a limit that an account has under the draft, but not in the real ledger."""
-    own = ledger.account_caps.of(account, ledger.features[place].uid)
+    own = ledger.account_caps.of(account, ledger.features[feature_index].uid)
     real, drafted = (
-        caps_of(one.features[place], one.subscriptions, one.billings, own, account, now_ns)[0]
+        caps_of(one.features[feature_index], one.subscriptions, one.billings, own, account, now_ns)[0]
         for one in (ledger, draft)
     )
     had = [_limit_of(one.cap) for one in real]
@@ -56,28 +56,28 @@ class CapReplay:
         ledger: Ledger,
         costs: DailyCosts,
         account: int,
-        place: int,
+        feature_index: int,
         times: Period,
         intervals: Sequence[Drawn],
     ) -> None:
-        self._ledger, self._costs, self._account, self._place = ledger, costs, account, place
+        self._ledger, self._costs, self._account, self._feature_index = ledger, costs, account, feature_index
         self._times, self._intervals = times, intervals
-        self._months, self._zone = ledger.billings.months_of(account), ledger.features[place].zone
+        self._months, self._zone = ledger.billings.months_of(account), ledger.features[feature_index].zone
 
-    def excess(self, held: EffectiveCap) -> CapExcess | None:
+    def excess(self, effective: EffectiveCap) -> CapExcess | None:
         """Return how much a cap would have refused, which may be 0.
 
         Returns None if the cap's window or dimensions are finer than the stored totals.
         """
-        cap, kind = held.cap, window_of_cap(held.cap).kind
-        if kind not in {"day", "week", "month"} or held.month is not None:
+        cap, kind = effective.cap, window_of_cap(effective.cap).kind
+        if kind not in {"day", "week", "month"} or effective.month is not None:
             return None
         if kind == "month" and not cap.per and not cap.where:
             return self._of_intervals(cap)
         return self._of_days(cap, kind)
 
     def _month_at(self, time_ns: int) -> Period:
-        return self._ledger.month_of(self._account, self._place, time_ns)
+        return self._ledger.month_of(self._account, self._feature_index, time_ns)
 
     def _of_intervals(self, cap: Cap) -> CapExcess:
         total, windows, first_day = 0, 0, 0

@@ -41,7 +41,7 @@ class Draft:
         self._changed: dict[int, list[int]] = {}  # caches `changed_features` by version
         plan, features = (
             record.plan,
-            {place: ledger.features[place] for place in ledger.versions.recount_starts},
+            {feature_index: ledger.features[feature_index] for feature_index in ledger.versions.recount_starts},
         )
         # If the draft no longer overrides a cap, the feature's or the default plan's cap applies again.
         allowances = [*plan.features.values(), *(one.default for one in features.values() if one.default)]
@@ -51,10 +51,10 @@ class Draft:
         replaces_default = any(one.plan and one.plan.code == self._code for one in features.values())
         if step.versions is None and (plan.default or replaces_default):
             is_default = plan.default or plan.code != self._code
-            for place, one in features.items():
+            for feature_index, one in features.items():
                 changed = replace(one, plan=default_plan_of(plan, one.feature.code) if is_default else None)
                 if changed.default != one.default:
-                    self.defaults[place] = changed
+                    self.defaults[feature_index] = changed
 
     def subscription(self, account: int, now_ns: int) -> tuple[str, Phase] | None:
         """Return the group and the phase of an account's subscription that the draft replaces."""
@@ -73,26 +73,26 @@ class Draft:
             replace(phase, version=_VERSION) if self._replaces(phase) else phase, self._plans, uid
         )
 
-    def changed_places(self, phase: Phase) -> list[int]:
+    def changed_features(self, phase: Phase) -> list[int]:
         """Return the indexes of the metered features whose allowance the draft changes for a subscriber."""
         if phase.version not in self._changed:
             ledger, wanted = self._ledger, self._version.allowances
             had = ledger.subscriptions.plans[phase.plan, phase.version].allowances
-            places = (
+            feature_indexes = (
                 ledger.feature_index_of(uid) for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid)
             )
             self._changed[phase.version] = [
-                place for place in places if place in ledger.versions.recount_starts
+                feature_index for feature_index in feature_indexes if feature_index in ledger.versions.recount_starts
             ]
         return self._changed[phase.version]
 
-    def has_longer_window(self, place: int, phase: Phase | None, months: int) -> bool:
+    def has_longer_window(self, feature_index: int, phase: Phase | None, months: int) -> bool:
         """Return whether the draft introduces an allowance whose window is longer than the replayed months.
 
         `phase` is None for an account without a subscription.
         """
-        real = self._ledger.features[place]
-        had, wanted = real.default, self.defaults.get(place, real).default
+        real = self._ledger.features[feature_index]
+        had, wanted = real.default, self.defaults.get(feature_index, real).default
         if phase is not None:
             had = self._ledger.subscriptions.plans[phase.plan, phase.version].allowances.get(real.uid)
             wanted = self._version.allowances.get(real.uid)
@@ -100,12 +100,12 @@ class Draft:
             return False
         return wanted.every is None or (wanted.every == "year" and months <= YEAR)
 
-    def ledger_of(self, account: int, place: int, from_ns: int, now_ns: int) -> Ledger:
+    def ledger_of(self, account: int, feature_index: int, from_ns: int, now_ns: int) -> Ledger:
         """Return a ledger in which an account has had the draft since `from_ns`. Valid for one feature only."""
         ledger = copy.copy(self._ledger)
-        if (record := self.defaults.get(place)) is not None:
-            ledger.versions = ledger.versions.with_default(place, from_ns, record)
-            ledger.features = [*ledger.features[:place], record, *ledger.features[place + 1 :]]
+        if (record := self.defaults.get(feature_index)) is not None:
+            ledger.versions = ledger.versions.with_default(feature_index, from_ns, record)
+            ledger.features = [*ledger.features[:feature_index], record, *ledger.features[feature_index + 1 :]]
         if (found := self.subscription(account, now_ns)) is not None:
             timelines = self._timelines(ledger, account, found[0], from_ns, now_ns)
             ledger.subscriptions = ledger.subscriptions.with_timelines(account, timelines, self._plans)

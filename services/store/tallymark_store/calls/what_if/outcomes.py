@@ -43,7 +43,7 @@ class Outcome(NamedTuple):
 def outcome_of(
     ended: EndedMonths,
     account: int,
-    place: int,
+    feature_index: int,
     times: Period,
     measured: Sequence[UsageRow] | None,
     *,
@@ -62,14 +62,14 @@ def outcome_of(
     Returns:
         The outcome, or None if a stored row spans the start of a window, so that the usage must be measured.
     """
-    replayer = _OutcomeReplayer(ended.ledger, account, place, times)
+    replayer = _OutcomeReplayer(ended.ledger, account, feature_index, times)
     outcome = replayer.run(ended, measured)
     return None if replayer.spans_change and not skips_measuring else outcome
 
 
 class _OutcomeReplayer(Replayer):
-    def __init__(self, ledger: LedgerState, account: int, place: int, times: Period) -> None:
-        super().__init__(ledger, account, place, skips_measuring=True)
+    def __init__(self, ledger: LedgerState, account: int, feature_index: int, times: Period) -> None:
+        super().__init__(ledger, account, feature_index, skips_measuring=True)
         self._times = times
         self._intervals: list[Drawn] = []
         self._drawn: tuple[int, int, int] | None = (
@@ -130,8 +130,8 @@ class _OutcomeReplayer(Replayer):
         if time_ns >= self._times.start_ns and cost > 0:
             beyond_limit = self._beyond_limit(in_force, time_ns, over) if over else 0
             self._drawn = cost, over, beyond_limit
-            for source, share in self._uses[-1].covered:
-                self._from_grants += share if source.plan is None and source.offset != DEFAULT_OFFSET else 0
+            for source, amount in self._uses[-1].covered:
+                self._from_grants += amount if source.plan is None and source.offset != DEFAULT_OFFSET else 0
             self._has_default |= _leaves_default(in_force)
         return over
 

@@ -23,21 +23,21 @@ from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import ShedSummary
 
 
-def has_grants(ledger: LedgerState, account: int, place: int) -> bool:
+def has_grants(ledger: LedgerState, account: int, feature_index: int) -> bool:
     """Return whether an account has ever had a grant that doesn't come from a plan."""
     grants = ledger.tables.grants
     return any(
         grants["offset"].item(row) >= 0 and grants["every"].item(row) != EVERY_DEFAULT
-        for row in ledger.tables.chain(account, place)
+        for row in ledger.tables.chain(account, feature_index)
     )
 
 
 def outcomes_of_single_allowance(
-    ended: EndedMonths, draft: Draft, account: int, place: int, months: Sequence[Period], now_ns: int
+    ended: EndedMonths, draft: Draft, account: int, feature_index: int, months: Sequence[Period], now_ns: int
 ) -> tuple[Outcome, Outcome] | None:
     """Return an account's real outcome and its outcome under the draft, or None if they need a replay."""
     ledger, from_ns = ended.ledger, months[0].start_ns
-    timelines, record = list(ledger.subscriptions.of(account).values()), ledger.features[place]
+    timelines, record = list(ledger.subscriptions.of(account).values()), ledger.features[feature_index]
     if len(timelines) > 1 or len(ledger.billings.months_of(account).billings) > 1:
         return None
     if timelines:
@@ -53,19 +53,19 @@ def outcomes_of_single_allowance(
         start_ns, had, wanted = (
             0,
             DefaultAllowance.of(record).included,
-            DefaultAllowance.of(draft.defaults.get(place, record)).included,
+            DefaultAllowance.of(draft.defaults.get(feature_index, record)).included,
         )
-        if ledger.billings.months_of(account).billings or ledger.versions.allowances(place)[-1][0] > from_ns:
+        if ledger.billings.months_of(account).billings or ledger.versions.allowances(feature_index)[-1][0] > from_ns:
             return None
     if had is None or wanted is None or not had.every == wanted.every == "month":
         return None
-    shed = ledger.shed.of(account, place)
-    settled = [*shed.settled, *(note.used_ns for note in ledger.notes.of(account, place, Settled))]
-    if max(settled, default=-1) >= from_ns or has_grants(ledger, account, place):
+    shed = ledger.shed.of(account, feature_index)
+    settled = [*shed.settled, *(note.used_ns for note in ledger.notes.of(account, feature_index, Settled))]
+    if max(settled, default=-1) >= from_ns or has_grants(ledger, account, feature_index):
         return None
-    costs = _costs_of(ended, account, place, shed, months)
+    costs = _costs_of(ended, account, feature_index, shed, months)
     used = [(month, cost) for month, cost in zip(months, costs, strict=True) if month.start_ns >= start_ns]
-    if sum(costs) > sum(cost for _, cost in used) or ledger.versions.recount_starts[place].append_ns > max(
+    if sum(costs) > sum(cost for _, cost in used) or ledger.versions.recount_starts[feature_index].append_ns > max(
         from_ns, start_ns
     ):
         return None
@@ -92,13 +92,13 @@ def _follows_months(ledger: LedgerState, account: int, timeline: Timeline, month
 
 
 def _costs_of(
-    ended: EndedMonths, account: int, place: int, shed: ShedSummary, months: Sequence[Period]
+    ended: EndedMonths, account: int, feature_index: int, shed: ShedSummary, months: Sequence[Period]
 ) -> list[int]:
-    first = next(ended.ledger.tables.chain(account, place), -1)
+    first = next(ended.ledger.tables.chain(account, feature_index), -1)
     stored = [] if first < 0 else list(ended.ledger.months_of(first))
     for month in months:
         if month.end_ns <= shed.point.time_ns:
-            record = ended.record(account, place, record_month(month.end_ns))
+            record = ended.record(account, feature_index, record_month(month.end_ns))
             stored += record.months if record is not None else []
     costs = {start_ns: included + over for start_ns, _, included, over, _ in stored}
     return [costs.get(month.start_ns, 0) for month in months]

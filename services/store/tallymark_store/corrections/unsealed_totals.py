@@ -11,8 +11,8 @@ import msgspec
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_store.corrections.amounts import unsealed_amounts
 from tallymark_store.corrections.event_reader import Reader, StoreReads
-from tallymark_store.corrections.metrics import Concerned
-from tallymark_store.corrections.plans import standing_of
+from tallymark_store.corrections.metrics import AffectedMetrics
+from tallymark_store.corrections.plans import overlay_of
 from tallymark_store.corrections.totals import counted_totals
 from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.partition import Partition
@@ -32,14 +32,14 @@ async def unsealed(
     uids = {stored.metric_uid, *(fold.schemas.record(one.slot).uid for one in fold.schemas.parts_of(slot))}
     if not any(account in one.accounts and not uids.isdisjoint(one.uids) for one in fold.corrections):
         return stored
-    standing = await offload(standing_of, fold.corrections.fixed_copy())
-    metrics = Concerned(fold.schemas, [slot], [], 0, fold.billings.snapshot(account))
+    overlay = await offload(overlay_of, fold.corrections.fixed_copy())
+    metrics = AffectedMetrics(fold.schemas, [slot], [], 0, fold.billings.snapshot(account))
     reader = Reader(reads, partition, metrics, stored.as_of, offload)
     if metrics.aggregation(slot).is_over_time:
-        rows = await unsealed_amounts(reader, slot, call, stored.rows, standing)
+        rows = await unsealed_amounts(reader, slot, call, stored.rows, overlay)
     else:
         totals = await counted_totals(
-            reader, slot, [(account, bucket) for bucket in call.buckets], standing, fold.rules
+            reader, slot, [(account, bucket) for bucket in call.buckets], overlay, fold.rules
         )
         rows = [Row(totals[account, bucket], number) for number, bucket in enumerate(call.buckets)]
     return msgspec.structs.replace(stored, rows=rows)

@@ -15,22 +15,22 @@ from tallymark_protocol.periods.account_months import AccountMonths
 from tallymark_protocol.periods.bill_periods import line_ranges
 from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of
 from tallymark_protocol.totals.bill_lines import spans_periods
-from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.fold import Fold
 from tallymark_store.fold.billing.correction_steps import LinesFinal
 
 _REVIEW_NS: Final = DAY_NS  # the longest delay until a review runs
 
 
-def awaited_of(metrics: Concerned, events: Iterable[Held]) -> list[tuple[int, int, int, int]]:
+def postponed_lines(metrics: AffectedMetrics, events: Iterable[SlotEvent]) -> list[tuple[int, int, int, int]]:
     """Return the lines whose adjustments must be postponed, as rows of `Step.awaited`.
 
     Raises InvalidRequestError if a line's raw events would be deleted before the review reads them.
     """
     slots = {slot for slot in metrics.slots if spans_periods(metrics.schemas.record(slot).schema)}
     times: dict[tuple[int, int], tuple[int, int]] = {}
-    for held in events if slots else ():
-        slot, account, time_ns = metrics.owner(held), held.event.account_id, held.event.event_time_ns
+    for item in events if slots else ():
+        slot, account, time_ns = metrics.owner(item), item.event.account_id, item.event.event_time_ns
         if slot in slots and metrics.is_sealed(slot, account, time_ns):
             first_ns, last_ns = times.get((account, slot), (time_ns, time_ns))
             times[account, slot] = min(first_ns, time_ns), max(last_ns, time_ns)

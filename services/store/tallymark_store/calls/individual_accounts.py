@@ -14,7 +14,7 @@ from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.messages import Row, StoreTotals
 from tallymark_protocol.totals.account_sums import add_rows
 
-_ACCOUNTS_A_TURN: Final = 16
+_ACCOUNTS_PER_ITERATION: Final = 16
 
 
 async def with_accounts(
@@ -40,7 +40,7 @@ async def with_accounts(
         if call.after is not None and (count == call.top or len(rows) >= limits.QUERY_ROWS_MAX):
             others = [row for row in others if row.account_id < account]
             break
-        if not number % _ACCOUNTS_A_TURN:
+        if not number % _ACCOUNTS_PER_ITERATION:
             await asyncio.sleep(0)
     if call.after is not None:
         rows = sorted(others + rows, key=lambda row: row.account_id)

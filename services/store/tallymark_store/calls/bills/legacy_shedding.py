@@ -46,11 +46,11 @@ class BillShedding:
     async def _run(self, partition: Partition, fold: Fold) -> None:
         try:
             while partition.fold is fold and _has_more(fold):
-                async with self._corrections.turn(partition):
-                    if has_room := fold.month_records.pending_bytes < _PENDING_BYTES_MAX:
+                async with self._corrections.locked(partition):
+                    if has_capacity := fold.month_records.pending_bytes < _PENDING_BYTES_MAX:
                         self._store.control_records.append_correction(partition, STEP)
                         await self._corrections.wait_folded(partition)
-                await asyncio.sleep(0 if has_room else _PAUSE_S)
+                await asyncio.sleep(0 if has_capacity else _PAUSE_S)
         except TallymarkError as error:
             self._begun.discard(fold)
             _log.info("partition %d: moving old bills to files is delayed: %s", partition.partition, error)
