@@ -107,7 +107,9 @@ async def wait_spilled(node: dev.Node) -> None:
 async def take(node: dev.Node, target: Path, *, digests: bool = True):
     coordinator = RemoteCoordinator(node.store_address, rng=random.Random(1))
     try:
-        return await BackupWriter(FolderTarget(target), coordinator, random.Random(2), digests=digests).run(NOW)
+        return await BackupWriter(FolderTarget(target), coordinator, random.Random(2), digests=digests).run(
+            NOW
+        )
     finally:
         await coordinator.close()
 
@@ -605,7 +607,9 @@ async def test_backups_that_end_together_get_different_numbers(
     """No backup overwrites another one's manifest, also where clusters share a target."""
     both = asyncio.Barrier(2)
 
-    async def read(backup_writer: BackupWriter, partition_count: int) -> tuple[cuts.Cut, list[layout.PartitionBackup]]:
+    async def read(
+        backup_writer: BackupWriter, partition_count: int
+    ) -> tuple[cuts.Cut, list[layout.PartitionBackup]]:
         del backup_writer, partition_count
         await both.wait()
         return cuts.Cut([], 1, []), [layout.PartitionBackup(0, 0, b"", b"", (), (), ())]

@@ -18,7 +18,7 @@ from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, Met
 from tallymark_node import dev
 from tallymark_node.backup import cuts, layout, writer
 from tallymark_node.backup.restore import Restorer
-from tallymark_node.backup.writer import Summary, BackupWriter
+from tallymark_node.backup.writer import BackupWriter, Summary
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import ServerError, UnavailableError

@@ -151,7 +151,10 @@ ALL = [
         lambda: [(joined_lines.JoinedLines, "feature", lambda _, _bill, line, _others: line)],
     ),
     Mutation(
-        "leave_backfills_uncorrected", "BILL-", _SMALL, lambda: [(AffectedMetrics, "backfills", lambda *_: [])]
+        "leave_backfills_uncorrected",
+        "BILL-",
+        _SMALL,
+        lambda: [(AffectedMetrics, "backfills", lambda *_: [])],
     ),
     Mutation("cap_only_the_newest_remainder", "BILL-", _PLANS, _cap_only_the_newest_remainder),
     Mutation("drop_rollover_on_a_change", "BILL-", _PLANS, _drop_rollover_on_a_change),

@@ -407,8 +407,12 @@ class YearSimulation(RoundSimulation, Members):
         coordinator = SimCoordinator(self.etcd, auditor.name, auditor.loop)
         while True:
             try:
-                backup_writer = BackupWriter(self._backups, coordinator, self._new_rng(), digests=True, timeout_s=3.0)
-                return layout.load_manifest(self._backups, (await backup_writer.run(auditor._clock.now_ns())).number)
+                backup_writer = BackupWriter(
+                    self._backups, coordinator, self._new_rng(), digests=True, timeout_s=3.0
+                )
+                return layout.load_manifest(
+                    self._backups, (await backup_writer.run(auditor._clock.now_ns())).number
+                )
             except TallymarkError as error:
                 self.trace("operator", "has no backup: %s", error)
                 await asyncio.sleep(1)

@@ -6,7 +6,11 @@ A cut takes three steps::
     have all leaders pin their partitions, at nearly the same moment (`tallymark_store.replicas.backups`)
     read the keys again
 
-The keys define which metrics and features exist and which loads count, and leaders copy these definitions into their logs. If no such key changed between the two reads, no pinned log is ahead of the keys. A log may lag behind the keys: the restored server's leaders then write the missing definitions, as after any period without a leader. If a key changed, the cut starts over. The cut also starts over if a partition changed its leader, because the old leader might lack events that the new leader acknowledged.
+The keys define which metrics and features exist and which loads count, and leaders copy these definitions
+into their logs. If no such key changed between the two reads, no pinned log is ahead of the keys. A log may
+lag behind the keys: the restored server's leaders then write the missing definitions, as after any period
+without a leader. If a key changed, the cut starts over. The cut also starts over if a partition changed its
+leader, because the old leader might lack events that the new leader acknowledged.
 
 A `PinSet` lasts until it is released. Reading may take hours, and every piece reflects the moment of the cut.
 """
@@ -50,7 +54,8 @@ KEEP_ALIVE_S: Final = 30.0
 _UNANSWERED_MAX: Final = 4  # unanswered keep-alives after which the pin set counts as lost
 _RELEASE_S: Final = 2.0  # the timeout for releasing a pin set
 _LEGACY_PIN_SETS_MAX: Final = 16  # the most that a store of an earlier release holds at once
-# The keys that determine what is counted. ZONE_DATA is included because the metrics' clock changes must match it: with another version, a store with an older `tzdata` package would undo those changes.
+# The keys that determine what is counted. ZONE_DATA is included because the metrics' clock changes must match
+# it: with another version, a store with an older `tzdata` package would undo those changes.
 _DEFINITION_KEYS: Final = (
     METRICS,
     UNITS,
@@ -108,7 +113,10 @@ class PinSet:
         return await self._peer.call(call, BackupPiece, timeout_s=self._timeout_s)
 
     async def list_checkpoint(self) -> list[BackupFile]:
-        """Return the checkpoint's files, which the store first reads for their checksums. Raises as `read`."""
+        """Return the checkpoint's files, which the store first reads for their checksums.
+
+        Raises as `read`.
+        """
         plan = self.plan
         if not self.is_listed:
             call = StoreBackup(self.number, token=plan.token, is_kept=True)
@@ -196,7 +204,8 @@ class Cutter:
             ServerError: a store of an earlier release can't pin so many partitions.
             TallymarkError: any other error of a store or the coordinator.
         """
-        # The backup gets the keys of this first read, so that the cursors of webhooks are never ahead of the alerts in the logs.
+        # The backup gets the keys of this first read, so that the cursors of webhooks are never ahead of the
+        # alerts in the logs.
         before = await self._coordinator.range(b"")
         pin_sets = await self._pin_all(_leaders(before.items, partition_count))
         keeping = asyncio.get_running_loop().create_task(_keep_alive(pin_sets))
@@ -252,7 +261,8 @@ class Cutter:
 def first_change(before: list[KeyValue], after: list[KeyValue]) -> str:
     """Return the first key of a definition or a leader that differs between two reads, or "".
 
-    A new operation is a change too: the partitions might contain some of its steps, and nobody would finish it after a restore.
+    A new operation is a change too: the partitions might contain some of its steps, and nobody would finish
+    it after a restore.
     """
 
     def seen(items: list[KeyValue]) -> set[tuple[bytes, int]]:

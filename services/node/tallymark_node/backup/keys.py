@@ -23,7 +23,7 @@ _BATCH: Final = 64  # keys per transaction
 
 
 async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[bytes]:
-    """Check that the coordinator's prefix has no foreign keys, and return the leftovers of an earlier attempt.
+    """Check that the coordinator's prefix has no foreign keys. Return the keys of an earlier attempt.
 
     Args:
         coordinator: the restored cluster's coordinator.

@@ -26,7 +26,8 @@ from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.object_stores.targets import Target
 
 FORMAT_VERSION: Final = 1
-# The format version of a backup with encrypted secrets. Earlier releases must refuse such a backup, because they would report its records as damaged.
+# The format version of a backup with encrypted secrets. Earlier releases must refuse such a backup, because
+# they would report its records as damaged.
 SEALED_VERSION: Final = 2
 BACKUPS: Final = "backups"
 _CHECK: Final = ',"crc32c":"%08x"}\n'
@@ -66,9 +67,7 @@ class PartitionBackup(msgspec.Struct, frozen=True):
     archive: bytes  # the encoded manifest of the archive; empty if there is none
     checkpoint_files: tuple[BackupObject, ...]
     archive_files: tuple[BackupObject, ...]
-    log: tuple[
-        LogPart, ...
-    ]  # contiguous; empty if the log has no record after the checkpoint
+    log: tuple[LogPart, ...]  # contiguous; empty if the log has no record after the checkpoint
     digest: str = ""  # the digest of the state at `end`; "" if none was requested
     archive_problem: str = ""  # why the backup lacks the partition's archive, if it does
 

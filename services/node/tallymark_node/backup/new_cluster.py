@@ -55,7 +55,8 @@ class NewCluster:
         cluster: the cluster's constants. Its id is replaced.
         node_id: the id of the only node.
         rng: generates ids.
-        is_separate: whether clients treat the new cluster as unrelated, and so don't send it the events that they queued for the old cluster.
+        is_separate: whether clients treat the new cluster as unrelated, and so don't send it the events that
+            they queued for the old cluster.
 
     Attributes:
         cluster: the new cluster's constants.

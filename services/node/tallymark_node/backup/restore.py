@@ -57,7 +57,8 @@ class Restorer:
         node_id: the id of the restored cluster's only node.
         rng: generates ids.
         segment_bytes: the size of the log's segments.
-        secrets: cluster secrets to try. One must be the secret with which the backup's secrets were encrypted.
+        secrets: cluster secrets to try. One must be the secret with which the backup's secrets were
+            encrypted.
         drops_secrets: whether to leave out webhooks, senders and the secrets of customer tokens.
         is_separate: as in `NewCluster`.
         erased: accounts to erase at the first start, in addition to those that the backup has as erased.
@@ -165,7 +166,8 @@ class Restorer:
     def _restore_log(self, wal: Wal, part: PartitionBackup) -> int:
         number, end = part.partition, 0
         if not part.log and part.checkpoint:
-            # All of this partition's records were dropped, because other partitions filled the later segments. Its log starts at the checkpoint.
+            # All of this partition's records were dropped, because other partitions filled the later
+            # segments. Its log starts at the checkpoint.
             manifest = self._manifest(part)
             end = manifest.offset
             wal.reset(number, end, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
@@ -245,7 +247,8 @@ class Restorer:
         for item in part.archive_files:
             self._progress(f"partition {part.partition}: {item.name}")
             self._copy(disk, item)
-        # The restored log reuses the offsets after its end, possibly for other erasures. A file must not claim to have applied those.
+        # The restored log reuses the offsets after its end, possibly for other erasures. A file must not
+        # claim to have applied those.
         files = tuple(
             msgspec.structs.replace(file, erased_below=min(file.erased_below, part.end))
             for file in manifest.files
@@ -289,7 +292,8 @@ class Restorer:
         for number in self._new.copy_ids:
             index = wal.partitions.get(number)
             ends[number] = 0 if index is None else index.last_append_ns()
-        # The histories get their random names at the start, not here: the directory may be copied first, and each copy needs its own names.
+        # The histories get their random names at the start, not here: the directory may be copied first, and
+        # each copy needs its own names.
         histories.write(disk, histories.Restored(ends=ends))
 
     def _stored_keys(self) -> list[KeyValue]:
@@ -302,7 +306,7 @@ class Restorer:
         return self._with_erasures(encryption.unseal(items, self._secrets, self._backup.cluster.cluster_id))
 
     def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
-        """Return the keys with all erasures requested anew, and erased accounts removed from other records."""
+        """Return the keys with all erasures requested anew, and erased accounts removed elsewhere."""
         requested = dict.fromkeys(self.erased, self._backup.taken_ns) | requested_in(items)
         self.erased = set(requested)
         return with_erasures(items, requested, self._backup.revision)

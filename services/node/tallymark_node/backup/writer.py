@@ -151,7 +151,7 @@ class BackupWriter:
         return summary
 
     async def _newest(self, known: list[int], cluster_id: str) -> Backup | None:
-        """Return the newest readable backup if it is of this cluster, so that its log objects can be reused."""
+        """Return the newest readable backup if it is of this cluster. Its log objects can be reused."""
         for number in reversed(known):
             try:
                 backup = await asyncio.to_thread(layout.load_manifest, self._target, number)
@@ -163,7 +163,8 @@ class BackupWriter:
     async def _keys(self, items: list[KeyValue]) -> BackupObject:
         data = msgspec.msgpack.encode(items)
         crc = int(google_crc32c.value(data))
-        # The name needs a strong hash: no offset identifies this content, and callers could craft a CRC collision.
+        # The name needs a strong hash: no offset identifies this content, and callers could craft a CRC
+        # collision.
         digest = hashlib.blake2b(data, digest_size=16).hexdigest()
         name = layout.object_name("coordinator", f"{digest}-keys", crc, len(data))
         if not await self._exists(name, len(data)):
@@ -240,7 +241,8 @@ class BackupWriter:
             try:
                 archive_files.append(await self._file(pin_set, file))
             except _ArchiveDamagedError as error:
-                # An archive with a missing file would look complete, so omit the whole archive. The checkpoint and the log are still worth backing up.
+                # An archive with a missing file would look complete, so omit the whole archive. The
+                # checkpoint and the log are still worth backing up.
                 archive, problem, archive_files = b"", error.message, []
             cut.check()
         return PartitionBackup(
@@ -370,9 +372,11 @@ class BackupWriter:
 
 
 def reusable_part_count(sizes: Sequence[int]) -> int:
-    """Return how many of a log's first objects the next backup reuses, given their sizes. It rewrites the rest.
+    """Return how many of a log's first objects the next backup reuses, given their sizes.
 
-    An object is rewritten only if it is tiny, or the later objects together are at least as large. A backup's size is therefore proportional to the new records, and a log has few small objects.
+    It rewrites the rest. An object is rewritten only if it is tiny, or the later objects together are at
+    least as large. A backup's size is therefore proportional to the new records, and a log has few small
+    objects.
     """
     kept, later = len(sizes), 0
     for index in reversed(range(len(sizes))):

@@ -1,6 +1,8 @@
 """Copies one partition of the old cluster into a `PartitionSplit`, and follows the partition's log.
 
-The follower always holds a `PinSet` on the partition, and gets the next pin set before it releases the previous one. The store therefore keeps the log from the follower's offset on. If a store crash ends the pin set and the store then drops that part of the log, the follower copies the partition again.
+The follower always holds a `PinSet` on the partition, and gets the next pin set before it releases the
+previous one. The store therefore keeps the log from the follower's offset on. If a store crash ends the pin
+set and the store then drops that part of the log, the follower copies the partition again.
 """
 
 from __future__ import annotations

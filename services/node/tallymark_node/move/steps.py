@@ -6,7 +6,9 @@
     publish   write the keys to etcd if the new cluster uses etcd, and give the new folder its final name
     end       tell the old cluster's processes to exit
 
-Marking the old cluster as moved is the point of no return. After any earlier failure the old cluster resumes service, and the next run starts over. The marker file MOVED is written to the new folder just before that point, so that the next run can recognise a folder that only needs to be published.
+Marking the old cluster as moved is the point of no return. After any earlier failure the old cluster resumes
+service, and the next run starts over. The marker file MOVED is written to the new folder just before that
+point, so that the next run can recognise a folder that only needs to be published.
 """
 
 from __future__ import annotations
@@ -59,9 +61,7 @@ T = TypeVar("T")
 MARKER: Final = "MOVED"
 COPIES_MAX: Final = 2  # partitions copied at once: each briefly has all its cells in memory
 FOLLOW_S: Final = 1.0  # between polls of a copied partition while others are still copied
-NEAR_S: Final = (
-    0.5  # a catch-up pass this short is close enough to begin the switch
-)
+NEAR_S: Final = 0.5  # a catch-up pass this short is close enough to begin the switch
 ROUND_S_MAX: Final = 20.0  # a switch after a slower pass would refuse calls for too long
 _SPEEDUP_RATIO: Final = 0.8
 _END_S: Final = 5.0  # how long to retry telling the old cluster to exit
@@ -160,7 +160,7 @@ class Mover:
             )
 
     async def _check_finished_folder(self, marker: MoveMarker) -> None:
-        """Check that a folder which an earlier run finished is the old cluster's successor, if that responds."""
+        """Check that an already finished folder is the old cluster's successor, if that cluster responds."""
         is_successor = marker.partition_count == self._plan.partition_count
         with contextlib.suppress(UnavailableError):
             if (await read_cluster(await self._old.coordinator())).cluster_id == marker.successor:
@@ -222,11 +222,15 @@ class Mover:
         for number in range(cluster.partition_count):
             successors = Successors(number, old_count=cluster.partition_count, new_count=count)
             folders = self._work / f"old-{number}", self._made / "store"
-            self._followers.append(
-                Follower(
-                    self._old, successors, *folders, dedup_window_ns=cluster.dedup_window_ns, rng=self._rng, progress=self._progress
-                )
-            )  # fmt: skip
+            follower = Follower(
+                self._old,
+                successors,
+                *folders,
+                dedup_window_ns=cluster.dedup_window_ns,
+                rng=self._rng,
+                progress=self._progress,
+            )
+            self._followers.append(follower)
         await self._copy()
         return await self._old.with_retries(partial(self._switch, cluster, new, began))
 
@@ -247,7 +251,8 @@ class Mover:
     async def _copy(self) -> None:
         """Copy all partitions, a few at a time.
 
-        Partitions that are already copied keep following their logs, so that the stores can drop old segments.
+        Partitions that are already copied keep following their logs, so that the stores can drop old
+        segments.
         """
         copy_slots, left = asyncio.Semaphore(COPIES_MAX), set(self._followers)
         are_copied = asyncio.Event()
@@ -329,12 +334,16 @@ class Mover:
             disk.remove(name)
         return new.open_log(disk, self._plan.segment_bytes)
 
-    def _complete_folder(self, new: NewCluster, wal: Wal, stored: list[KeyValue], revision: int) -> MoveMarker:
+    def _complete_folder(
+        self, new: NewCluster, wal: Wal, stored: list[KeyValue], revision: int
+    ) -> MoveMarker:
         """Finish the new log, and durably write the keys and the marker."""
         new.end_log(RealDisk(self._made / "store"), wal)
         revision, items = new.keys(stored, revision)
         write_image(self._made / "coordinator", Image(revision, 1, items))
-        marker = MoveMarker(new.cluster.cluster_id, new.cluster.partition_count, len(self._followers), new.seen)
+        marker = MoveMarker(
+            new.cluster.cluster_id, new.cluster.partition_count, len(self._followers), new.seen
+        )
         disk = RealDisk(self._made)
         with contextlib.closing(disk.create(f"{MARKER}.new")) as file:
             file.write_sync(0, [msgspec.json.encode(marker)])

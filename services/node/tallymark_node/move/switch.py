@@ -96,7 +96,6 @@ async def end(coordinator: Coordinator, successor: str) -> None:
     switch = None if item is None else decode_value(Switch, item)
     if switch is not None and (switch.stage, switch.successor) == (Stage.MOVED, successor):
         value = msgspec.msgpack.encode(msgspec.structs.replace(switch, stage=Stage.ENDED))
-        with contextlib.suppress(
-            UnavailableError
-        ):  # a process that embeds the coordinator may exit before it responds
+        # A process that embeds the coordinator may exit before it responds.
+        with contextlib.suppress(UnavailableError):
             await coordinator.put(MOVE, value)

@@ -1,6 +1,8 @@
 """Stores a change of a subscription, a cap or a billing day together with its audit entry (ADR 45).
 
-The entry is an event in the log record just before the change, so a log that has the change also has the entry. The entry's id is derived from the call's `CallOrder`, so any later leader can recognise a retry of the call.
+The entry is an event in the log record just before the change, so a log that has the change also has the
+entry. The entry's id is derived from the call's `CallOrder`, so any later leader can recognise a retry of the
+call.
 """
 
 from __future__ import annotations

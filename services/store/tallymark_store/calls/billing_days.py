@@ -68,9 +68,11 @@ def subscription_billing(
     now_ns: int,
     sealing_ns: int,
 ) -> SetBilling | None:
-    """Return the record that aligns an account's billing months with a subscription; None if they are aligned.
+    """Return the record that aligns an account's billing months with a subscription, if one is needed.
 
-    An account's first billing, or a billing that `restarts`, begins at `from_ns`. If the account's bills rule that out, it begins as early as they allow, and now at the latest. A restart is never backdated beyond the running month. Any other billing begins when the running month ends.
+    An account's first billing, or a billing that `restarts`, begins at `from_ns`. If the account's bills rule
+    that out, it begins as early as they allow, and now at the latest. A restart is never backdated beyond the
+    running month. Any other billing begins when the running month ends.
 
     Raises:
         InvalidRequestError: a feature would ignore the billing day.
@@ -102,7 +104,9 @@ def subscription_billing(
         from_ns = min(_earliest_start(partition, account, billing, now_ns, sealing_ns), at_once_ns)
     if set_ns is None:
         set_ns = _set_ns(partition, reads, account, min(from_ns, now_ns), now_ns)
-        # Thresholds need a cell for the first billing month. Reads never treat the cell of a month that begins within `ahead_ns` of `set_ns` as complete, so it is harmless that the cell lacks the events of the few seconds by which the billing is backdated.
+        # Thresholds need a cell for the first billing month. Reads never treat the cell of a month that
+        # begins within `ahead_ns` of `set_ns` as complete, so it is harmless that the cell lacks the events
+        # of the few seconds by which the billing is backdated.
         ahead_ns, first = limits.TIME_FUTURE_NS_MAX, Anchor(0, day, clock_ns, zone).period_at(from_ns)
         if now_ns - ahead_ns <= from_ns and now_ns + ahead_ns < first.end_ns and from_ns > last_set_ns:
             set_ns = min(set_ns, from_ns)
@@ -132,9 +136,8 @@ def _earliest_start(
             closing_ns = _closing_ns(partition, account, billing._replace(from_ns=from_ns))
             if closing_ns < from_ns:
                 return from_ns
-            until_ns = min(
-                closing_ns + 1, day_of(from_ns, billing.zone).end_ns
-            )  # from the next day on, the bills may belong to other months
+            # From the next day on, the bills may belong to other months.
+            until_ns = min(closing_ns + 1, day_of(from_ns, billing.zone).end_ns)
         from_ns = next_microsecond(until_ns - 1)
 
 

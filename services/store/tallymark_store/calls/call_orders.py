@@ -17,11 +17,12 @@ class LatestCalls:
 
     def __init__(self, most: int = _REMEMBERED_MAX) -> None:
         self._most = most
-        # By the hash of a client and a subject: the latest call's sequence number, and the log's end when that call first arrived.
+        # By the hash of a client and a subject: the latest call's sequence number, and the log's end when
+        # that call first arrived.
         self._latest: OrderedDict[int, tuple[int, int]] = OrderedDict()
 
     def note(self, order: CallOrder, subject: Hashable, log_end: int) -> tuple[int, int]:
-        """Record a call, and return the sequence number and log end of the client's latest call on the subject."""
+        """Record a call. Return the sequence number and log end of the client's latest on that subject."""
         if not order.client:
             return order.sequence, log_end
         key = hash((order.client, subject))
@@ -33,12 +34,13 @@ class LatestCalls:
         return latest
 
     def change(self, order: CallOrder, subject: Hashable, what: str, write: Callable[[], bool]) -> bool:
-        """Run the idempotent function `write`, unless a later call of the same client has superseded this call.
+        """Run the idempotent function `write`, unless a later call of the same client superseded this call.
 
         Returns whether this attempt at the call, or an earlier attempt, changed anything.
 
         Raises:
-            UnavailableError: with the code CHANGED, if the call is superseded. `what` names the subject in the message.
+            UnavailableError: with the code CHANGED, if the call is superseded. `what` names the subject in
+                the message.
         """
         if self.note(order, subject, 0)[0] > order.sequence:
             raise changed(what, "was changed by a later call of this client")

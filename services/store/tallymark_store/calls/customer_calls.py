@@ -37,7 +37,8 @@ class CustomerCalls:
     def admit(self, account: int, now_ns: int, *, removes: bool = False) -> Customer:
         """Count a call against the limit, and return the customer's state.
 
-        The removal of a cap is never refused, or the cap could block the account for an hour. A removal writes a record only if the cap was set.
+        The removal of a cap is never refused, or the cap could block the account for an hour. A removal
+        writes a record only if the cap was set.
 
         Raises:
             BackpressureError: the limit is reached. Not retriable, because the wait is longer than any call.

@@ -34,7 +34,9 @@ class CustomerLists:
         self._store = store
         self._slice_lock = asyncio.Lock()  # lets only one list run a slice per loop iteration
 
-    async def answer(self, partition: Partition, feature_index: int, asked: StoreCustomers) -> StoreCustomersResult:
+    async def answer(
+        self, partition: Partition, feature_index: int, asked: StoreCustomers
+    ) -> StoreCustomersResult:
         """Read the accounts from the call's cursor on. Raises as `EntitlementCalls.answer`."""
         loop, epoch = asyncio.get_running_loop(), partition.epoch
         until_s, cursor = loop.time() + _STEP_S, asked.cursor
@@ -45,7 +47,9 @@ class CustomerLists:
         selection = CustomerSelection(partition, feature_index, asked, refused)
         if not cursor:  # an account whose first take was refused has no row in the ledger
             ledger = partition.judged.ledger
-            rowless = [one for one in refused if core.first_grant(ledger.tables.native, one, feature_index) < 0]
+            rowless = [
+                one for one in refused if core.first_grant(ledger.tables.native, one, feature_index) < 0
+            ]
             for first in range(0, len(rowless), _ROWS_PER_ITERATION):
                 await self._read(
                     partition,
@@ -65,7 +69,12 @@ class CustomerLists:
         return StoreCustomersResult(rows, selection.total, cursor)
 
     async def _read(
-        self, partition: Partition, epoch: int, feature_index: int, selection: CustomerSelection, accounts: Accounts
+        self,
+        partition: Partition,
+        epoch: int,
+        feature_index: int,
+        selection: CustomerSelection,
+        accounts: Accounts,
     ) -> None:
         estimates = self._store.estimates
         accounts = selection.wanted(accounts, self._now_ns(partition, epoch))
@@ -74,12 +83,16 @@ class CustomerLists:
             if selection.needs_pace:
                 await estimates.wait_readable(partition, feature_index, accounts.tolist())
             now_ns = self._now_ns(partition, epoch)
-            rows = estimates.of(partition, feature_index).rows(accounts, now_ns, with_pace=selection.needs_pace)
+            rows = estimates.of(partition, feature_index).rows(
+                accounts, now_ns, with_pace=selection.needs_pace
+            )
             accounts, unknown = accounts[len(rows) :], selection.incomplete_rows(rows, now_ns)
             while unknown := selection.fill_from_cache(rows, unknown):
                 await self._yield_loop()
                 some, unknown = unknown[:_COMPLETED_PER_ITERATION], unknown[_COMPLETED_PER_ITERATION:]
-                await self._store.ledger_keeper.wait_exact(partition, [(one.account, feature_index) for one in some])
+                await self._store.ledger_keeper.wait_exact(
+                    partition, [(one.account, feature_index) for one in some]
+                )
                 now_ns = self._now_ns(partition, epoch)
                 estimator = estimates.of(partition, feature_index) if selection.needs_pace else None
                 for one in some:

@@ -1,6 +1,7 @@
 """Refuses reads of feature usage in months that retention has deleted (ADR 52).
 
-A deleted month looks like a month without usage, and a month may be deleted during a read. The check therefore runs after the result is computed.
+A deleted month looks like a month without usage, and a month may be deleted during a read. The check
+therefore runs after the result is computed.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ def first_kept_ns(partition: Partition, feature_index: int) -> int:
 
 def _calendar_kept_ns(partition: Partition, feature_index: int) -> int:
     judged = partition.judged
-    return month_of(judged.rules.horizons.start_ns + MARGIN_NS, judged.ledger.features[feature_index].zone).start_ns
+    return month_of(
+        judged.rules.horizons.start_ns + MARGIN_NS, judged.ledger.features[feature_index].zone
+    ).start_ns
 
 
 def check_feature_months_kept(

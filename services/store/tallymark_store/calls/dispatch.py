@@ -119,7 +119,9 @@ class Calls:
             first = partition.judged.schemas.offsets_of(partition.judged.schemas.slot_of_uid(record.uid))[0]
             found = self._sources.item(sources_key(call.code))
             if call.source and found is not None and found.mod_revision == call.source:
-                # No event can be judged between reading the source and reading this offset, and any later leader knows the source too. All events from this offset on are therefore counted by the source.
+                # No event can be judged between reading the source and reading this offset, and any later
+                # leader knows the source too. All events from this offset on are therefore counted by the
+                # source.
                 source = partition.log_end
         await store.wait_committed(partition, partition.log_end, generation)
         return SourcesKnown(store.catalog.revision, first, source)

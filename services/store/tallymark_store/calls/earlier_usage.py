@@ -73,7 +73,8 @@ def sealed_usage_until(partition: Partition, account: int, from_ns: int, sealing
 def fixed_usage_until(partition: Partition, account: int, from_ns: int, now_ns: int, sealing_ns: int) -> int:
     """Return the end of an account's feature usage that no recount can move to another month.
 
-    Usage is fixed if it is in an opening balance, if its raw events were deleted, or if it would leave a sealed month. Returns 0 if no such usage ends after `from_ns`.
+    Usage is fixed if it is in an opening balance, if its raw events were deleted, or if it would leave a
+    sealed month. Returns 0 if no such usage ends after `from_ns`.
     """
     ledger, schemas, found = partition.judged.ledger, partition.judged.schemas, [0]
     ledger.sync_metrics(schemas)

@@ -52,6 +52,7 @@ from tallymark_store.calls.audited_changes import AuditedChanges
 from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
 from tallymark_store.calls.call_orders import LatestCalls
+from tallymark_store.calls.checks import check_still_leading, find_metric, require_rules
 from tallymark_store.calls.customer_calls import CustomerCalls
 from tallymark_store.calls.customer_lists import CustomerLists
 from tallymark_store.calls.deleted_months import check_feature_months_kept
@@ -143,11 +144,7 @@ class EntitlementCalls:
         else:
             found = await self._subscriptions.answer(partition, call)
         await store.wait_committed(partition, partition.judged.end, generation)
-        store.serving(number)
-        if store.generation(number) != generation or not self._lease.is_valid:
-            raise UnavailableError(
-                f"partition {number} is not led by this store any more", code=ErrorCode.NOT_LEADER
-            )
+        check_still_leading(store, number, generation, is_valid=self._lease.is_valid)
         if isinstance(found, MonthsPage):
             return msgspec.structs.replace(found, rows=named(partition.judged.names, found.rows))
         return found
@@ -174,7 +171,9 @@ class EntitlementCalls:
                 await self._store.features.catch_up()
                 entry = await self._changes.open(partition, entry)
                 feature_indexes = range(len(partition.judged.ledger.features))
-                await self._recounts.catch_up(partition, [(call.account_id, feature_index) for feature_index in feature_indexes])
+                await self._recounts.catch_up(
+                    partition, [(call.account_id, feature_index) for feature_index in feature_indexes]
+                )
                 async with nullcontext() if call.since is None else self._corrections.locked(partition):
                     await self._store.wait_applied(partition)
                     leading = self._store.leading(partition.partition)
@@ -192,19 +191,17 @@ class EntitlementCalls:
                 page = await self._feature_months(partition, call)
                 account = call.account_id if isinstance(call, FeatureMonths) else None
                 feature_index = await self._feature_index_of(partition, call.feature)
-                check_feature_months_kept(partition, account, feature_index, call.period, self._now_ns(partition))
+                check_feature_months_kept(
+                    partition, account, feature_index, call.period, self._now_ns(partition)
+                )
                 return page
 
     # ------------------------------------------------------------ billing days
 
     def _set_billing(self, partition: Partition, call: BillingSet, entry: AuditEntry | None) -> None:
         store, day, zone = self._store, check_billing_day(call.day), zone_of(call.zone)
-        if partition.judged.rules.version < V9_MONTHLY_USAGE:
-            store.raise_rules(partition)
-        if partition.judged.rules.version < V9_MONTHLY_USAGE:
-            raise UnavailableError(
-                "a store in the cluster doesn't support billing days yet: finish the upgrade"
-            )
+        problem = "a store in the cluster doesn't support billing days yet"
+        require_rules(store, partition, V9_MONTHLY_USAGE, problem)
         if partition.schemas_stale:
             store.control_records.refresh_schemas(partition)
         now_ns, sealing_ns = self._now_ns(partition), store.control_records.sealing_ns(partition)
@@ -250,10 +247,7 @@ class EntitlementCalls:
         )
 
     async def _billed_months(self, partition: Partition, call: BillingMonths) -> MonthsPage:
-        catalog = self._store.catalog
-        record = catalog.get(call.metric_code) or await catalog.fetch(call.metric_code)
-        if record is None:
-            raise NotFoundError(f"there is no metric {call.metric_code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+        record = await find_metric(self._store, call.metric_code)
         base, now_ns = base_of(record.schema, record.zone), self._now_ns(partition)
         if base is None and call.period.kind in OWN_KINDS:
             return MonthsPage([])
@@ -274,17 +268,25 @@ class EntitlementCalls:
         is_all = isinstance(call, CapList) and not call.feature
         codes = [record.feature.code for record in self._store.features.all()] if is_all else [call.feature]
         feature_indexes = [await self._feature_index_of(partition, code) for code in codes]
-        await self._recounts.catch_up(partition, [(call.account_id, feature_index) for feature_index in feature_indexes])
+        await self._recounts.catch_up(
+            partition, [(call.account_id, feature_index) for feature_index in feature_indexes]
+        )
         is_new = isinstance(call, CapSet) and self._set_cap(partition, call, feature_indexes[0], entry)
         asked = call if isinstance(call, CapList) else CapList(call.account_id)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         return CapsResult(
-            [info for feature_index in feature_indexes for info in cap_states(ledger, asked, feature_index, now_ns)],
+            [
+                info
+                for feature_index in feature_indexes
+                for info in cap_states(ledger, asked, feature_index, now_ns)
+            ],
             is_new,
             entry is not None,
         )
 
-    def _set_cap(self, partition: Partition, call: CapSet, feature_index: int, entry: AuditEntry | None) -> bool:
+    def _set_cap(
+        self, partition: Partition, call: CapSet, feature_index: int, entry: AuditEntry | None
+    ) -> bool:
         """Write a change of a cap. Return whether this attempt, or an earlier one, changed anything."""
         store, subject = self._store, (call.account_id, call.feature, call.code, call.by_customer)
         store.raise_rules(store.leading(partition.partition))
@@ -321,14 +323,10 @@ class EntitlementCalls:
         feature_index = await self._feature_index_of(partition, call.feature)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         check_has_months(ledger.features[feature_index], call.feature)
-        chains = (
-            [(call.account_id, feature_index)]
-            if isinstance(call, FeatureMonths)
-            else []
-            if call.cursor
-            else ledger.stale()
-        )
-        await self._recounts.catch_up(partition, chains)
+        if isinstance(call, FeatureMonths):
+            await self._recounts.catch_up(partition, [(call.account_id, feature_index)])
+        elif not call.cursor:
+            await self._recounts.catch_up(partition, ledger.stale())
         ended = EndedMonths(ledger, partition.fold.month_records)
         starts = starts_of(ledger, feature_index, call.period, now_ns)
         if isinstance(call, FeatureMonths):
@@ -360,15 +358,19 @@ class EntitlementCalls:
         feature_indexes = {code: await self._feature_index_of(partition, code) for code in codes}
         for feature_index in feature_indexes.values():
             await self._store.estimates.wait_readable(partition, feature_index, [account])
-        await self._store.ledger_keeper.wait_exact(partition, [(account, feature_index) for feature_index in feature_indexes.values()])
+        await self._store.ledger_keeper.wait_exact(
+            partition, [(account, feature_index) for feature_index in feature_indexes.values()]
+        )
         now_ns, estimates = self._now_ns(partition), self._store.estimates
         return {
-            code: entitlement_result(partition, account, feature_index, now_ns, estimates.of(partition, feature_index))
+            code: entitlement_result(
+                partition, account, feature_index, now_ns, estimates.of(partition, feature_index)
+            )
             for code, feature_index in feature_indexes.items()
         }
 
     async def _feature_index_of(self, partition: Partition, code: str) -> int:
-        """Return a feature's index in the partition's ledger, first writing the feature to the log if needed."""
+        """Return a feature's index in the ledger, first writing the feature to the log if needed."""
         record = await self._store.features.fetch(code)
         if record is None:
             raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)

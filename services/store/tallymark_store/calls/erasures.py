@@ -1,6 +1,7 @@
 """Handles erasures at a store.
 
-A leader writes the erasures that are registered at the coordinator to its log. Every store reports which of its files still have an erased account's data.
+A leader writes the erasures that are registered at the coordinator to its log. Every store reports which of
+its files still have an erased account's data.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from tallymark_protocol.values.account_names import encode_name, plain_number
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.catalogs.erasures import ErasureCatalog, advance
 from tallymark_runtime.server.handlers import handles
+from tallymark_store.calls.checks import require_rules
 from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V10_ERASURES
@@ -60,7 +62,8 @@ class ErasureCalls:
         self._requested = requested
         self._purger = purger
         self._partition_count = partition_count
-        # By partition: the epoch in which this store leads it, and how many of the requested erasures are known to be committed in that epoch.
+        # By partition: the epoch in which this store leads it, and how many of the requested erasures are
+        # known to be committed in that epoch.
         self._logged: dict[int, tuple[int, int]] = {}
 
     @handles
@@ -97,17 +100,14 @@ class ErasureCalls:
         Raises UnavailableError otherwise, and the errors of `Store.leading`.
         """
         partition = self._store.leading(number)
-        if partition.judged.rules.version < V10_ERASURES:
-            self._store.raise_rules(partition)
-        if partition.judged.rules.version < V10_ERASURES:
-            raise UnavailableError(
-                "erasing accounts requires all stores in the cluster to run a release that supports "
-                "erasures: finish the upgrade"
-            )
+        problem = (
+            "erasing accounts requires all stores in the cluster to run a release that supports erasures"
+        )
+        require_rules(self._store, partition, V10_ERASURES, problem)
         return partition
 
     async def _erase(self, number: int, accounts: list[int]) -> None:
-        """Commit the erasure of accounts unless the log has it already, and record that at the coordinator."""
+        """Commit the erasure of accounts unless the log has it, and record that at the coordinator."""
         store = self._store
         partition = self._leading(number)
         generation = store.generation(number)

@@ -1,6 +1,7 @@
 """Narrows a query for events by id to the offsets at which those events can be.
 
-A leader remembers the id of every event from some offset on. For a remembered id, the query reads one record. For any other id, it scans only the events below that offset.
+A leader remembers the id of every event from some offset on. For a remembered id, the query reads one record.
+For any other id, it scans only the events below that offset.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason
 from tallymark_protocol.messages import (
     AccountInfo,
     AccountsResult,
@@ -21,11 +21,11 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.values.account_names import encode_name
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
+from tallymark_store.calls.checks import check_still_leading, require_rules
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V3_ACCOUNT_NAMES
 from tallymark_store.partition.account_names import NamesChange, listed
-from tallymark_store.partition.partition import Partition
 
 
 class NameCalls:
@@ -83,7 +83,8 @@ class NameCalls:
                 found, is_known = known.find(name, self._partition_count, fresh)
                 if not is_known and not call.registers:
                     unregistered.append(position)
-                # An erased account's name gets its number but isn't registered, so the judge refuses its events.
+                # An erased account's name gets its number but isn't registered, so the judge refuses its
+                # events.
                 elif not is_known and partition.judged.erased.offset_of(found) < 0:
                     if partition.restrictions is not None and not known.ever_had(found):
                         refused[position] = int(Reason.MEMORY_FULL)
@@ -93,7 +94,8 @@ class NameCalls:
                         refused[position] = int(Reason.TOO_MANY_ACCOUNTS)
             numbers.append(found)
         if fresh:
-            self._check_rules(partition)
+            problem = "account names require all stores in the cluster to run a release that supports them"
+            require_rules(store, partition, V3_ACCOUNT_NAMES, problem)
             store.control_records.append_names(partition, NamesChange(list(fresh.items())))
         await store.wait_committed(partition, known.end, generation)
         self._check_leads(number, generation)
@@ -130,20 +132,6 @@ class NameCalls:
         self._check_leads(call.partition, generation)
         return AccountsResult([AccountInfo(number, call.name)] if is_known else [])
 
-    def _check_rules(self, partition: Partition) -> None:
-        """Refuse to register names until every store with a copy of the partition can read the records."""
-        if partition.judged.rules.version < V3_ACCOUNT_NAMES:
-            self._store.raise_rules(partition)
-        if partition.judged.rules.version < V3_ACCOUNT_NAMES:
-            raise UnavailableError(
-                "account names require all stores in the cluster to run a release that supports them: finish "
-                "the upgrade"
-            )
-
     def _check_leads(self, number: int, generation: int) -> None:
         """Raise UnavailableError unless this store has led the partition throughout `generation`."""
-        self._store.serving(number)
-        if self._store.generation(number) != generation or not self._lease.is_valid:
-            raise UnavailableError(
-                f"partition {number} is not led by this store any more", code=ErrorCode.NOT_LEADER
-            )
+        check_still_leading(self._store, number, generation, is_valid=self._lease.is_valid)

@@ -126,7 +126,8 @@ class PartitionReads:
             NotFoundError: there is no such metric.
             InvalidRequestError: the read is invalid for this metric.
             DamagedError: data that the read needs is damaged.
-            UnavailableError: the replica was discarded, or an archive file can't be fetched from remote storage.
+            UnavailableError: the replica was discarded, or an archive file can't be fetched from remote
+                storage.
         """
         found = await self._compute(partition, call)
         if isinstance(call, StoreTotals):
@@ -279,7 +280,7 @@ class PartitionReads:
     async def active_accounts(
         self, partition: Partition, slots: Collection[int], start_ns: int, end_ns: int, after: int = -1
     ) -> Accounts:
-        """Return the sorted accounts above `after` that may have an event or a level in the slots and range."""
+        """Return the sorted accounts above `after` that may have an event or a level in a time range."""
         if not slots:
             return np.zeros(0, np.uint64)
         async with self._store.folding.held(partition, fold_s=None) as run:
@@ -362,7 +363,8 @@ class PartitionReads:
     async def _empty_result(self, partition: Partition, call: Read, code: str) -> Message:
         """Return the empty result of a partition that has no event of a metric.
 
-        A metric enters the log with its first batch of events. Reads write nothing, so they work on a full disk.
+        A metric enters the log with its first batch of events. Reads write nothing, so they work on a full
+        disk.
 
         Raises:
             NotFoundError: there is no such metric.

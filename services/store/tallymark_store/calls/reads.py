@@ -27,6 +27,7 @@ from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import shared_task
+from tallymark_store.calls.checks import check_still_leading
 from tallymark_store.calls.partition_reads import PartitionReads, Read
 from tallymark_store.calls.spilled_reads import check_cells
 from tallymark_store.engine.store import Store
@@ -121,7 +122,8 @@ class ReadCalls:
             except InvalidRequestError as error:
                 if error.code == ErrorCode.TOO_LARGE:
                     raise
-                # The call may name a dimension value that was just declared at another node. Refresh the catalog, and retry once.
+                # The call may name a dimension value that was just declared at another node. Refresh the
+                # catalog, and retry once.
                 await self._catalog.catch_up()
                 await store.wait_committed(partition, partition.log_end, generation)
                 await store.wait_applied(partition)
@@ -130,11 +132,7 @@ class ReadCalls:
             refuse_damaged(store, partition, error)
             raise
         # The result is valid only if this store was still the leader after computing it.
-        store.serving(call.partition)
-        if store.generation(call.partition) != generation:
-            raise UnavailableError(
-                f"partition {call.partition} is not led by this store any more", code=ErrorCode.NOT_LEADER
-            )
+        check_still_leading(store, call.partition, generation)
         self._check_lease()
         return answer
 

@@ -39,7 +39,7 @@ def check_cells(fold: Fold, call: StoreTotals | StoreRealtime, now_ns: int, chec
         first, end = (min(max(ns, 0), TIME_END_NS) for ns in (call.buckets[0][0], call.buckets[-1][1]))
         if aggregation(schemas, slot).is_over_time:
             end = TIME_END_NS  # a past level is the current level minus all later changes
-        starts = [(0, first, end), (1, first, end)]
+        starts = [(0, first, end), (1, first, end)]  # 0: day cells, 1: period cells
         if fold.billings.count:
             starts.append((1, first + OWN_MONTH, end + OWN_MONTH))
         check(groups_between(state.spilled, slots, [account], starts))

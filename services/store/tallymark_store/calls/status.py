@@ -164,9 +164,8 @@ class StatusCalls:
             finally:
                 # If the replica was discarded meanwhile, the replay's result or error came from another log.
                 store.folding.check_kept(partition)
-            judge = counted.judged.digests(
-                counted.fold, counted.index
-            )  # before any `await`: the log is no longer pinned
+            # Compute this before any `await`, because the log is no longer pinned.
+            judge = counted.judged.digests(counted.fold, counted.index)
             totals = await self._offload(partial(digest_of, counted.fold))
             store.folding.check_kept(partition)
             digest, applied = joined_digest(totals, judge), counted.applied

@@ -152,7 +152,7 @@ class SubscriptionCalls:
     # ------------------------------------------------------------ changing
 
     async def _prepare(self, partition: Partition, record: PlanRecord | None) -> None:
-        """Make sure that the log's rules version supports subscriptions, and that it has a plan's features."""
+        """Make sure that the log's rules support subscriptions, and that the log has a plan's features."""
         store = self._store
         if record is not None and any(
             partition.judged.ledger.feature_index_of(uid) < 0 for uid in record.uids.values()
@@ -181,11 +181,12 @@ class SubscriptionCalls:
         overrides = await self._overrides(partition, call)
         entry = await self._changes.open(partition, entry)
         await self._prepare(partition, record)
-        await self._recounts.catch_up(partition, [(account, feature_index) for feature_index in range(len(ledger.features))])
+        await self._recounts.catch_up(
+            partition, [(account, feature_index) for feature_index in range(len(ledger.features))]
+        )
         is_dated = not isinstance(call, SubscriptionWithdraw) and isinstance(call.when, int)
-        async with (
-            self._corrections.locked(partition) if is_dated else nullcontext()
-        ):  # keeps bills from being closed meanwhile
+        # The lock keeps bills from being closed meanwhile.
+        async with self._corrections.locked(partition) if is_dated else nullcontext():
             await self._store.wait_applied(partition)
             if self._leading(partition).judged.erased.offset_of(account) >= 0:
                 raise InvalidRequestError(

@@ -40,9 +40,7 @@ _log = logging.getLogger(__name__)
 POLL_S: Final = 1.0  # the minimum pause between two checks
 _PAUSE_FACTOR: Final = 10  # the pause is at least this many times as long as the last check
 LATE_NS: Final = DAY_S * SECOND_NS  # how long after its end a period is still checked
-_FORECAST_NS_MAX: Final = (
-    DAY_S * SECOND_NS
-)  # the longest that a check's forecast is valid
+_FORECAST_NS_MAX: Final = DAY_S * SECOND_NS  # the longest that a check's forecast is valid
 _MONTH_NS_MAX: Final = 35 * DAY_S * SECOND_NS
 _ACCOUNTS_PER_ITERATION: Final = 16
 _TOTALS_MAX: Final = 4_096  # per log record

@@ -119,9 +119,10 @@ class WithdrawalCalls:
         return Withdrawn(is_needed=is_needed)
 
     def _copies(self, partition: Partition, stored: dict[int, int]) -> tuple[list[Any], list[str], bool]:
-        """Return the voiding copies, the metrics that have no part for copies, and whether an event must stay.
+        """Return the voiding copies, the metrics without a part for copies, and whether an event must stay.
 
-        An event must stay if another call relies on it. `stored` maps the offset of each of the refused caller's events to the offset of the event that counts, which differs for a duplicate.
+        An event must stay if another call relies on it. `stored` maps the offset of each of the refused
+        caller's events to the offset of the event that counts, which differs for a duplicate.
         """
         copies: list[Any] = []
         missing: set[str] = set()

@@ -1,6 +1,8 @@
 """Derives the long-term growth of a size from its daily samples. Pure.
 
-Two patterns don't count as growth. A **step**, such as one import, happens once. A **sawtooth** rises through each month, and falls when the month's state leaves memory. Medians ignore a step, and comparing each month with the month before ignores a sawtooth.
+Two patterns don't count as growth. A **step**, such as one import, happens once. A **sawtooth** rises through
+each month, and falls when the month's state leaves memory. Medians ignore a step, and comparing each month
+with the month before ignores a sawtooth.
 """
 
 from __future__ import annotations

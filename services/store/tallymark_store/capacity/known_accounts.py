@@ -1,6 +1,7 @@
 """Finds all accounts that a partition has. A store does this only when it begins to refuse new accounts.
 
-Accounts without a name are registered nowhere, so the search reads the period cells of all months, in threads.
+Accounts without a name are registered nowhere, so the search reads the period cells of all months, in
+threads.
 """
 
 from __future__ import annotations

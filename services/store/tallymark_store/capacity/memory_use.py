@@ -1,6 +1,7 @@
 """Counts the memory of a store's state, by kind. All state that can grow must be counted here.
 
-The cost of a count depends on the number of partitions and files, not of accounts: arrays know their sizes, and Python objects are estimated from their number. The estimates include the allocator's overhead.
+The cost of a count depends on the number of partitions and files, not of accounts: arrays know their sizes,
+and Python objects are estimated from their number. The estimates include the allocator's overhead.
 """
 
 from __future__ import annotations
@@ -57,10 +58,14 @@ class MemoryUse(NamedTuple):
     keeps_log: bool  # whether the log is never dropped, so that its index keeps growing
 
     @property
+    def unspillable_kinds(self) -> tuple[str, ...]:
+        """The kinds of state that stay in memory."""
+        return (*UNSPILLABLE, "log_index") if self.keeps_log else UNSPILLABLE
+
+    @property
     def unspillable_bytes(self) -> int:
         """The memory that neither spilling nor a pause in traffic frees."""
-        log_bytes = self.kinds["log_index"] if self.keeps_log else 0
-        return sum(self.kinds[kind] for kind in UNSPILLABLE) + log_bytes
+        return sum(self.kinds[kind] for kind in self.unspillable_kinds)
 
     @property
     def unbudgeted_bytes(self) -> int:

@@ -7,7 +7,10 @@ Only unspillable state counts, because all other state is spilled to make space.
     100 %    also new values of sets, if the sets take a tenth of the limit
     120 %    also new combinations of known values, if dimension values take a tenth of the limit
 
-Earlier releases counted only sets and dimension values against `memory_bytes`, so an upgraded store may have much more state than that. Until a store's state has once been below 80 % of the setting, its limit is therefore the machine's memory, and the setting limits only these two kinds. Sets grow and shrink with the month, so in a store that started with data they count only after a whole month below 80 %.
+Earlier releases counted only sets and dimension values against `memory_bytes`, so an upgraded store may have
+much more state than that. Until a store's state has once been below 80 % of the setting, its limit is
+therefore the machine's memory, and the setting limits only these two kinds. Sets grow and shrink with the
+month, so in a store that started with data they count only after a whole month below 80 %.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ WARNING_FRACTION: Final = 0.8
 REFUSAL_FRACTION: Final = 0.9
 WARNING_DAYS: Final = 30
 SETS_DAYS: Final = 35  # long enough to include the end of a month
-# The last resorts, which also affect existing accounts and known dimension values: the refusal, the kind of state that it limits, and the fraction of the limit at which it begins.
+# The last resorts, which also affect existing accounts and known dimension values: the refusal, the kind of
+# state that it limits, and the fraction of the limit at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
 _KIND_FRACTION: Final = 0.1  # a last resort applies only if its kind takes this much of the limit
 _HYSTERESIS: Final = 0.95  # a refusal ends below this fraction of its threshold, to avoid flapping
@@ -75,7 +79,9 @@ def refused_at(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     if is_full(REFUSAL_FRACTION, Refused.ACCOUNTS_AND_VALUES):
         refused |= Refused.ACCOUNTS_AND_VALUES
     for refusal, kind, fraction in _LAST_RESORTS:
-        if is_full(fraction, refusal) and reaches(use.kinds[kind], _KIND_FRACTION * (limits.setting or 0), refusal):
+        if is_full(fraction, refusal) and reaches(
+            use.kinds[kind], _KIND_FRACTION * (limits.setting or 0), refusal
+        ):
             refused |= refusal
     return refused
 

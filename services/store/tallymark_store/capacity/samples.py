@@ -1,6 +1,7 @@
 """A store's daily samples of its memory and disk, and the file that keeps them across restarts.
 
-The file describes the machine, not the data, so no backup or snapshot includes it. If it is lost, forecasts resume after a few days.
+The file describes the machine, not the data, so no backup or snapshot includes it. If it is lost, forecasts
+resume after a few days.
 """
 
 from __future__ import annotations

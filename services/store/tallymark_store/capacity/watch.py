@@ -20,7 +20,7 @@ from tallymark_store import memory_budget
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.capacity import disk_use, forecast, rules
 from tallymark_store.capacity.known_accounts import find_accounts
-from tallymark_store.capacity.memory_use import UNSPILLABLE, MemoryUse, count_memory
+from tallymark_store.capacity.memory_use import MemoryUse, count_memory
 from tallymark_store.capacity.samples import Sample, Samples, load_samples, save_samples
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.engine.poll_interval import PollInterval, idle_factor
@@ -110,7 +110,8 @@ class CapacityWatch:
             partitions, now_ns = store.partitions.values(), store.clock.monotonic_ns()
             end = sum(one.applied for one in partitions)
             inputs = self.limit_bytes, [one.epoch for one in partitions]
-            # Count when enough events have arrived to fill the headroom, and also periodically, because spilling frees memory without any event.
+            # Count when enough events have arrived to fill the headroom, and also periodically, because
+            # spilling frees memory without any event.
             is_late = now_ns - counted_ns >= _COUNT_NS * idle_factor(len(partitions))
             if (
                 is_late
@@ -152,14 +153,17 @@ class CapacityWatch:
         self._free_memory_bytes = max(
             int(rules.WARNING_FRACTION * (self.limit_bytes or 0)) - use.unspillable_bytes, 0
         )
-        # A store that leads nothing may be new and still waiting for its replicas, so its size proves nothing.
+        # A store that leads nothing may be new and still waiting for its replicas, so its size proves
+        # nothing.
         if leading and use.unspillable_bytes < rules.WARNING_FRACTION * (self.limit_bytes or 0):
             self._samples = msgspec.structs.replace(self._samples, has_fitted=True)
         if not self._free_memory_bytes and self._today() < self._samples.sets_day:
             self._samples = msgspec.structs.replace(self._samples, sets_day=self._today() + rules.SETS_DAYS)
         if self._memory_bytes is not None:
             limit = self._memory_bytes if self._samples.has_fitted else self._limits().in_force
-            self._set_spillable_bytes(memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes))
+            self._set_spillable_bytes(
+                memory_budget.spillable_bytes(self._memory_bytes, limit, use.unbudgeted_bytes)
+            )
         self.refused = rules.refused_at(use, self._limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
@@ -243,7 +247,7 @@ class CapacityWatch:
             memory=self._memory(use, limits.in_force or self._machine_bytes),
             disk=self._disk_use(),
             is_refusing=bool(self.refused),
-            largest_kind=max((*UNSPILLABLE, *["log_index"] * use.keeps_log), key=use.kinds.__getitem__),
+            largest_kind=max(use.unspillable_kinds, key=use.kinds.__getitem__),
             process_bytes=self._process_bytes,
             machine_bytes=self._machine_bytes,
         )
@@ -252,7 +256,8 @@ class CapacityWatch:
 
     def _memory(self, use: MemoryUse, limit: int) -> ResourceUse:
         days, sets = self._samples.days, use.kinds["sets"]
-        # Sets fill and empty every month. Exclude them from the growth until there are two months of samples, and count them at their monthly peak.
+        # Sets fill and empty every month. Exclude them from the growth until there are two months of samples,
+        # and count them at their monthly peak.
         growth = forecast.daily_growth(
             [(one.time_ns / DAY_NS, one.memory_bytes - one.set_bytes) for one in days]
         )

@@ -1,6 +1,8 @@
 """Keeps the store's copy of the coordinator's records current, and never replaces it with an older state.
 
-Each save has three steps. The store increments its `Saved.number` at the coordinator, writes the file, and then sets `Saved.revision`, for which the callers of changes wait. If the coordinator's number is lower than the number that the store last set, the coordinator has lost its state, and the store stops.
+Each save has three steps. The store increments its `Saved.number` at the coordinator, writes the file, and
+then sets `Saved.revision`, for which the callers of changes wait. If the coordinator's number is lower than
+the number that the store last set, the coordinator has lost its state, and the store stops.
 """
 
 from __future__ import annotations

@@ -15,7 +15,8 @@ from tallymark_store.coordinator_copy.file import Copy
 async def mark_if_outdated(coordinator: Coordinator, copy: Copy | None) -> None:
     """Mark the coordinator as outdated if a store's copy proves that it was rolled back.
 
-    A copy from another cluster proves nothing. A copy from another store is compared with that store's `Saved` record. Raises UnavailableError.
+    A copy from another cluster proves nothing. A copy from another store is compared with that store's
+    `Saved` record. Raises UnavailableError.
     """
     if copy is None:
         return

@@ -1,6 +1,9 @@
 """A starting store's part in a recovery of the coordinator.
 
-Each store writes the definitions from its logs to the coordinator, describes its copy in an **offer**, and waits. Once `next_step` chooses a store as the writer, that store merges the records, saves them as its copy, and writes them back. It deletes the cluster key first and writes it last, so that no process mistakes a partial set of records for a cluster. A writer that restarts writes its copy again.
+Each store writes the definitions from its logs to the coordinator, describes its copy in an **offer**, and
+waits. Once `next_step` chooses a store as the writer, that store merges the records, saves them as its copy,
+and writes them back. It deletes the cluster key first and writes it last, so that no process mistakes a
+partial set of records for a cluster. A writer that restarts writes its copy again.
 """
 
 from __future__ import annotations
@@ -107,7 +110,9 @@ class StoreRecovery:
         return self.copy.cluster
 
     async def take_part(self, offer: Offer, logged: Logged) -> None:
-        """Take part in the recovery until it is done. The fields of `offer` about the copy are filled in here.
+        """Take part in the recovery until it is done.
+
+        The fields of `offer` about the copy are filled in here.
 
         Raises:
             UnavailableError: the coordinator has lost its state again.
@@ -169,7 +174,8 @@ class StoreRecovery:
     async def _write_back(self, record: KeyValue, offers: Sequence[Offer], *, uses_copy: bool) -> None:
         coordinator = self._coordinator
         recovery = msgspec.structs.replace(decode_value(Recovery, record), writer=self._node_id)
-        # Each attempt rewrites the recovery's record, which fences off delayed transactions of earlier attempts.
+        # Each attempt rewrites the recovery's record, which fences off delayed transactions of earlier
+        # attempts.
         claimed = await coordinator.txn(
             [unchanged(record)], [Put(RECOVERY, msgspec.msgpack.encode(recovery))]
         )

@@ -21,5 +21,5 @@
     leadership             checks that a store has led a partition throughout a task
 
 A **step** is one log record of a correction. A correction **covers** the events that it voids or amends.
-`fold.corrections` holds the state of corrections, and `fold.correction_steps` defines their records.
+`fold.billing.corrections` holds their state, and `fold.billing.correction_steps` defines their records.
 """

@@ -22,7 +22,8 @@ from tallymark_store.partition.partition import Partition
 
 PAGE_ADJUSTMENTS: Final = 2_000  # a soft limit: a page never splits a log record
 _ACCOUNTS_AT_ONCE: Final = 1_000
-# A cursor is a month (counted from 1) times this number, plus a log offset. A smaller cursor is the number of adjustments to skip, which is the only form that a store of an older release understands.
+# A cursor is a month (counted from 1) times this number, plus a log offset. A smaller cursor is the number of
+# adjustments to skip, which is the only form that a store of an older release understands.
 _OFFSETS: Final = 1 << 51
 
 
@@ -54,7 +55,8 @@ class AdjustmentLists:
         is_counted = not self._adjustments.has_records or 0 < cursor < _OFFSETS
         skipped, (first_month, offset) = (cursor, (0, 0)) if is_counted else (0, divmod(cursor, _OFFSETS))
         count = skipped + PAGE_ADJUSTMENTS
-        # Read memory before files. An adjustment that is settled in between moves to a month record, and is then found twice instead of never.
+        # Read memory before files. An adjustment that is settled in between moves to a month record, and is
+        # then found twice instead of never.
         found, recorded = self._in_memory(offset, count), 0
         for month in self._months() if is_counted or not call.only_open else ():
             if month >= FIRST_MONTH + first_month - 1 and recorded <= count:

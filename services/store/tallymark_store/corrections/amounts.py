@@ -1,6 +1,8 @@
 """Computes the totals of a metric over time with and without a correction.
 
-The difference between the two totals comes from the raw events of the affected billing periods. If the metric's amounts carry over, every later period up to the current one changes too, and each total also depends on earlier periods. Those totals are therefore read by a normal query, and the difference is added.
+The difference between the two totals comes from the raw events of the affected billing periods. If the
+metric's amounts carry over, every later period up to the current one changes too, and each total also depends
+on earlier periods. Those totals are therefore read by a normal query, and the difference is added.
 """
 
 from __future__ import annotations
@@ -140,9 +142,7 @@ class _TimelineCounter:
         self._timeline = timeline
         self._periods = periods
 
-    async def totals(
-        self, accounts: list[int], touched: list[Bounds], overlay: Overlay
-    ) -> dict[Key, Total]:
+    async def totals(self, accounts: list[int], touched: list[Bounds], overlay: Overlay) -> dict[Key, Total]:
         """Return the accounts' totals, counting only the events whose time is in the `touched` periods."""
         reader, timeline = self._reader, self._timeline
         periods = await listed(

@@ -39,7 +39,8 @@ from tallymark_protocol.rules.corrections import check_settlement, check_terms
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.corrections.adjustment_lists import PAGE_ADJUSTMENTS, AdjustmentLists
-from tallymark_store.corrections.work import Tools, CorrectionRun
+from tallymark_store.corrections.leadership import check_generation, wait_folded
+from tallymark_store.corrections.work import CorrectionRun, Tools
 from tallymark_store.fold.billing.correction_steps import Settle
 from tallymark_store.partition.partition import Partition
 
@@ -117,11 +118,8 @@ class CorrectionCalls:
 
     async def wait_folded(self, partition: Partition) -> None:
         """Wait until the fold has applied the whole current log. Raises if the leadership ends first."""
-        store, generation = self._store, self._store.generation(partition.partition)
-        store.leading(partition.partition)
-        await store.wait_committed(partition, partition.log_end, generation)
-        await store.wait_applied(partition)
-        await store.wait_committed(partition, 0, generation)
+        self._store.leading(partition.partition)
+        await wait_folded(self._store, partition, self._store.generation(partition.partition))
 
     async def _effect(self, call: CorrectionPreview, asked: StoreCorrections) -> CorrectionEffect:
         key, loop = (call.partition, call.token), asyncio.get_running_loop()
@@ -171,8 +169,7 @@ class CorrectionCalls:
         generation = self._store.generation(call.partition)
         known, open_ids = await lists.by_id(call.ids), []
         # Another leader may have settled some of the adjustments while the month files were being read.
-        if self._store.generation(call.partition) != generation:
-            raise UnavailableError("the partition's leadership has changed", code=ErrorCode.NOT_LEADER)
+        check_generation(self._store, partition, generation)
         for name in call.ids:
             found = known.get(name)
             if found is None:

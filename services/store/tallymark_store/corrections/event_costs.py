@@ -118,7 +118,9 @@ def _kinds(traits: Sequence[Ints], count: int) -> tuple[Ints, Ints]:
     return kinds, samples
 
 
-def voided_costs(versions: Versions, feature_index: int, slot: UsageSlot, copies: Sequence[EventRecord]) -> Costs:
+def voided_costs(
+    versions: Versions, feature_index: int, slot: UsageSlot, copies: Sequence[EventRecord]
+) -> Costs:
     """Return the negated costs of a slot's voided events, given the copies that void them."""
     found = []
     for copy in copies:

@@ -14,7 +14,7 @@ from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.messages import EventRecord, StoreTotals, TotalsResult
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
-from tallymark_store.corrections.selection import backfilled_offset, check_count, derived_copies, copy_key
+from tallymark_store.corrections.selection import backfilled_offset, check_count, copy_key, derived_copies
 from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.billing.correction_steps import Ints
@@ -109,7 +109,9 @@ class Reader:
         """Plan a read, and run it in steps."""
         return await self._reads.run(self.partition, plan)
 
-    async def each_page(self, slot: int, window: Window, consume: Callable[[list[EventRecord]], object]) -> None:
+    async def each_page(
+        self, slot: int, window: Window, consume: Callable[[list[EventRecord]], object]
+    ) -> None:
         """Pass a window's events to `consume`, one page at a time. `consume` runs in a thread."""
         first: int | None = window.offsets[0]
         while first is not None:
@@ -132,7 +134,7 @@ class Reader:
         return found
 
     async def reserved(self, events: Sequence[SlotEvent], keys: set[str]) -> dict[int, dict[str, str]]:
-        """Return, by event offset, the properties in `keys` that settled usage inherited from reservations."""
+        """Return by offset the properties in `keys` that settled usage inherited from reservations."""
         found: dict[int, dict[str, str]] = {}
         for code, settled in (
             await self.offload(settled_among, [item.event for item in events], keys)

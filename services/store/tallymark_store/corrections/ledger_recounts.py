@@ -1,6 +1,8 @@
 """Runs the leader's recounts of the ledger (ADR 35), and sheds the ledger's ended months (ADR 50).
 
-Recounts run in the background, and on demand before a read. A **chain** is the ledger's rows of one account and feature; it is **stale** while it needs a recount. If its stored usage rows are too coarse for the recount, its usage is first **measured** from raw events (`usage_rows`).
+Recounts run in the background, and on demand before a read. A **chain** is the ledger's rows of one account
+and feature; it is **stale** while it needs a recount. If its stored usage rows are too coarse for the
+recount, its usage is first **measured** from raw events (`usage_rows`).
 """
 
 from __future__ import annotations
@@ -12,11 +14,12 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
 from tallymark_framing.shields import shield
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.system.loops import shared_task
+from tallymark_store.corrections.leadership import check_generation, wait_folded
 from tallymark_store.corrections.usage_rows import DraftMeasurement, Measurement
 from tallymark_store.corrections.work import Tools
 from tallymark_store.engine.ledger_keeper import RECOUNT_INTERVAL_S, Chain, Recounted
@@ -34,13 +37,12 @@ _log = logging.getLogger(__name__)
 
 _ACCOUNTS_PER_ITERATION: Final = 25  # takes a few milliseconds on the event loop
 _WORK_PER_ITERATION: Final = 300  # in units of `Replay.work`; bounds accounts with long histories
-# A request needs several iterations of the event loop. After a recount of this much work, a pause lets requests finish before the next recount.
+# A request needs several iterations of the event loop. After a recount of this much work, a pause lets
+# requests finish before the next recount.
 _LONG_WORK: Final = 1_000
 _PAUSE_S: Final = 0.05
 _SHED_POLL_S: Final = 1.0
-_SHED_INTERVAL_NS: Final = (
-    3_600 * SECOND_NS
-)  # between searches for old months that late events added
+_SHED_INTERVAL_NS: Final = 3_600 * SECOND_NS  # between searches for old months that late events added
 _SHED_PER_ITERATION: Final = 5  # takes a few milliseconds on the event loop
 _SHED_PER_COMMIT: Final = 500  # shedding waits for the fold after this many chains
 
@@ -53,7 +55,8 @@ class LedgerRecounts:
         self._store = tools.store
         self._measuring: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
         self._shedding = asyncio.Lock()
-        # By partition, the last complete shedding: the leadership's generation, the last UTC month that was shed, and the time at which it ran.
+        # By partition, the last complete shedding: the leadership's generation, the last UTC month that was
+        # shed, and the time at which it ran.
         self._shed: dict[int, tuple[int, int, int]] = {}
         self._store.ledger_keeper.catch_up = self.catch_up
 
@@ -122,13 +125,13 @@ class LedgerRecounts:
                 return
             chains = chains_to_shed(judged.ledger, last_month)
             for first in range(0, len(chains), _SHED_PER_ITERATION):
-                self._check_generation(partition, generation)
+                check_generation(self._store, partition, generation)
                 if await self._in_batches(
                     partition, chains[first : first + _SHED_PER_ITERATION], last_month=last_month
                 ):
                     store.ledger_keeper.recounts_due.set()
                 if not (first + _SHED_PER_ITERATION) % _SHED_PER_COMMIT:
-                    await self._wait_folded(partition, generation)
+                    await wait_folded(self._store, partition, generation)
             self._shed[number] = generation, last_month, now_ns
 
     async def catch_up(self, partition: Partition, chains: Sequence[Chain]) -> None:
@@ -183,7 +186,7 @@ class LedgerRecounts:
         for first in range(0, len(chains), _ACCOUNTS_PER_ITERATION):
             rest, loaded = chains[first : first + _ACCOUNTS_PER_ITERATION], set[Chain]()
             while rest:
-                self._check_generation(partition, generation)
+                check_generation(self._store, partition, generation)
                 found, rest, work, unread = self._write(
                     partition,
                     rest,
@@ -200,12 +203,6 @@ class LedgerRecounts:
                 rest = [*unread, *rest]
                 await asyncio.sleep(_PAUSE_S if work >= _LONG_WORK else 0)
         return unmeasured
-
-    def _check_generation(self, partition: Partition, generation: int) -> None:
-        if self._store.generation(partition.partition) != generation:
-            raise UnavailableError(
-                f"the leadership of partition {partition.partition} has changed", code=ErrorCode.NOT_LEADER
-            )
 
     async def _recount(self, partition: Partition, chains: Sequence[Chain]) -> None:
         lock = self._measuring[partition.partition]
@@ -229,21 +226,25 @@ class LedgerRecounts:
         times = {account: period for (account, own), period in unmeasured.items() if own == feature_index}
         others = {chain: period for chain, period in unmeasured.items() if chain[1] != feature_index}
         while partition.judged.taken_out:  # the fold hasn't applied a correction's step yet
-            await self._wait_folded(partition, generation)
+            await wait_folded(self._store, partition, generation)
         erased = [account for account in times if partition.judged.erased.offset_of(account) >= 0]
-        # A measurement can subtract only the usage rows in memory, and a recount may have shed some of them since the range was determined.
+        # A measurement can subtract only the usage rows in memory, and a recount may have shed some of them
+        # since the range was determined.
         ledger = partition.judged.ledger
         is_shed = any(
-            period.start_ns < ledger.shed.of(one, feature_index).point.time_ns for one, period in times.items()
+            period.start_ns < ledger.shed.of(one, feature_index).point.time_ns
+            for one, period in times.items()
         )
         if erased or is_shed or feature_index not in ledger.versions.recount_starts:
-            await self._in_batches(partition, [(account, feature_index) for account in erased], skips_measuring=True)
+            await self._in_batches(
+                partition, [(account, feature_index) for account in erased], skips_measuring=True
+            )
             return await self._in_batches(partition, list(unmeasured))
         measurement, chains = (
             Measurement(self.tools, partition, feature_index, times),
             [(one, feature_index) for one in times],
         )
-        await self._wait_folded(partition, generation)
+        await wait_folded(self._store, partition, generation)
         try:
             measured = await measurement.run()
         except (InvalidRequestError, UnavailableError) as error:
@@ -259,7 +260,7 @@ class LedgerRecounts:
                 error,
             )
             return others | await self._in_batches(partition, chains, skips_measuring=True)
-        self._check_generation(partition, generation)
+        check_generation(self._store, partition, generation)
         return others | await self._in_batches(partition, chains, measured)
 
     async def measure_draft(
@@ -271,9 +272,9 @@ class LedgerRecounts:
         """
         generation = self._store.generation(partition.partition)
         while partition.judged.taken_out:  # the fold hasn't applied a correction's step yet
-            await self._wait_folded(partition, generation)
+            await wait_folded(self._store, partition, generation)
         measurement = DraftMeasurement(self.tools, partition, terms, times)
-        await self._wait_folded(partition, generation)
+        await wait_folded(self._store, partition, generation)
         try:
             return (await measurement.run())[terms.account]
         except (InvalidRequestError, UnavailableError) as error:
@@ -285,8 +286,3 @@ class LedgerRecounts:
         return not error.retriable and (
             not isinstance(error, DamagedError) or are_raw_events_lost(self._store, error)
         )
-
-    async def _wait_folded(self, partition: Partition, generation: int) -> None:
-        await self._store.wait_committed(partition, partition.log_end, generation)
-        await self._store.wait_applied(partition)
-        self._check_generation(partition, generation)

@@ -114,7 +114,7 @@ class AffectedMetrics:
         return [one for one, part in self.parts(slot, subtract=False) if part.name == name]
 
     def owner(self, item: SlotEvent) -> int:
-        """Return the slot of the metric that an event counts for; -1 if its load doesn't count at its time."""
+        """Return the slot of the metric that an event counts for; -1 if its load doesn't apply to it."""
         return self.owner_at(item.slot, item.event.account_id, item.event.event_time_ns)
 
     def owner_at(self, slot: int, account: int, time_ns: int) -> int:

@@ -6,23 +6,22 @@ import functools
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import compress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
 
-from tallymark_protocol import limits
 from tallymark_protocol.chunks.events import encode_events
-from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.definitions.voids import id_of_amended
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.rules.corrections import amended_value, sealed_error
+from tallymark_store.corrections.legacy_grants import LegacyUses
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.billing.correction_steps import Ints, SealedValue, Step, Use, packed
+from tallymark_store.fold.billing.correction_steps import Ints, SealedValue, Step, packed
 from tallymark_store.fold.billing.corrections import (
     NO_OFFSETS,
     Correction,
@@ -35,9 +34,11 @@ from tallymark_store.fold.rules import LogRules
 from tallymark_store.fold.tables.cells import signed
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.caps.sources import WINDOW_NS_MAX
-from tallymark_store.ledger.features.legacy_costs import cost_at
 from tallymark_store.ledger.features.versions import Charge
 from tallymark_store.ledger.updates.cap_corrections import capped_properties
+
+# Added to an event's offset to stand for its replacement, which will be stored after all existing events.
+UNSTORED_OFFSET: Final = 2**62
 
 
 class AccountChange(msgspec.Struct):
@@ -111,7 +112,8 @@ class Planner:
         self._values = _values_of(corrections)
         self.overlay = _overlay(self._wanted, self._covered, self._values)
         self._same: list[int] = []  # offsets of amended events whose distinct value stays the same
-        # By the offset of a replacement event: the offset of the event that it replaced, and the correction that stored it.
+        # By the offset of a replacement event: the offset of the event that it replaced, and the correction
+        # that stored it.
         self._parents = {new: (old, one) for one in corrections for old, new in one.pairs.tolist()}
 
     def plan_apply(
@@ -198,7 +200,7 @@ class Planner:
         if self._metrics.aggregation(item.slot).counts_distinct:
             self._same.append(event.offset)
             return []
-        row[SealedValue.OFFSET] += 2**62  # the replacement will be stored after all existing events
+        row[SealedValue.OFFSET] += UNSTORED_OFFSET
         row[SealedValue.ORDER_TIME] = time_ns
         return [row]
 
@@ -213,10 +215,13 @@ class Planner:
         order_ns = min(time_ns, event.append_time_ns) if event.offset >= self._rules.ordered_from else time_ns
         return [event.offset, item.slot, signed(event.account_id), time_ns, order_ns, value]
 
-    def plan_late_adjustments(self, refused: Sequence[SlotEvent], copies: Mapping[int, list[SlotEvent]]) -> CorrectionPlan:
+    def plan_late_adjustments(
+        self, refused: Sequence[SlotEvent], copies: Mapping[int, list[SlotEvent]]
+    ) -> CorrectionPlan:
         """Return a plan that turns amendments into adjustments, because their period was sealed meanwhile.
 
-        `refused` are the covered events whose replacements the leader refused. The plan omits the amendments that an adjustment can't express.
+        `refused` are the covered events whose replacements the leader refused. The plan omits the amendments
+        that an adjustment can't express.
         """
         changes: defaultdict[int, AccountChange] = defaultdict(AccountChange)
         amendment = self._terms.amendment or Amendment()
@@ -359,7 +364,7 @@ class LedgerEffects:
         self.versions = ledger.versions
         self._slots = ledger.usage_slots(schemas)
         self._features = list(ledger.feature_log)
-        self._recounted = set(ledger.recount_starts)
+        self.legacy = LegacyUses(ledger)
         self._plan = plan
         self._earlier = [one for one in corrections if one.created_ns < ledger.terms_ns]
         self.capped_properties = capped_properties(ledger, plan.changes)
@@ -376,7 +381,9 @@ class LedgerEffects:
         remaining = [one for one in self._earlier if one is not plan.reverted]
         for overlay, earlier, sign in ((plan.before, self._earlier, -1), (plan.after, remaining, 1)):
             counted = sorted_distinct(NO_OFFSETS, *(one.covered for one in earlier))
-            signed_values.append((OverlayValues(overlay._replace(skipped=without(overlay.skipped, counted))), sign))
+            signed_values.append(
+                (OverlayValues(overlay._replace(skipped=without(overlay.skipped, counted))), sign)
+            )
         return signed_values
 
     @functools.cached_property
@@ -387,11 +394,11 @@ class LedgerEffects:
     def _charges(
         self, events: Iterable[SlotEvent], signed_values: list[tuple[OverlayValues, int]]
     ) -> Iterator[tuple[EventRecord, Charge]]:
-        """Yield the changes to each event's cost: a negative charge for its old value, a positive for its new."""
+        """Yield the changes to each event's cost: minus its old cost, and plus its new cost."""
         for slot, event in events:
             if slot not in self._slots:
                 continue
-            values = [(counting.value_of(event), sign) for counting, sign in signed_values]
+            values = [(lookup.value_of(event), sign) for lookup, sign in signed_values]
             for value, sign in values if values[0][0] != values[1][0] else ():
                 usage = None if value is None else self._slots[slot].usage_of(event, value)
                 if usage is not None and (charge := self.versions.charge_of(usage)) is not None:
@@ -417,36 +424,6 @@ class LedgerEffects:
         return msgspec.structs.replace(
             step, charged=packed(charged), capped=packed(capped), cap_properties=[*map(dict, sets)]
         )
-
-    def uses(self, events: Iterable[SlotEvent], metrics: AffectedMetrics) -> Ints:
-        """Return the table of `Use` for events, as far as they have used features that aren't recounted."""
-        rows = _uses_of(events, metrics, self._features)
-        found: Ints = rows[~np.isin(rows[:, Use.FEATURE], list(self._recounted))]
-        return found
-
-
-def _uses_of(
-    events: Iterable[SlotEvent], metrics: AffectedMetrics, features: Sequence[tuple[int, FeatureRecord]]
-) -> Ints:
-    """Return the table of `Use` for events; `features` has each change of a feature with its offset."""
-    rows = []
-    drawing = {uid for _, record in features for uid in record.metrics}
-    for slot, event in events:
-        uid = metrics.schemas.record(slot).uid
-        if uid in drawing and isinstance(event.value, int):
-            counts = not metrics.aggregation(slot).has_values
-            if cost := cost_at(event.offset, uid, event.value, event.properties, features, counts=counts):
-                feature_index = event.offset, event.append_time_ns, event.event_time_ns
-                rows.append(
-                    (
-                        signed(event.account_id),
-                        cost.uid,
-                        cost.tracks_usage,
-                        *feature_index,
-                        min(cost.amount, limits.VALUE_MAX),
-                    )
-                )
-    return np.array(sorted(rows), np.int64).reshape(-1, Use.WORDS)
 
 
 def _are_among(events: Sequence[SlotEvent], ascending: Ints) -> list[bool]:
@@ -474,7 +451,8 @@ def _covered_by(corrections: Iterable[Correction]) -> Ints:
 def _overlay(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Overlay:
     """Build an overlay from excluded offsets (`wanted`), covered offsets and amended values.
 
-    An amended value counts like a replacement event: until a correction covers it, and even if the correction that stored the underlying event is reverted.
+    An amended value counts like a replacement event: until a correction covers it, and even if the correction
+    that stored the underlying event is reverted.
     """
     offsets = np.array(list(values), np.int64)
     counting = offsets[~are_among(offsets, covered)]

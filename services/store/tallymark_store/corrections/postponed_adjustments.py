@@ -1,6 +1,8 @@
 """Finds the corrections of sealed periods whose adjustment must wait for the end of the bill line.
 
-Some bill lines span several billing periods, such as the monthly line of a daily maximum. Until such a line is closed or sealed, later events may still change the correction's effect on it. A review of the bill therefore creates the adjustment afterwards, from the whole line.
+Some bill lines span several billing periods, such as the monthly line of a daily maximum. Until such a line
+is closed or sealed, later events may still change the correction's effect on it. A review of the bill
+therefore creates the adjustment afterwards, from the whole line.
 """
 
 from __future__ import annotations

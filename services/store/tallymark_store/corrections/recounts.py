@@ -32,7 +32,8 @@ from tallymark_store.queries.scan.raw_totals import TotalsScan
 _MEMBER: Final = 1  # `ScanUnique.STATE` of a value that is in the set
 _STATISTICS: Final = slice(ScanRow.COUNT, ScanRow.UNIQUES)
 
-# Identifies an event's combination: its dimension values, and an offset at which the same values were declared.
+# Identifies an event's combination: its dimension values, and an offset at which the same values were
+# declared.
 Values = tuple[tuple[tuple[str, str], ...], int]
 
 
@@ -191,7 +192,9 @@ def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> 
     )
 
 
-def _touched_by(metrics: AffectedMetrics, events: Sequence[SlotEvent]) -> dict[tuple[int, Bounds | None], _Touched]:
+def _touched_by(
+    metrics: AffectedMetrics, events: Sequence[SlotEvent]
+) -> dict[tuple[int, Bounds | None], _Touched]:
     """Return the cells that events contribute to, by slot and billing month (None: the metric's periods)."""
     found: defaultdict[tuple[int, Bounds | None], _Touched] = defaultdict(
         lambda: _Touched(defaultdict(set), defaultdict(set), defaultdict(set))

@@ -122,7 +122,8 @@ def derived_copies(
 ) -> dict[int, EventRecord]:
     """Match events to their copies in a derived metric, and return the copies by the original's offset.
 
-    Equal events are stored in the same order for both metrics, but the derived metric may lack the earliest ones. They are therefore matched from the end.
+    Equal events are stored in the same order for both metrics, but the derived metric may lack the earliest
+    ones. They are therefore matched from the end.
 
     Args:
         originals: the source metric's events in offset order, with all others that share their `copy_key`.

@@ -1,6 +1,7 @@
 """Finds the properties that settled usage inherited from its reservation, by which caps counted it. Pure.
 
-The ledger forgets a reservation when it ends, so the leader reads the event that created the reservation. The id of the settled usage contains that event's id.
+The ledger forgets a reservation when it ends, so the leader reads the event that created the reservation. The
+id of the settled usage contains that event's id.
 """
 
 from __future__ import annotations

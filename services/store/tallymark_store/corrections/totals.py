@@ -14,7 +14,7 @@ from tallymark_protocol.messages import Stats, TotalChange
 from tallymark_store.corrections.amounts import amounts_of
 from tallymark_store.corrections.event_reader import Reader, rows_of
 from tallymark_store.corrections.metrics import AffectedMetrics
-from tallymark_store.corrections.plans import CorrectionPlan, Overlay
+from tallymark_store.corrections.plans import UNSTORED_OFFSET, CorrectionPlan, Overlay
 from tallymark_store.fold.billing.correction_steps import SealedValue
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.stepped_reads import row_stats
@@ -71,7 +71,7 @@ def _periods_of(metrics: AffectedMetrics, plan: CorrectionPlan) -> dict[int, lis
                 found[slot].add((account, periods[slot].of(account, item.event.event_time_ns)))
     for row in plan.after.values:
         # An amendment may move an event into another period.
-        if row[SealedValue.OFFSET] >= 2**62 and (slot := row[SealedValue.SLOT]) in periods:
+        if row[SealedValue.OFFSET] >= UNSTORED_OFFSET and (slot := row[SealedValue.SLOT]) in periods:
             account = row[SealedValue.ACCOUNT] & limits.ACCOUNT_ID_MAX
             found[slot].add((account, periods[slot].of(account, row[SealedValue.TIME])))
     return {slot: sorted(found[slot]) for slot in metrics.slots if slot in found}

@@ -1,8 +1,11 @@
 """Builds the ledger's usage rows from raw events, when a grant changes within a stored row (ADR 35).
 
-Only the events from the change on are read. The rest of the stored row, before the change, is its **head**, and is computed by subtraction. A change that is backdated by a minute therefore reads one minute of events. Whole days come from their day cells where that is exact (`whole_days`).
+Only the events from the change on are read. The rest of the stored row, before the change, is its **head**,
+and is computed by subtraction. A change that is backdated by a minute therefore reads one minute of events.
+Whole days come from their day cells where that is exact (`whole_days`).
 
-A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and subtracts the stored rows as they were at that offset.
+A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and
+subtracts the stored rows as they were at that offset.
 """
 
 from __future__ import annotations
@@ -57,7 +60,9 @@ class Measurement:
     The fold must have applied all of the log's corrections before a measurement is created.
     """
 
-    def __init__(self, tools: Tools, partition: Partition, feature_index: int, times: Mapping[int, Period]) -> None:
+    def __init__(
+        self, tools: Tools, partition: Partition, feature_index: int, times: Mapping[int, Period]
+    ) -> None:
         ledger, schemas = partition.judged.ledger, partition.judged.schemas
         ledger.sync_metrics(schemas)
         self._tools, self._partition, self._feature_index = tools, partition, feature_index
@@ -72,7 +77,8 @@ class Measurement:
             for one in schemas.parts_of(slot)
             if one.part.subtracts
         }
-        # The slots of the overage metric and of the withheld overage metric; -1 before a metric's first event.
+        # The slots of the overage metric and of the withheld overage metric; -1 before a metric's first
+        # event.
         self._tracking_slots = [
             schemas.slot_of_uid(uid) for uid in ledger.features[feature_index].tracking_uids or ()
         ]
@@ -114,7 +120,7 @@ class Measurement:
         """Have a thread read the spilled day cells that `_add_days` may need."""
         slots = [slot for slot in (*self._slots, *self._tracking_slots) if slot >= 0]
         for account, period in self._times.items() if len(self._times) <= _SEPARATE_SCANS_MAX else ():
-            days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns
+            days = 0, max(period.start_ns, period.end_ns - REACH_NS), period.end_ns  # 0: day cells
             groups = groups_between(self._partition.fold.state.spilled, slots, [account], [days])
             if not groups.are_loaded():
                 await self._tools.offload(groups.load)
@@ -133,7 +139,8 @@ class Measurement:
         periods = times.values()
         everybody = {None: Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))}
         for account, period in (times if len(times) <= _SEPARATE_SCANS_MAX else everybody).items():
-            # An event with a future time draws at its append time, so later event times may draw in the range.
+            # An event with a future time draws at its append time, so later event times may draw in the
+            # range.
             bounds = period.start_ns, min(period.end_ns + limits.TIME_FUTURE_NS_MAX, TIME_END_NS)
             yield Window(account, bounds, (0, self._end))
 

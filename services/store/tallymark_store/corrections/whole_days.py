@@ -1,6 +1,9 @@
 """Reads the cost of whole days from day cells instead of raw events, where that is exact (ADR 35).
 
-An event costs its value times its rate, or nothing if its value is negative. It draws at the earlier of its event time and its append time. A day's cells are used only if they prove that none of this can make a difference. The rows equal those from raw events, except that a row starts at the earliest time at which one of its events could have drawn.
+An event costs its value times its rate, or nothing if its value is negative. It draws at the earlier of its
+event time and its append time. A day's cells are used only if they prove that none of this can make a
+difference. The rows equal those from raw events, except that a row starts at the earliest time at which one
+of its events could have drawn.
 """
 
 from __future__ import annotations
@@ -23,9 +26,7 @@ REACH_NS: Final = 62 * DAY_NS  # only this many last days of a range are read fr
 _RUNS_MAX: Final = 6  # of consecutive days; each gap between two runs costs a scan
 _OTHER: Final = 2  # `GroupValue.kind` of the group of all undeclared values
 
-Amount = Callable[
-    [Period, DayRow], int | None
-]  # None: the day needs its raw events
+Amount = Callable[[Period, DayRow], int | None]  # None: the day needs its raw events
 
 
 class WholeDay(NamedTuple):
@@ -102,7 +103,9 @@ class DayCosts:
         dimensions: the indexes of the dimensions that rates depend on.
     """
 
-    def __init__(self, fold: Fold, versions: Versions, feature_index: int, slot: int, usage: UsageSlot) -> None:
+    def __init__(
+        self, fold: Fold, versions: Versions, feature_index: int, slot: int, usage: UsageSlot
+    ) -> None:
         self._versions, self._feature_index, self._usage = versions, feature_index, usage
         self._rated_values = versions.rated_values(usage.metric_uid)
         self.dimensions = [fold.dimensions.dimension(fold.schemas, slot, key) for key in self._rated_values]
@@ -113,7 +116,8 @@ class DayCosts:
             for dimension, values in zip(self.dimensions, self._rated_values.values(), strict=True)
         ]
         self._instants: Sequence[int] = versions.bounds(usage.metric_uid)[0]
-        # When recounts began. The cost of an event that was stored earlier depends on its offset, which cells don't have.
+        # When recounts began. The cost of an event that was stored earlier depends on its offset, which cells
+        # don't have.
         self._begun_ns = max(
             one.append_ns
             for own, one in versions.recount_starts.items()
@@ -125,9 +129,7 @@ class DayCosts:
         stats, first_ns = row.stats, day.start_ns - _AHEAD_NS
         if first_ns <= self._begun_ns or any(first_ns < one < day.end_ns for one in self._instants):
             return None
-        if any(
-            one.kind == _OTHER and hides for one, hides in zip(row.group, self._hides_rates, strict=True)
-        ):
+        if any(one.kind == _OTHER and hides for one, hides in zip(row.group, self._hides_rates, strict=True)):
             return None
         properties = {
             key: one.value for key, one in zip(self._rated_values, row.group, strict=True) if not one.kind

@@ -1,6 +1,8 @@
 """Drives one correction at the leader of a partition. Read `CorrectionRun` from top to bottom.
 
-Appends continue during the run. The run restarts if they invalidate its plan: when a selected event is voided, a metric changes, or a period is sealed. An interrupted run resumes with the accounts that have no step yet.
+Appends continue during the run. The run restarts if they invalidate its plan: when a selected event is
+voided, a metric changes, or a period is sealed. An interrupted run resumes with the accounts that have no
+step yet.
 """
 
 from __future__ import annotations
@@ -35,11 +37,12 @@ from tallymark_protocol.rules.corrections import check_same, reverted_error
 from tallymark_protocol.rules.joins import Bounds, Term
 from tallymark_protocol.totals.bill_lines import spans_periods
 from tallymark_store.corrections.event_reader import Reader, StoreReads, account_of, times_of
+from tallymark_store.corrections.leadership import check_generation
 from tallymark_store.corrections.metrics import AffectedMetrics, SlotEvent
 from tallymark_store.corrections.plans import (
     AccountChange,
-    LedgerEffects,
     CorrectionPlan,
+    LedgerEffects,
     Planner,
     amended,
     check_amended,
@@ -132,7 +135,8 @@ class CorrectionRun:
         if isinstance(self._call, CorrectionApply) and known is not None:
             if known.reverted_ns:
                 raise reverted_error(self._terms.name)
-            # Repeat the error, because the first response may have been lost. The events of an erased account need no replacements, so their refusal is no error.
+            # Repeat the error, because the first response may have been lost. The events of an erased account
+            # need no replacements, so their refusal is no error.
             if known.refused and all(reader.erased.offset_of(account) < 0 for account in known.accounts):
                 raise _refused_error(known.refused, "in an earlier call", known.terms.name)
             if known.is_finished:
@@ -169,14 +173,8 @@ class CorrectionRun:
         return Reader(self._tools.reads, partition, metrics, partition.applied, self._tools.offload)
 
     def _check_leading(self) -> None:
-        number = self._call.partition
-        if (
-            self._store.leading(number) is not self._partition
-            or self._store.generation(number) != self._generation
-        ):
-            raise UnavailableError(
-                f"the leadership of partition {number} has changed", code=ErrorCode.NOT_LEADER
-            )
+        is_same = self._store.leading(self._call.partition) is self._partition
+        check_generation(self._store, self._partition, self._generation, is_same=is_same)
 
     async def _wait_folded(self) -> None:
         await self._store.wait_committed(self._partition, self._partition.log_end, self._generation)
@@ -197,7 +195,7 @@ class CorrectionRun:
     # ------------------------------------------------------------ planning
 
     async def _apply(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
-        """Plan the correction for the accounts that have no step yet, and write the steps unless previewing."""
+        """Plan the correction for the accounts without a step, and write the steps unless previewing."""
         terms, choice, metrics = self._terms, self._terms.choice, reader.metrics
         is_preview = not isinstance(self._call, CorrectionApply)
         until = reader.end if is_preview else min(terms.until.get(self._call.partition, 0), reader.end)
@@ -217,9 +215,8 @@ class CorrectionRun:
             item for item in selector.chosen if known is None or item.event.account_id not in known.accounts
         ]
         if terms.amendment is not None:
-            chosen = [
-                item for item in chosen if item.event.offset not in excluded
-            ]  # excluded events get no replacement
+            # Excluded events get no replacement.
+            chosen = [item for item in chosen if item.event.offset not in excluded]
             await reader.offload(check_amended, terms, chosen)
         copies = await reader.copies(chosen)
         plan = await reader.offload(planner.plan_apply, chosen, copies, voided)
@@ -244,7 +241,8 @@ class CorrectionRun:
         """Plan the revert for the accounts that are still corrected, and write the steps."""
         if known is not None and known.reverted_ns and known.is_finished:
             return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
-        # A correction that hasn't reached this partition is recorded as reverted, so that it can't apply later.
+        # A correction that hasn't reached this partition is recorded as reverted, so that it can't apply
+        # later.
         known = known or Correction(self._uid(reader), self._terms, 0)
         self._terms = known.terms
         if known.times is not None:
@@ -323,7 +321,9 @@ class CorrectionRun:
             }
         )
 
-    def _awaited(self, metrics: AffectedMetrics, events: Iterable[SlotEvent]) -> list[tuple[int, int, int, int]]:
+    def _awaited(
+        self, metrics: AffectedMetrics, events: Iterable[SlotEvent]
+    ) -> list[tuple[int, int, int, int]]:
         return postponed_lines(metrics, events) if self._partition.judged.rules.version >= V13_TERMS else []
 
     def _own_adjustments(
@@ -331,7 +331,8 @@ class CorrectionRun:
     ) -> list[tuple[int, TotalChange]]:
         """Return the changes of sealed periods that the step itself records as adjustments.
 
-        A later review handles the others: lines that span several periods, and joined usage of metrics whose periods aren't days.
+        A later review handles the others: lines that span several periods, and joined usage of metrics whose
+        periods aren't days.
         """
 
         def is_joined(uid: int, change: TotalChange) -> bool:
@@ -441,8 +442,8 @@ class CorrectionRun:
             ),
             deferred=deferred,
             awaited=self._awaited(metrics, events),
-            given_back=packed(effects.uses(taken, metrics)),
-            used_again=packed(effects.uses(back, metrics)),
+            given_back=packed(effects.legacy.of(taken, metrics)),
+            used_again=packed(effects.legacy.of(back, metrics)),
         )
         return effects.with_charges(step, events)
 
@@ -460,7 +461,8 @@ class CorrectionRun:
         )
         accounts = {item.event.account_id for item in events}
         voided: set[int] = set()
-        # The first round reads, in steps, the records that arrived during the long scans. The second round reads the few remaining records without yielding.
+        # The first round reads, in steps, the records that arrived during the long scans. The second round
+        # reads the few remaining records without yielding.
         for is_last in (False, True):
             self._check_leading()
             end = partition.log_end
@@ -500,7 +502,9 @@ class CorrectionRun:
         if erased := set(correction.due.tolist()) - {item.event.offset for item in events}:
             self._check_leading()
             refused = packed([(offset, -1) for offset in sorted(erased)])
-            self._store.control_records.append_correction(self._partition, _follow_up_step(step, replaced=refused))
+            self._store.control_records.append_correction(
+                self._partition, _follow_up_step(step, replaced=refused)
+            )
         await self._replace(reader, step, events)
 
     async def _replace(self, reader: Reader, step: Step, events: list[SlotEvent]) -> None:
@@ -549,7 +553,8 @@ class CorrectionRun:
         lacking = {old for old, new in pairs if new < 0}
         adjusted: list[SlotEvent] = []
         if lacking and self._partition.judged.rules.version >= V11_LATE_AMENDMENTS:
-            # An adjustment needs the period's raw events. Without them, the refusal is reported to the caller.
+            # An adjustment needs the period's raw events. Without them, the refusal is reported to the
+            # caller.
             with contextlib.suppress(InvalidRequestError):
                 refused = [item for item in events if item.event.offset in lacking]
                 follow_up, adjusted = await self._with_adjustments(follow_up, refused, copies)
@@ -570,7 +575,8 @@ class CorrectionRun:
     ) -> tuple[Step, list[SlotEvent]]:
         """Add adjustments to a step for the replacements that were refused because their period was sealed.
 
-        Returns the step, and the events that the adjustments cover. The result is the same as if the correction had started after the seal.
+        Returns the step, and the events that the adjustments cover. The result is the same as if the
+        correction had started after the seal.
         """
         reader = await self._begin()
         if reader is None:
@@ -588,7 +594,7 @@ class CorrectionRun:
             awaited=self._awaited(reader.metrics, events),
             values=packed([row for change in plan.changes.values() for row in change.values]),
             adjustments=self._own_adjustments(reader.metrics, await changes_of(reader, plan), deferred),
-            used_again=packed(await reader.offload(effects.uses, events, reader.metrics)),
+            used_again=packed(await reader.offload(effects.legacy.of, events, reader.metrics)),
         )
         return await reader.offload(effects.with_charges, follow_up, events), events
 
@@ -630,7 +636,8 @@ def _pairs(
 ) -> list[tuple[int, int]]:
     """Return the pairs of `Step.replaced`: each covered offset with its replacement's offset, or -1.
 
-    `parents` maps the replacements' ids to the covered offsets. `old` and `new` are the copies, in derived metrics, of the covered events and of the replacements.
+    `parents` maps the replacements' ids to the covered offsets. `old` and `new` are the copies, in derived
+    metrics, of the covered events and of the replacements.
     """
     own = {parents[id_text(item.event)]: item.event.offset for item in stored}
     pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]

@@ -96,7 +96,11 @@ class AccountState:
 
     def _ledger_of(self, successor: int) -> dict[str, Section | None]:
         parts = self._parts
-        is_own = {name: row_successors == successor for name, row_successors in self._row_successors.items() if name in parts}
+        is_own = {
+            name: row_successors == successor
+            for name, row_successors in self._row_successors.items()
+            if name in parts
+        }
         own: dict[str, Any] = {name: parts[name][mask] for name, mask in is_own.items()}
         if "ledger.billings" in own and not len(own["ledger.billings"]):
             own |= {"ledger.billings": None, "ledger.zones": None}
@@ -166,7 +170,7 @@ class AccountState:
         )
 
     def _correction_of(self, successor: int, old: Correction) -> Correction:
-        """Return a correction restricted to a successor's events, with `terms.until` by the new partitions."""
+        """Return a correction restricted to a successor's events, with `terms.until` by new partition."""
         successors, until = self._successors, old.terms.until
         numbers = (
             range(successors.new_count)

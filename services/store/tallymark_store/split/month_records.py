@@ -23,9 +23,7 @@ class MonthsSplit:
     def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
         self._successors = successors
         self._disks = disks
-        self._has_records: dict[
-            str, list[bool]
-        ] = {}  # by split file: whether each successor got records
+        self._has_records: dict[str, list[bool]] = {}  # by split file: whether each successor got records
 
     def split(self, fold: Fold, folder: Disk) -> list[list[str]]:
         """Flush the fold's new month records to `folder`, and split all files that aren't split yet.

@@ -9,7 +9,8 @@ Each step may take long. Run the steps in a thread, one at a time:
     flush           writes raw events and event ids to the successors; `apply` calls it when many are pending
     finish          writes the successors' checkpoints and manifests; repeat it after further records
 
-`finish` therefore writes only the active state, however old the partition is. A successor gets no records of the source log: its own log begins at the end of the checkpoint.
+`finish` therefore writes only the active state, however old the partition is. A successor gets no records of
+the source log: its own log begins at the end of the checkpoint.
 """
 
 from __future__ import annotations
@@ -285,18 +286,23 @@ class PartitionSplit:
                 checkpoint.remove(disk, earlier)
             self._raw_events.publish(successor, self._archive, copy.copy_id)
 
-    def _fold_parts(self, number: int, totals: SuccessorTotals, snapshot: Mapping[str, Any]) -> dict[str, Any]:
+    def _fold_parts(
+        self, number: int, totals: SuccessorTotals, snapshot: Mapping[str, Any]
+    ) -> dict[str, Any]:
         """Return a successor's parts of the fold's snapshot, except the parts that `AccountState` splits."""
         fold = self.partition.fold
         predecessors = (*fold.rules.predecessors, Predecessor(fold.partition, fold.applied))
         rules = msgspec.structs.replace(fold.rules, predecessors=predecessors)
         alerts, positions, spilled_alerts = snapshot["alerts"], fold.alerts.positions, fold.alerts.files.end
         if number != fold.partition:
-            # Start a new alert history with a random name, so that two moves of the same source cluster never give their alerts the same ids.
+            # Start a new alert history with a random name, so that two moves of the same source cluster never
+            # give their alerts the same ids.
             alerts, positions, spilled_alerts = alerts[:0], AlertPositions(), 0
             positions.begin(new_name(self._rng), self.partition.judged.last_append_ns, 0)
         return totals.tables | {
-            "fold_meta": meta_of(number, fold.applied, rules, (*totals.spilled, spilled_alerts), is_whole=False),
+            "fold_meta": meta_of(
+                number, fold.applied, rules, (*totals.spilled, spilled_alerts), is_whole=False
+            ),
             "fold_rules": encode_rules(rules),
             "alerts": alerts,
             "first_alert": snapshot.get("first_alert") if number == fold.partition else None,

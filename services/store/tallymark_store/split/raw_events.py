@@ -45,7 +45,8 @@ class ArchiveSplit:
                 owners[group.column("offset").to_numpy() - start] = row_successors
                 for writer, rows in zip(writers, self._successors.rows(row_successors), strict=True):
                     if len(rows):
-                        # Compact the dictionaries: an erasure clears only the files of the account's own partition, so no text of another successor's account may remain.
+                        # Compact the dictionaries: an erasure clears only the files of the account's own
+                        # partition, so no text of another successor's account may remain.
                         writer.add(compacted(group.take(rows), also_small=True))
             for files, writer in zip(self._files, writers, strict=True):
                 if (made := writer.finish()) is not None:

@@ -46,7 +46,10 @@ class Successors:
         return len(self.numbers)
 
     def of(self, accounts: npt.NDArray[Any]) -> Ints:
-        """Return the successor of each account. The account numbers may be uint64, or reinterpreted as int64."""
+        """Return the successor of each account.
+
+        The account numbers may be uint64, or reinterpreted as int64.
+        """
         partitions = mixed(accounts.astype(np.uint64)) % np.uint64(self.new_count)
         return partitions.astype(np.int64) // self.old_count
 

@@ -1,8 +1,10 @@
 """Splits a partition's totals: cells, sets, thresholds, and the dimension values that they use.
 
-The source partition's cell files are split once, while the source cluster is still serving. The cutover splits only the cells in memory, which supersede older cells in the files, as in any store.
+The source partition's cell files are split once, while the source cluster is still serving. The cutover
+splits only the cells in memory, which supersede older cells in the files, as in any store.
 
-An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in that successor, because a later erasure of the value's last account reaches only that account's partition.
+An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in
+that successor, because a later erasure of the value's last account reaches only that account's partition.
 """
 
 from __future__ import annotations
@@ -116,7 +118,9 @@ class TotalsSplit:
         for name, month in zip(names, months, strict=True):
             renumbered = (_with_combos(records.copy(), combos) for records in bins.pieces(month))
             count = bins.count(month)
-            write_cells(self._disks[successor], name, self._successors.numbers[successor], renumbered, count, count)
+            write_cells(
+                self._disks[successor], name, self._successors.numbers[successor], renumbered, count, count
+            )
         return _CellFiles(names, combos, of_others, cells, members)
 
     # ------------------------------------------------------------ memory
@@ -198,7 +202,8 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_first: bool) -
     )
     is_kept[combos[:, C_CODES:]] = True
     if is_first:
-        # The text that replaces an erased value contains the partition's number. The first successor keeps that number, so it must keep all such values, or it would issue the same text again.
+        # The text that replaces an erased value contains the partition's number. The first successor keeps
+        # that number, so it must keep all such values, or it would issue the same text again.
         is_kept[VALUES:] |= values[:, DimensionValue.SINCE] == REPLACED
     combos[:, C_CODES:] = (is_kept.cumsum() - 1)[combos[:, C_CODES:]]
     values = values[is_kept[VALUES:]]

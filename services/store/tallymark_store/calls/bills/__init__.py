@@ -9,5 +9,6 @@
     stored_bills     reads closed bills and their adjustments from month records
     legacy_shedding  moves closed bills from before rules version 13 to month records
 
-A **closing** closes the bills of a month. A **review** compares closed bills with what they would be now, and creates adjustments.
+A **closing** closes the bills of a month. A **review** compares closed bills with what they would be now, and
+creates adjustments.
 """

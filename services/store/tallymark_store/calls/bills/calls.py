@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     BillInfo,
     BillsAdjust,
@@ -37,6 +37,7 @@ from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_sub
 from tallymark_store.calls.bills.legacy_shedding import BillShedding
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.bills.stored_bills import last_closed
+from tallymark_store.calls.checks import check_still_leading
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
@@ -95,7 +96,8 @@ class BillCalls:
 
         Raises:
             NotFoundError, InvalidRequestError: a read names a metric or a feature that bills don't have.
-            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an older release.
+            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an
+                older release.
         """
         store, number, call = self._store, asked.partition, asked.call
         partition, generation = store.serving(number), store.generation(number)
@@ -117,17 +119,10 @@ class BillCalls:
         except DamagedError as error:
             refuse_damaged(store, partition, error)
             raise
-        await store.wait_committed(
-            partition, partition.judged.end, generation
-        )  # the ledger may reflect uncommitted records
-        if (
-            store.serving(number) is not partition
-            or store.generation(number) != generation
-            or not self._lease.is_valid
-        ):
-            raise UnavailableError(
-                f"partition {number} is not led by this store any more", code=ErrorCode.NOT_LEADER
-            )
+        # The ledger may reflect uncommitted records.
+        await store.wait_committed(partition, partition.judged.end, generation)
+        is_valid = store.serving(number) is partition and self._lease.is_valid
+        check_still_leading(store, number, generation, is_valid=is_valid)
         self._shedding.start(partition)
         return found
 
@@ -147,7 +142,11 @@ class BillCalls:
         if accounts is None:
             chains = ledger.stale()
         else:
-            chains = [(account, feature_index) for account in accounts for feature_index in range(len(ledger.features))]
+            chains = [
+                (account, feature_index)
+                for account in accounts
+                for feature_index in range(len(ledger.features))
+            ]
         end, generation = partition.log_end, self._store.generation(partition.partition)
         await self._recounts.catch_up(partition, chains)
         records = self._store.control_records
@@ -192,9 +191,8 @@ class BillCalls:
         await self._catch_up(partition, call.accounts)
         fold, accounts, of_all = partition.fold, call.accounts, None
         flags, months = fold.bills.flags, fold.bills.closed.months(fold.month_records)
-        months = [
-            month for month in months if month > fold.rules.horizons.daily_month
-        ]  # older months can't change
+        # Older months can't change.
+        months = [month for month in months if month > fold.rules.horizons.daily_month]
         if accounts is None:
             accounts = heapq.nsmallest(_FLAGS_MAX, (one for one in flags.due_accounts if one > call.after))
             of_all = flags.of_all.flag if flags.of_all.is_due else None
@@ -260,7 +258,8 @@ class BillCalls:
     def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
         """Append the records that close the call's bills.
 
-        Returns the skipped accounts: their billing day changed since the read, or their bill is already closed.
+        Returns the skipped accounts: their billing day changed since the read, or their bill is already
+        closed.
         """
         fold, judged = partition.fold, partition.judged
         rows = judged.ledger.billings.rows

@@ -39,13 +39,17 @@ class LineCells(NamedTuple):
     spilled_ranges: tuple[tuple[int, int, int], ...] = ()
 
     def has(self, keys: Sequence[object]) -> bool:
-        """Return whether cells can normally answer the line, grouped by `keys`. `read` may still return None."""
+        """Return whether cells can normally answer the line, grouped by `keys`.
+
+        `read` may still return None.
+        """
         return self.has_days or (self.start is not None and not keys)
 
     def read(self, fold: Fold, account: int, dimensions: list[int]) -> tuple[Stats | None, list[Row]] | None:
         """Return an account's total and its rows per group, or None if the line needs a query.
 
-        The total is None if it must be summed from the rows. The rows are sorted as in a response, and may have no usage. Raises DamagedError.
+        The total is None if it must be summed from the rows. The rows are sorted as in a response, and may
+        have no usage. Raises DamagedError.
         """
         slots, start, stats = self.slots, self.start, None
         if self.amounts is not None and start is not None:
@@ -163,7 +167,8 @@ class AmountCells:
         self._timeline = Timeline(
             record.schema, record.zone, [bucket], now_ns, months=months, is_first_long=self._carries_over
         )
-        self._piece = int(self._carries_over)  # the period's index in the timeline; piece 0 may be all earlier time
+        # The period's index in the timeline; piece 0 may be all earlier time.
+        self._piece = 1 if self._carries_over else 0
         self.is_one_piece = period.start_ns <= now_ns and self._timeline.pieces[self._piece] == (
             period.start_ns,
             min(period.end_ns, now_ns + 1),

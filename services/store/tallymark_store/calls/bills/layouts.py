@@ -31,6 +31,7 @@ from tallymark_protocol.periods.names import OWN_KINDS, PeriodKind
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_protocol.totals.bill_lines import keys_for
 from tallymark_store.calls.bills.cell_lines import LineCells, line_cells
+from tallymark_store.calls.checks import find_metric
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 
@@ -65,8 +66,10 @@ class Layout:
     """The structure of a bill, without its figures. Lines are computed lazily: a closed bill needs none.
 
     Attributes:
-        has_adjustments: whether the response includes the bill's adjustments. False if the layout has only one of a metric's lines, and not its last.
-        is_before_signup: whether the account's first billing month follows, and belongs to the same calendar month.
+        has_adjustments: whether the response includes the bill's adjustments. False if the layout has only
+            one of a metric's lines, and not its last.
+        is_before_signup: whether the account's first billing month follows, and belongs to the same calendar
+            month.
     """
 
     def __init__(
@@ -123,7 +126,8 @@ def metric_subject(partition: Partition, record: MetricRecord) -> Subject:
     """Return the `Subject` for a metric."""
     schema, fold = record.schema, partition.fold
     slot = fold.schemas.slot_of_uid(record.uid)
-    # Releases without bills exported this metric by calendar month. Other periods would overlap usage that was already invoiced.
+    # Releases without bills exported this metric by calendar month. Other periods would overlap usage that
+    # was already invoiced.
     is_earlier = slot >= 0 and fold.schemas.offsets_of(slot)[0] < fold.rules.bills_offset
     base = None if is_earlier else base_of(schema, record.zone)
     source = LineSource(
@@ -162,13 +166,12 @@ async def wanted_subjects(
 ) -> tuple[list[Subject], list[Subject]]:
     """Mark the coordinator as outdated if a store's copy proves that it was rolled back.
 
-    A copy from another cluster proves nothing. A copy from another store is compared with that store's `Saved` record. Raises UnavailableError.
+    A copy from another cluster proves nothing. A copy from another store is compared with that store's
+    `Saved` record. Raises UnavailableError.
     """
     others = []
     for code in read.asked.metrics or ():
-        record = store.catalog.get(code) or await store.catalog.fetch(code)
-        if record is None:
-            raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+        record = await find_metric(store, code)
         if is_internal(code):
             if not read.asked.by_line:
                 raise InvalidRequestError(
@@ -226,7 +229,8 @@ class Layouts:
         self._ended_ns = min(read.ended_ns or now_ns, now_ns)
         self._has_usage = read.view is not View.JOINED
         self._group_by = None if read.view else read.asked.group_by
-        # A review skips earlier bills and lines: they can't change, and retention may have deleted their days.
+        # A review skips earlier bills and lines: they can't change, and retention may have deleted their
+        # days.
         horizons = self._fold.rules.horizons
         self._first_ns = horizons.reviewed_ns if read.view is View.REVIEW else 0
         self._first_month = horizons.month if read.view is View.JOINED else 0
@@ -343,7 +347,7 @@ class Layouts:
         return months.named(period, self._now_ns, subject.zone, base)
 
     def _of_range(self, months: AccountMonths, subject: Subject, period: Period) -> Layout:
-        """Return a layout with a single line, under the bill that contains this line, or under a dummy bill."""
+        """Return a layout with a single line, under the bill that contains it or under a dummy bill."""
         specs = [self._line_spec(months, subject, period)]
         is_billed = subject.source.is_feature or not is_internal(subject.source.code)
         for shift_ns in (0, -MARGIN_NS, MARGIN_NS) if is_billed else ():

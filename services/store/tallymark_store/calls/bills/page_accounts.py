@@ -41,7 +41,8 @@ def needs_lines(fold: Fold, view: View, layout: Layout) -> bool:
 class PageAccounts:
     """Finds the accounts of one page. Call `run` once.
 
-    Accounts come from several sources. Each source gives its first accounts above the cursor. The page ends at the lowest account at which a source was cut off.
+    Accounts come from several sources. Each source gives its first accounts above the cursor. The page ends
+    at the lowest account at which a source was cut off.
 
     Args:
         partition: the partition to read.
@@ -72,7 +73,8 @@ class PageAccounts:
         joined = sorted(account for account in read.joined if account > read.after)
         self._add(joined[:_JOINED_MAX], has_more=len(joined) > _JOINED_MAX)
         self._add_first_of(np.fromiter(fold.adjustments.by_account, np.uint64))
-        # Billing months come first: their range is wider, so the calendar months can reuse its cached accounts.
+        # Billing months come first: their range is wider, so the calendar months can reuse its cached
+        # accounts.
         if layouts.is_long:
             self._add_first_of(fold.billings.accounts)
         elif fold.billings.count:
@@ -119,7 +121,7 @@ class PageAccounts:
     # ------------------------------------------------------------ closed bills
 
     async def _add_stored(self, *, has_plans: bool) -> None:
-        """Add the accounts with stored bills or frozen plan lines, and in a review with settled adjustments."""
+        """Add the accounts with stored bills, frozen plan lines or, in a review, settled adjustments."""
         closed, records, read = self._fold.bills.closed, self._fold.month_records, self._read
         months, ends = self._bill_months(), self._layouts.ends
         for month in months:

@@ -234,7 +234,8 @@ class BillsPage:
     def _is_before_flag(self, account: int, layouts: list[Layout]) -> bool:
         """Return whether all lines of the bills end before the change that flagged the account for review.
 
-        A query node doesn't know the account's time zone. For a change in a month's first days, it therefore also asks for the month before.
+        A query node doesn't know the account's time zone. For a change in a month's first days, it therefore
+        also asks for the month before.
         """
         flag = self._fold.bills.flags.due(account)
         if flag is None or flag.is_sealed or account in self._joined:
@@ -410,7 +411,8 @@ class BillsPage:
         if read.view is View.CLOSING:
             return msgspec.structs.replace(stored, usage=[], features=[], plans=[])
         # A query for one of a metric's own periods returns only that period's line.
-        is_partial = read.asked.by_line and not period.is_own  # in a billing month, all lines have the same range
+        # In a billing month, all lines have the same range.
+        is_partial = read.asked.by_line and not period.is_own
         only = {spec.start_ns for spec in (*layout.usage, *layout.features)} if is_partial else None
         usage = []
         for line in stored.usage:

@@ -116,7 +116,7 @@ class StoredBillReader:
     def adjustments(
         self, account: int, months: AccountMonths, bills: Iterable[BillPeriod]
     ) -> list[AdjustmentLine]:
-        """Return an account's open adjustments, and at least those that the given bills settled; oldest first.
+        """Return an account's open adjustments and at least those that the bills settled, oldest first.
 
         A review also gets all adjustments of the lines in the requested period.
         """
@@ -128,5 +128,5 @@ class StoredBillReader:
             start_ns, end_ns = line.change.start_ns, line.change.end_ns
             # In a time zone that is ahead of UTC, a month ends before its bill's calendar month does.
             is_month = end_ns - start_ns > 2 * DAY_NS and months.billing_at(end_ns) is None
-            found.append(shown(self._partition, line, end_ns + DAY_NS * is_month))
+            found.append(shown(self._partition, line, end_ns + DAY_NS if is_month else end_ns))
         return found

@@ -55,7 +55,8 @@ class UsageLines:
         # By a bill's `LineCells.spilled_ranges`: the last loaded account, and how many accounts to load next.
         self._loaded: dict[object, tuple[int, int]] = {}
         self._active: dict[tuple[int, int], list[int]] = {}  # cached by time range; up to the page size + 1
-        # The results of `list_accounts`, by `id(spec)` and account. None: the account needs a query of its own.
+        # The results of `list_accounts`, by `id(spec)` and account. None: the account needs a query of its
+        # own.
         self._listed: dict[int, dict[int, UsageLine | None]] = {}
         # The queries that `prepare` planned, by account, `id(spec)`, and whether the query is grouped.
         self._prepared: dict[tuple[int, int, bool], SteppedRead[TotalsResult]] = {}
@@ -66,7 +67,7 @@ class UsageLines:
     # ------------------------------------------------------------ all accounts
 
     async def active_accounts(self, start_ns: int, end_ns: int) -> tuple[list[int], bool]:
-        """Return the page's accounts that may have an event or a level in a range, and whether more follow."""
+        """Return the page's accounts that may have usage in a range, and whether more follow."""
         after, limit = self._read.after, self._read.asked.limit
         found = next(
             (own for (low, high), own in self._active.items() if low <= start_ns and end_ns <= high), None
@@ -127,7 +128,8 @@ class UsageLines:
     async def prepare(self, accounts: Sequence[int], specs_of: Callable[[int], Sequence[LineSpec]]) -> int:
         """Read the raw events that the accounts' lines need, in one shared scan per metric.
 
-        Returns how many of the accounts were handled: at least one. If a scan fails, `queried` reads each line separately.
+        Returns how many of the accounts were handled: at least one. If a scan fails, `queried` reads each
+        line separately.
         """
         partition, loop = self._partition, asyncio.get_running_loop()
         reads, shared = self._reads.of(partition).sharing()
@@ -142,9 +144,7 @@ class UsageLines:
                     return count
             if size > ROWS_MAX or (self._prepared and loop.time() > until_s) or not shared.is_current:
                 break
-        with contextlib.suppress(
-            InvalidRequestError
-        ):  # too many groups, or raw events were just deleted
+        with contextlib.suppress(InvalidRequestError):  # too many groups, or raw events were just deleted
             await self._reads.run(partition, shared.read)
         return count
 
@@ -214,7 +214,10 @@ class UsageLines:
                 await self._reads.offload(groups.load)
 
     async def queried(self, spec: LineSpec, account: int) -> UsageLine:
-        """Read a line by a query. The line may be empty, and has no groups if they need deleted raw events."""
+        """Read a line by a query.
+
+        The line may be empty, and has no groups if they need deleted raw events.
+        """
         keys = self._keys(spec)
         if spec.start_ns >= spec.end_ns:
             return self.empty(spec)

@@ -6,5 +6,6 @@
     levels           sets the level of a metric over time
     shifted_levels   restores levels after a backdated change
 
-Older SDKs make the same changes by sending events themselves. Both paths derive the same event ids from the state that they read. Of two concurrent changes, one is therefore stored, and the other must read again.
+Older SDKs make the same changes by sending events themselves. Both paths derive the same event ids from the
+state that they read. Of two concurrent changes, one is therefore stored, and the other must read again.
 """

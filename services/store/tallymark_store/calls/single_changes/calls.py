@@ -9,12 +9,13 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import EventFind, LevelResult, StoreLevel, StoreVoid, VoidResult
 from tallymark_runtime.cluster.late_changes import changed
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.audited_changes import entry_offset
 from tallymark_store.calls.call_orders import LatestCalls
+from tallymark_store.calls.checks import find_metric
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.levels import Levels
 from tallymark_store.calls.single_changes.stored_events import StoredEvents
@@ -44,7 +45,9 @@ class SingleChanges:
         events = StoredEvents(self._reads, asked.partition, name.account_id)
         if isinstance(call, EventFind):
             return VoidResult(await events.named(name))
-        metrics = [await self._metric(code) for code in (name.metric_code, *asked.derived_metrics)]
+        metrics = [
+            await find_metric(self._store, code) for code in (name.metric_code, *asked.derived_metrics)
+        ]
         async with self._lock(name.account_id, name.metric_code):
             partition = self._store.leading(asked.partition)
             made_at = entry_offset(partition, asked.audit)  # the audit entry shares the void's record
@@ -60,9 +63,8 @@ class SingleChanges:
             except InvalidRequestError:
                 if made_at < 0:
                     raise
-                found = VoidResult(
-                    await events.named(name), call.reason
-                )  # an earlier attempt succeeded, and the event has changed since
+                # An earlier attempt succeeded, and the event has changed since.
+                found = VoidResult(await events.named(name), call.reason)
         return msgspec.structs.replace(found, until=call.until, is_new=found.is_new or made_at >= 0)
 
     @handles
@@ -72,7 +74,7 @@ class SingleChanges:
         check_account(call.account_id)
         if self._store.catalog.revision < asked.metrics_revision:
             await self._store.catalog.wait_revision(asked.metrics_revision)
-        metric = await self._metric(call.metric_code)
+        metric = await find_metric(self._store, call.metric_code)
         async with self._lock(call.account_id, call.metric_code):
             partition = self._store.leading(asked.partition)
             subject = call.account_id, call.metric_code, call.time_ns, *call.properties.items()
@@ -86,12 +88,6 @@ class SingleChanges:
         """Run `Levels.restore` under the lock of the account and metric."""
         async with self._lock(account, metric.schema.code):
             await self._levels.restore(partition, metric, account, since_ns)
-
-    async def _metric(self, code: str) -> MetricRecord:
-        record = self._store.catalog.get(code) or await self._store.catalog.fetch(code)
-        if record is None:
-            raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
-        return record
 
     def _lock(self, account: int, code: str) -> asyncio.Lock:
         lock = self._locks.get((account, code))

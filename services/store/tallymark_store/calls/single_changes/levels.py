@@ -1,6 +1,9 @@
 """Sets levels by converting each level to a change (a delta) of a metric over time.
 
-A level holds until the next level of the same account and dimension values, and other changes are added to it. A late level therefore becomes two changes: one at its own time, and the opposite change at the next level. A level equal to the current amount is stored as a change of 0, because it must end any earlier level that arrives late.
+A level holds until the next level of the same account and dimension values, and other changes are added to
+it. A late level therefore becomes two changes: one at its own time, and the opposite change at the next
+level. A level equal to the current amount is stored as a change of 0, because it must end any earlier level
+that arrives late.
 
 A change carries its level as a property. If a backdated change arrives later, `restore` sets the level again.
 
@@ -50,7 +53,8 @@ from tallymark_store.wal import DamagedError
 
 _ATTEMPTS_MAX: Final = 64  # retries while older SDKs set the same level concurrently
 _MISSING_VALUE: Final = GroupValue(1)
-# The id of a level's change: a hash that identifies the amount, the number of earlier changes, an attempt counter, and "ends" for the opposite change.
+# The id of a level's change: a hash that identifies the amount, the number of earlier changes, an attempt
+# counter, and "ends" for the opposite change.
 _ID: Final = re.compile(r"level (?P<name>[0-9a-f]{16}) [0-9]+\.[0-9]+(?P<ends> ends)?")
 
 
@@ -74,9 +78,7 @@ class Levels:
             InvalidRequestError: the metric has no such level, or the time lies in a sealed period.
             UnavailableError: the leadership has ended, or others keep setting the same level.
         """
-        if (
-            call.is_now
-        ):  # a future level would be missing from the next read, and undo the next event
+        if call.is_now:  # a future level would be missing from the next read, and undo the next event
             call = msgspec.structs.replace(call, time_ns=min(call.time_ns, self._now_ns(partition)))
         group, disk_version = (
             _group_of(metric.schema, call.properties),
@@ -117,7 +119,7 @@ class Levels:
         raise UnavailableError(f"concurrent calls keep setting the same level of {code!r}: try again")
 
     async def restore(self, partition: Partition, metric: MetricRecord, account: int, since_ns: int) -> None:
-        """Store a compensating change at each level from `since_ns` on whose amount differs from the set level.
+        """Store a compensating change at each level from `since_ns` on that a backdated change has shifted.
 
         Raises as `set`.
         """
@@ -137,7 +139,7 @@ class Levels:
             )
             by_time: Counter[int] = Counter()
             for event, value in changes:
-                by_time[event.event_time_ns] += value * (event.event_time_ns > first_ns)
+                by_time[event.event_time_ns] += value if event.event_time_ns > first_ns else 0
             for time_ns in sorted(by_time):
                 amount += by_time[time_ns]
                 level = int(levels[time_ns].properties[LEVEL]) if time_ns in levels else amount
@@ -153,7 +155,7 @@ class Levels:
     async def _amounts(
         self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
     ) -> list[tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]]:
-        """Return the amounts that change from `since_ns` on: each one's span, dimension values and changes."""
+        """Return the span, dimension values and changes of each amount that changes from `since_ns` on."""
         schema, schemas = metric.schema, partition.fold.schemas
         stored, times = StoredEvents(self._reads, partition.partition, account), (since_ns, TIME_END_NS)
         events = [(one, 1) for one in await stored.read(schema.code, times=times, corrected=False)]
@@ -253,7 +255,8 @@ class Levels:
             count = (await stats_in(disk_version.start_ns, disk_version.end_ns)).count
         else:  # any range gives the same amount, and a short range needs no earlier month
             from_ns = TIME_END_NS
-        # A total's amount omits the changes with a time ahead of the store's clock. Those up to the level's time are added separately.
+        # A total's amount omits the changes with a time ahead of the store's clock. Those up to the level's
+        # time are added separately.
         passed_ns = max(min(call.time_ns + 1, self._now_ns(partition)), disk_version.start_ns)
         amount = (
             held_of((await stats_in(min(from_ns, passed_ns - 1), passed_ns)).held).amount

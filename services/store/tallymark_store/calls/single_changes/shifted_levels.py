@@ -77,7 +77,9 @@ class ShiftedLevels:
                 for account, (since_ns, _) in some:
                     for uid in stale.metrics:
                         await self._restore_account(partition, uid, account, since_ns)
-                await self._append_restored(partition, LevelsRestored(as_of, [account for account, _ in some], []))
+                await self._append_restored(
+                    partition, LevelsRestored(as_of, [account for account, _ in some], [])
+                )
 
     async def _restore_after_load(self, partition: Partition, uid: int, load: int) -> None:
         """Restore the levels of a load's accounts, or of all accounts if the load was deleted."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
@@ -12,6 +13,8 @@ from tallymark_protocol.messages import EventName, EventRecord, EventsResult, St
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.values.identifiers import decode_event_id, encode_event_id
 from tallymark_store.calls.reads import ReadCalls
+
+OFFSET_END: Final = 2**63 - 1  # the end of an unbounded range of offsets
 
 
 def place_of(event: EventRecord) -> str:
@@ -35,7 +38,7 @@ class StoredEvents:
         code: str,
         *,
         times: tuple[int, int] = (0, TIME_END_NS),
-        offsets: tuple[int, int] = (0, 2**63 - 1),
+        offsets: tuple[int, int] = (0, OFFSET_END),
         ids: Sequence[bytes] = (),
         corrected: bool = True,
     ) -> list[EventRecord]:
@@ -81,17 +84,17 @@ class StoredEvents:
             )
         return found
 
-    async def derived(self, event: EventRecord, event_id: str, until: int = 2**63 - 1) -> EventRecord | None:
-        """Return the event after `event` and below the offset `until` that has the given derived id, or None."""
+    async def derived(self, event: EventRecord, event_id: str, until: int = OFFSET_END) -> EventRecord | None:
+        """Return the event with a derived id that is stored after `event` and below `until`, or None."""
         found = await self._with_id(event.metric_code, [encode_event_id(event_id)], (event.offset, until))
         return None if found is None or found.load else found
 
     async def _at(self, code: str, offset: int) -> EventRecord | None:
-        found = await self.read(code, offsets=(offset, offset + 1)) if 0 <= offset < 2**63 - 1 else []
+        found = await self.read(code, offsets=(offset, offset + 1)) if 0 <= offset < OFFSET_END else []
         return next(iter(found), None)
 
     async def _with_id(
-        self, code: str, ids: Sequence[bytes], offsets: tuple[int, int] = (0, 2**63 - 1)
+        self, code: str, ids: Sequence[bytes], offsets: tuple[int, int] = (0, OFFSET_END)
     ) -> EventRecord | None:
         """Return the event with the id `ids[0]`, or else an event with another of the ids.
 

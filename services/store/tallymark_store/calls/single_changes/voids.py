@@ -1,6 +1,9 @@
 """Voids or amends one event.
 
-Events are immutable. For a count or a sum, voiding stores a copy of the event, whose value is subtracted from every total. The copy's id is derived from the event's place, so an event can be voided only once. Other metrics need a recount, by a correction that is named after the place. The leader only reports which corrections are needed, and an operation applies them.
+Events are immutable. For a count or a sum, voiding stores a copy of the event, whose value is subtracted from
+every total. The copy's id is derived from the event's place, so an event can be voided only once. Other
+metrics need a recount, by a correction that is named after the place. The leader only reports which
+corrections are needed, and an operation applies them.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ from tallymark_protocol.rules import audit
 from tallymark_protocol.rules.corrections import sealed_change_error, sealed_error
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.calls.single_changes.levels import is_of_level
-from tallymark_store.calls.single_changes.stored_events import StoredEvents, place_of
+from tallymark_store.calls.single_changes.stored_events import OFFSET_END, StoredEvents, place_of
 from tallymark_store.corrections.selection import backfilled_offset, derived_copies, id_text
 from tallymark_store.corrections.settled_events import settled_among
 from tallymark_store.engine.own_appends import OwnEvents
@@ -121,7 +124,8 @@ class Void:
     async def _void(self, event: EventRecord) -> VoidResult | None:
         first = event  # the event before any amendments
         while (copy := await self._copy_of(event)) is not None:
-            # An id also refers to the replacement of its event, and to new usage that reused the id after a void.
+            # An id also refers to the replacement of its event, and to new usage that reused the id after a
+            # void.
             after = await self._amended_to(event) if self._is_by_id else None
             if after is None and self._is_by_id:
                 after = await self._usage_after(first)
@@ -157,14 +161,17 @@ class Void:
     # ------------------------------------------------------------ the results of earlier calls
 
     async def _copy_of(self, event: EventRecord) -> EventRecord | None:
-        """Return the copy that voids an event, or None. Also finds copies older than the deduplication window."""
+        """Return the copy that voids an event, or None.
+
+        Also finds copies older than the deduplication window.
+        """
         schemas = self._partition.fold.schemas
         for part in schemas.parts_of(schemas.slot_of(event.metric_code)):
             if part.part.subtracts:
                 copies = await self._events.read(
                     schemas.record(part.slot).schema.code,
                     times=(event.event_time_ns, event.event_time_ns + 1),
-                    offsets=(event.offset, 2**63 - 1),
+                    offsets=(event.offset, OFFSET_END),
                     ids=[encode_event_id(id_of_copy(event.partition, event.offset))],
                 )
                 return next(iter(copies), None)
@@ -184,7 +191,10 @@ class Void:
         return VoidResult(shown, reason, recounts=plan.recounts)
 
     async def _amended_before(self, event: EventRecord, copy: EventRecord, amended: Event) -> VoidResult:
-        """Return the result of an earlier, identical amendment. Raises InvalidRequestError if there is none."""
+        """Return the result of an earlier, identical amendment.
+
+        Raises InvalidRequestError if there is none.
+        """
         stored = await self._amended_to(event)
         if stored is not None and not _is_equal(amended, stored):
             raise InvalidRequestError(
@@ -206,7 +216,7 @@ class Void:
     def _correction_of(
         self, metric: MetricRecord, event: EventRecord, amendment: Amendment | None, reason: str
     ) -> tuple[CorrectionTerms, bool]:
-        """Return the terms of the correction for one event, and whether that correction is already applied."""
+        """Return the terms of the correction for one event, and whether it is already applied."""
         first = f"{'void' if amendment is None else 'amend'} {place_of(event)}"
         by_name = self._partition.fold.corrections.by_name
         for name in itertools.chain([first], (f"{first} ({number})" for number in itertools.count(2))):
@@ -231,7 +241,9 @@ class Void:
         for metric in self._derived:
             code, aggregation = metric.schema.code, metric.schema.aggregation
             counted = await self._stored_with(event, code)
-            counterpart = derived_copies(originals, counted, has_values=aggregation.has_values).get(event.offset)
+            counterpart = derived_copies(originals, counted, has_values=aggregation.has_values).get(
+                event.offset
+            )
             counterpart = counterpart or await self._backfilled(event, code)
             if counterpart is None:
                 continue
@@ -257,7 +269,7 @@ class Void:
         )
 
     async def _stored_with(self, event: EventRecord, code: str) -> list[EventRecord]:
-        """Return a metric's events with the same time as `event`, from its offset to its record's latest end."""
+        """Return a metric's events that have the same time as `event`, and may follow it in its record."""
         if self._partition.fold.schemas.slot_of(code) < 0:
             return []
         times, offsets = (
@@ -278,15 +290,20 @@ class Void:
             unopened.append(AUDIT_CODE)
         if unopened:
             return VoidResult(unopened=unopened)
-        # A concurrent void would store different copies under the same ids, so the judge accepts only one call.
+        # A concurrent void would store different copies under the same ids, so the judge accepts only one
+        # call.
         extra_properties = reserved if amended is None else reserved | {AMENDED: "yes"}
-        events = [self._copy(one, part, extra_properties) for one, part in zip(subtracted, parts, strict=True)]
+        events = [
+            self._copy(one, part, extra_properties) for one, part in zip(subtracted, parts, strict=True)
+        ]
         if amended is not None:
             counting = self._store.derived_metrics.counting(event.metric_code)
             events.insert(0, amended)
             events += [  # a metric that is no longer derived gets no copy automatically
                 msgspec.structs.replace(
-                    amended, metric_code=counterpart.metric_code, id=id_of_amended(counterpart.partition, counterpart.offset)
+                    amended,
+                    metric_code=counterpart.metric_code,
+                    id=id_of_amended(counterpart.partition, counterpart.offset),
                 )
                 for counterpart in plan.subtracted
                 if counterpart.metric_code not in counting
@@ -318,7 +335,9 @@ class Void:
                 found = settled.properties_from(made).get(event.offset, {})
         extra_properties = {RESERVED + key: value for key, value in found.items()}
         return {
-            key: value for key, value in extra_properties.items() if len(key.encode()) <= limits.PROPERTY_KEY_BYTES_MAX
+            key: value
+            for key, value in extra_properties.items()
+            if len(key.encode()) <= limits.PROPERTY_KEY_BYTES_MAX
         }
 
     def _part_for_copies(self, code: str) -> str:
@@ -346,7 +365,12 @@ class Void:
         )
         event_id = id_of_copy(event.partition, event.offset)
         return Event(
-            event.account_id, part, event.value, event.event_time_ns, properties | extra_properties, id=event_id
+            event.account_id,
+            part,
+            event.value,
+            event.event_time_ns,
+            properties | extra_properties,
+            id=event_id,
         )
 
     def _check_adjustable(self, account: int, time_ns: int) -> None:

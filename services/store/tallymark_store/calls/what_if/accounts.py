@@ -31,16 +31,31 @@ class AccountComparison:
     """
 
     def __init__(
-        self, partition: Partition, draft: Draft, account: int, feature_index: int, *, months: int, now_ns: int
+        self,
+        partition: Partition,
+        draft: Draft,
+        account: int,
+        feature_index: int,
+        *,
+        months: int,
+        now_ns: int,
     ) -> None:
-        self._partition, self._draft, self._account, self._feature_index = partition, draft, account, feature_index
+        self._partition, self._draft, self._account, self._feature_index = (
+            partition,
+            draft,
+            account,
+            feature_index,
+        )
         self._ledger = ledger = partition.judged.ledger
         self._now_ns = now_ns
         self.gaps: set[tuple[GapKind, str]] = set()
         self._months = [ledger.month_of(account, feature_index, now_ns)]
         while len(self._months) <= months and self._months[0].start_ns > 0:
             self._months.insert(0, ledger.month_of(account, feature_index, self._months[0].start_ns - 1))
-        recount_start, kept_ns = ledger.versions.recount_starts[feature_index], first_kept_ns(partition, feature_index)
+        recount_start, kept_ns = (
+            ledger.versions.recount_starts[feature_index],
+            first_kept_ns(partition, feature_index),
+        )
         rows_ns = recount_start.append_ns if recount_start.has_opening_balance else 0
         while self._months and (self._months[0].start_ns < rows_ns or self._months[0].end_ns <= kept_ns):
             del self._months[0]
@@ -86,7 +101,9 @@ class AccountComparison:
         code = self._ledger.features[self._feature_index].feature.code
         if self._partition.refusals.of(self._account, self._feature_index, code).count:
             self.gaps.add(("refused", ""))
-        if self._draft.has_longer_window(self._feature_index, subscription and subscription[1], len(self._months)):
+        if self._draft.has_longer_window(
+            self._feature_index, subscription and subscription[1], len(self._months)
+        ):
             self.gaps.add(("window", ""))
         days = AccountDays(costs, self._account, self.times.end_ns)
         replayed = self._replayed(actual, days), self._replayed(what_if, days)
@@ -117,7 +134,10 @@ class AccountComparison:
         if subscription is not None:
             timeline = self._ledger.subscriptions.of(self._account)[subscription[0]]
             times = Period(max(times.start_ns, started_ns(timeline, subscription[1])), times.end_ns)
-        found, replay = [], CapReplay(drafted, costs, self._account, self._feature_index, times, what_if.intervals)
+        found, replay = (
+            [],
+            CapReplay(drafted, costs, self._account, self._feature_index, times, what_if.intervals),
+        )
         for effective in new_caps(self._ledger, drafted, self._account, self._feature_index, self._now_ns):
             if (excess := replay.excess(effective)) is None:
                 self.gaps.add(("cap", effective.cap.code))

@@ -10,12 +10,12 @@ from typing import Final
 import numpy as np
 
 from tallymark_protocol.definitions.plans import PlanRecord
-from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import GapKind, WhatIfGap, WhatIfPage, WhatIfRow, WhatIfStep
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.what_if.accounts import AccountComparison
 from tallymark_store.calls.what_if.drafts import Draft
+from tallymark_store.corrections.leadership import check_generation
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.ledger.recount.account_grants import AccountGrants
@@ -91,11 +91,10 @@ class _Step:
 
     def _follow_definitions(self) -> None:
         """Check the leadership, and rebuild the draft if definitions changed. Call it after each `await`."""
-        judged, number = self._partition.judged, self._partition.partition
-        if self._store.generation(number) != self._generation or judged.ledger is not self._ledger:
-            raise UnavailableError(
-                f"the leadership of partition {number} has changed", code=ErrorCode.NOT_LEADER
-            )
+        judged = self._partition.judged
+        check_generation(
+            self._store, self._partition, self._generation, is_same=judged.ledger is self._ledger
+        )
         plans = len(self._ledger.subscriptions.plans)
         known = self._ledger.versions, plans, judged.schemas.changes, self._partition.fold.schemas.count
         if known != self._known:
@@ -105,7 +104,9 @@ class _Step:
     def _costs_of(self, feature_index: int) -> DailyCosts:
         if feature_index not in self._costs:
             partition = self._partition
-            self._costs[feature_index] = DailyCosts(partition.fold, self._ledger, partition.judged.schemas, feature_index)
+            self._costs[feature_index] = DailyCosts(
+                partition.fold, self._ledger, partition.judged.schemas, feature_index
+            )
         return self._costs[feature_index]
 
     def _times(self) -> Period:
@@ -122,8 +123,16 @@ class _Step:
             grants["account"][np.isin(grants["feature"], list(self._draft.defaults))],
         ]
         # The ledger has no rows for accounts whose usage is all older than the feature, so search the cells.
-        newer = [feature_index for feature_index in self._draft.defaults if ledger.unmeasured_ns(feature_index) > times.start_ns]
-        slots = [slot for feature_index in newer for slot in ledger.usage_slots(partition.judged.schemas, feature_index)]
+        newer = [
+            feature_index
+            for feature_index in self._draft.defaults
+            if ledger.unmeasured_ns(feature_index) > times.start_ns
+        ]
+        slots = [
+            slot
+            for feature_index in newer
+            for slot in ledger.usage_slots(partition.judged.schemas, feature_index)
+        ]
         if slots:
             await self._store.wait_applied(partition)
             folded = [slot for slot in slots if slot < partition.fold.schemas.count]
@@ -143,7 +152,7 @@ class _Step:
         return sorted({*self._draft.defaults, *(self._draft.changed_features(found[1]) if found else ())})
 
     async def _load(self, accounts: Sequence[int]) -> None:
-        """Load the accounts' month records and spilled cells in a thread, and wait for the fold to catch up."""
+        """Load the accounts' month records and spilled cells in a thread, and let the fold catch up."""
         partition, times = self._partition, self._times()
         ended = EndedMonths(self._ledger, partition.fold.month_records)
         await ended.load(self._offload, ended.shed_months(times), accounts[0], accounts[-1])
@@ -172,4 +181,6 @@ class _Step:
             elif feature_index in ledger.versions.recount_starts:
                 rows = comparison.rows(self._costs_of(feature_index), measured)
         self._rows += rows or []
-        self._gaps.update((kind, ledger.features[feature_index].feature.code, cap) for kind, cap in comparison.gaps)
+        self._gaps.update(
+            (kind, ledger.features[feature_index].feature.code, cap) for kind, cap in comparison.gaps
+        )

@@ -25,7 +25,9 @@ from tallymark_store.queries.daily_costs import DailyCosts
 _MONDAY: Final = 4  # the day number of 1970-01-05, a Monday
 
 
-def new_caps(ledger: Ledger, draft: Ledger, account: int, feature_index: int, now_ns: int) -> list[EffectiveCap]:
+def new_caps(
+    ledger: Ledger, draft: Ledger, account: int, feature_index: int, now_ns: int
+) -> list[EffectiveCap]:
     """Return the caps with a limit that an account has under the draft, but not in the real ledger."""
     own = ledger.account_caps.of(account, ledger.features[feature_index].uid)
     real, drafted = (
@@ -89,7 +91,8 @@ class CapReplay:
                 excess += interval.over if cap.counts == "overage" else interval.cost
                 if excess > 0 and not first_day:
                     first_day = days.day_of_last(self._intervals, position, excess)
-            total, windows = total + max(excess, 0), windows + (excess > 0)
+            if excess > 0:
+                total, windows = total + excess, windows + 1
         return CapExcess(cap.code, int128.to_bytes(total), windows, first_day)
 
     def _of_days(self, cap: Cap, kind: str) -> CapExcess | None:

@@ -40,7 +40,8 @@ class AccountDays:
         days = self._days(Period(first_ns, last_ns + 1))
         before = cost - amount  # the usage in `days` that precedes the last `amount`
         if sum(days.values()) != cost:
-            # The first or last day includes usage of another interval. Count back from the present instead, where both the days and the intervals end.
+            # The first or last day includes usage of another interval. Count back from the present instead,
+            # where both the days and the intervals end.
             days = self._days(Period(first_ns, self._end_ns))
             later = sum(one.cost for one in intervals[position + 1 :])
             before = sum(days.values()) - later - amount

@@ -1,6 +1,8 @@
 """Builds the ledger that a partition would have if an account had switched to another plan. Read-only.
 
-A **draft** is the plan that is tried. It is modelled as one more version of the plan that it replaces, and the account is migrated to that version. The resulting ledger is a shallow copy, which is valid only until the real ledger changes.
+A **draft** is the plan that is tried. It is modelled as one more version of the plan that it replaces, and
+the account is migrated to that version. The resulting ledger is a shallow copy, which is valid only until the
+real ledger changes.
 """
 
 from __future__ import annotations
@@ -41,7 +43,10 @@ class Draft:
         self._changed: dict[int, list[int]] = {}  # caches `changed_features` by version
         plan, features = (
             record.plan,
-            {feature_index: ledger.features[feature_index] for feature_index in ledger.versions.recount_starts},
+            {
+                feature_index: ledger.features[feature_index]
+                for feature_index in ledger.versions.recount_starts
+            },
         )
         # If the draft no longer overrides a cap, the feature's or the default plan's cap applies again.
         allowances = [*plan.features.values(), *(one.default for one in features.values() if one.default)]
@@ -82,7 +87,9 @@ class Draft:
                 ledger.feature_index_of(uid) for uid in {*had, *wanted} if had.get(uid) != wanted.get(uid)
             )
             self._changed[phase.version] = [
-                feature_index for feature_index in feature_indexes if feature_index in ledger.versions.recount_starts
+                feature_index
+                for feature_index in feature_indexes
+                if feature_index in ledger.versions.recount_starts
             ]
         return self._changed[phase.version]
 
@@ -101,11 +108,18 @@ class Draft:
         return wanted.every is None or (wanted.every == "year" and months <= YEAR)
 
     def ledger_of(self, account: int, feature_index: int, from_ns: int, now_ns: int) -> Ledger:
-        """Return a ledger in which an account has had the draft since `from_ns`. Valid for one feature only."""
+        """Return a ledger in which an account has had the draft since `from_ns`.
+
+        Valid for one feature only.
+        """
         ledger = copy.copy(self._ledger)
         if (record := self.defaults.get(feature_index)) is not None:
             ledger.versions = ledger.versions.with_default(feature_index, from_ns, record)
-            ledger.features = [*ledger.features[:feature_index], record, *ledger.features[feature_index + 1 :]]
+            ledger.features = [
+                *ledger.features[:feature_index],
+                record,
+                *ledger.features[feature_index + 1 :],
+            ]
         if (found := self.subscription(account, now_ns)) is not None:
             timelines = self._timelines(ledger, account, found[0], from_ns, now_ns)
             ledger.subscriptions = ledger.subscriptions.with_timelines(account, timelines, self._plans)
@@ -116,7 +130,8 @@ class Draft:
         last = timelines[group][-1]
         is_plain = len(timelines) == 1 and last.paid is last and not (last.prorated or last.trial_ends_ns)
         if is_plain and last.start_ns < from_ns and last.term == self._version.record.plan.term == "month":
-            # The common case: the subscription hasn't changed since `from_ns`, so the migration only adds a phase.
+            # The common case: the subscription hasn't changed since `from_ns`, so the migration only adds a
+            # phase.
             added = replace(last, number=last.number + 1, start_ns=from_ns, version=_VERSION, restarts=False)
             return {group: [*timelines[group], added]}
         schedule = _DraftSchedule(ledger, account, self._plans, now_ns)

@@ -72,9 +72,7 @@ class _OutcomeReplayer(Replayer):
         super().__init__(ledger, account, feature_index, skips_measuring=True)
         self._times = times
         self._intervals: list[Drawn] = []
-        self._drawn: tuple[int, int, int] | None = (
-            None  # cost, over and beyond_limit of the current interval
-        )
+        self._drawn: tuple[int, int, int] | None = None  # cost, over and beyond_limit of the current interval
         self._from_grants = 0
         self.spans_change = self._has_default = self._had_overage = False
 

@@ -1,6 +1,8 @@
 """A fast path for the common account that has had a single monthly allowance. Read-only.
 
-Each of its months is one interval under both plans. The ledger's monthly totals and the plan's rules for amount and rollover then determine the outcome, without a replay. A test compares these outcomes with those of a replay.
+Each of its months is one interval under both plans. The ledger's monthly totals and the plan's rules for
+amount and rollover then determine the outcome, without a replay. A test compares these outcomes with those of
+a replay.
 """
 
 from __future__ import annotations
@@ -55,7 +57,10 @@ def outcomes_of_single_allowance(
             DefaultAllowance.of(record).included,
             DefaultAllowance.of(draft.defaults.get(feature_index, record)).included,
         )
-        if ledger.billings.months_of(account).billings or ledger.versions.allowances(feature_index)[-1][0] > from_ns:
+        if (
+            ledger.billings.months_of(account).billings
+            or ledger.versions.allowances(feature_index)[-1][0] > from_ns
+        ):
             return None
     if had is None or wanted is None or not had.every == wanted.every == "month":
         return None
@@ -65,9 +70,9 @@ def outcomes_of_single_allowance(
         return None
     costs = _costs_of(ended, account, feature_index, shed, months)
     used = [(month, cost) for month, cost in zip(months, costs, strict=True) if month.start_ns >= start_ns]
-    if sum(costs) > sum(cost for _, cost in used) or ledger.versions.recount_starts[feature_index].append_ns > max(
-        from_ns, start_ns
-    ):
+    if sum(costs) > sum(cost for _, cost in used) or ledger.versions.recount_starts[
+        feature_index
+    ].append_ns > max(from_ns, start_ns):
         return None
     actual, what_if = (_outcome_of(one, used, now_ns, has_default=not timelines) for one in (had, wanted))
     return actual, what_if
