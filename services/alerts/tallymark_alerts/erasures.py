@@ -26,6 +26,7 @@ from tallymark_protocol.values.account_names import numbers_of, plain_number
 from tallymark_runtime.catalogs.erasures import Erasure, ErasureCatalog, advance, erased_error
 from tallymark_runtime.cluster.records import SENDERS, decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, Put, as_read, unchanged
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -60,9 +61,7 @@ class Erasures:
 
     async def close(self) -> None:
         """Stop. Another instance, or the next start, clears the records that are left."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await stop_tasks(self._task)
         await self._catalog.close()
 
     async def check(self, call: Call) -> None:

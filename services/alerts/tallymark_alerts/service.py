@@ -41,6 +41,7 @@ from tallymark_runtime.server.handlers import Handlers, handles
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
+from tallymark_runtime.system.tasks import started
 
 # A subscriber nearly always has a call open, and one process may have many subscribers.
 SERVER_LIMITS: Final = ServerLimits(calls_per_connection_max=4_096, calls_max=16_384)
@@ -254,10 +255,4 @@ async def serve(
     Raises:
         OSError: the instance can't listen on the address.
     """
-    service = AlertsService(config, coordinator, clock, rng, guard)
-    try:
-        await service.start()
-    except BaseException:
-        await service.close()
-        raise
-    return service
+    return await started(AlertsService(config, coordinator, clock, rng, guard))

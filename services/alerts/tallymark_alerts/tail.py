@@ -30,6 +30,7 @@ from tallymark_protocol.messages import AlertRecord, Consistency, StoreAlerts, S
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -138,15 +139,10 @@ class Tail:
         self._is_closed = True
         for handle in self._refused_timers.values():
             handle.cancel()
-        tasks = list(self._asking.values())
         for leader in self._leaders.values():
             if leader.timer is not None:
                 leader.timer.cancel()
-            if leader.call is not None:
-                tasks.append(leader.call)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks(*self._asking.values(), *(leader.call for leader in self._leaders.values()))
 
     def missing(self) -> list[int]:
         """Return in order the partitions whose leader has not been reached since the start."""

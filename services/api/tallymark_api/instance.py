@@ -19,6 +19,7 @@ from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.listeners import listen
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import started, stop_tasks
 
 if TYPE_CHECKING:
     from tallymark_api.service import ApiService
@@ -105,9 +106,7 @@ class ApiInstance:
 
     async def close(self) -> None:
         """Finish the requests in progress, then stop. Call it once."""
-        if self._loading is not None:
-            self._loading.cancel()
-            await asyncio.gather(self._loading, return_exceptions=True)
+        await stop_tasks(self._loading)
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
@@ -123,10 +122,4 @@ async def serve(
     Raises:
         OSError: the instance can't listen on the address.
     """
-    instance = ApiInstance(config, coordinator, clock, guard, moving)
-    try:
-        await instance.start()
-    except BaseException:
-        await instance.close()
-        raise
-    return instance
+    return await started(ApiInstance(config, coordinator, clock, guard, moving))

@@ -12,7 +12,6 @@ this address.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import gzip
 import importlib
@@ -62,6 +61,7 @@ from tallymark_runtime.http.request import Request
 from tallymark_runtime.http.server import HttpServer
 from tallymark_runtime.network.listeners import is_inherited
 from tallymark_runtime.system.clock import Clock, TestClock, machine_clock
+from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
@@ -170,9 +170,7 @@ class ApiService:
         self._is_closing = True
         if self._server is not None:
             await self._server.shut_down(_SHUTDOWN_SECONDS)
-        if self._connecting is not None:
-            self._connecting.cancel()
-            await asyncio.gather(self._connecting, return_exceptions=True)
+        await stop_tasks(self._connecting)
         self._readers.close()
         if self.stripe is not None:
             await self.stripe.close()
@@ -240,9 +238,7 @@ class ApiService:
     async def _surroundings(self) -> ApiContext:
         """Return what the functions that answer work with. Raises UnavailableError."""
         if self._around is None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.CONNECT_SECONDS):
-                    await self._connected.wait()
+            await wait_event(self._connected, limits.CONNECT_SECONDS)
         if self._around is None or self._is_closing:
             raise UnavailableError(self.problem() or "the server is stopping")
         return self._around

@@ -27,7 +27,6 @@ from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import HOSTS_EVERYWHERE, follow_keys, new_secret, protected, warn_if_open
 from tallymark_node.roles import (
-    end,
     lease_coordinator,
     open_coordinator,
     start_alerts,
@@ -46,6 +45,7 @@ from tallymark_runtime.disk import RealDisk
 from tallymark_runtime.system.clock import Clock, RealClock, SteadyClock
 from tallymark_runtime.system.loops import polling
 from tallymark_runtime.system.randomness import new_random
+from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store import service as store
 
 _INNER = "127.0.0.1:0"  # where a role listens that only this machine needs to reach
@@ -244,7 +244,7 @@ async def roles_running(
         queries, query_task = await start_query(told, counted, clock, rng, listen, for_callers)
         stack.push_async_callback(queries.close)
         monitor.watch_query(queries)
-        stack.push_async_callback(end, query_task)
+        stack.push_async_callback(stop_tasks, query_task)
         alerting = None
         if slot.number == 1:
             counted = monitor.counted("alerts", fenced)
@@ -252,7 +252,7 @@ async def roles_running(
             alerting, alerts_task = await start_alerts(told, counted, clock, rng, listen, for_callers)
             stack.push_async_callback(alerting.close)
             monitor.watch_alerts(alerting)
-            stack.push_async_callback(end, alerts_task)
+            stack.push_async_callback(stop_tasks, alerts_task)
         if drained is not None:
             stack.push_async_callback(drained)
         counted = monitor.counted("ingest", fenced)
@@ -260,7 +260,7 @@ async def roles_running(
             settings, counted, clock, rng, slot.gateway_listen, for_callers, moving
         )
         stack.push_async_callback(gateway.close)
-        stack.push_async_callback(end, gateway_task)
+        stack.push_async_callback(stop_tasks, gateway_task)
         if alerting is not None:
             stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
         monitor.watch_ingest(gateway)
@@ -279,7 +279,7 @@ async def roles_running(
             waits=gateway.test_clock is None,
         )
         stack.push_async_callback(http.close)
-        stack.push_async_callback(end, http_task)
+        stack.push_async_callback(stop_tasks, http_task)
         monitor.watch_api(http)
         grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, gateway, for_callers))
         stack.callback(monitor.stopping)

@@ -16,6 +16,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ClusterStatus
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.monitoring.readiness import Readiness
+from tallymark_runtime.system.tasks import stop_tasks
 
 if TYPE_CHECKING:
     from tallymark_ingest.server import GatewayServer
@@ -60,8 +61,7 @@ async def grpc_served(
     try:
         yield address
     finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await stop_tasks(task)
         await server.close()
 
 

@@ -25,6 +25,7 @@ from tallymark_runtime.network.tls import POLL_S, CertificateFiles, node_context
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.randomness import secret_bytes
 from tallymark_runtime.system.secret_files import SecretFile
+from tallymark_runtime.system.tasks import stop_tasks
 
 HOSTS_EVERYWHERE = {"", "0.0.0.0", "::"}  # noqa: S104
 
@@ -159,8 +160,7 @@ async def protected(settings: Settings, own_secret: str = "") -> AsyncIterator[P
     try:
         yield protection
     finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await stop_tasks(task)
 
 
 async def follow_keys(coordinator: Coordinator, clock: Clock) -> KeyCatalog:

@@ -219,12 +219,6 @@ async def start_api(
     return service, await register(coordinator, "api", settings.node_id, address, LEASE_TTL_S)
 
 
-async def end(task: asyncio.Task[None]) -> None:
-    """Cancel a background task and wait for its end."""
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
-
-
 def open_coordinator(settings: Settings) -> FileCoordinator:
     """Open the coordinator that is embedded in a store's data directory.
 

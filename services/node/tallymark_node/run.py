@@ -17,7 +17,6 @@ from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import Protection, cluster_secrets, follow_keys, protected, warn_if_open
 from tallymark_node.roles import (
-    end,
     lease_coordinator,
     open_coordinator,
     start_alerts,
@@ -39,6 +38,7 @@ from tallymark_runtime.recovery.saved_changes import SavedCoordinator
 from tallymark_runtime.system.clock import RealClock, SteadyClock
 from tallymark_runtime.system.loops import polling
 from tallymark_runtime.system.randomness import new_random
+from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store import service as store
 
 START_WAIT_S = 60.0  # how long a role waits for the store that embeds the coordinator
@@ -124,7 +124,7 @@ async def running(
             coordinator = embedded or _remote(settings)
             stack.push_async_callback(coordinator.close)
             checking = asyncio.create_task(_check_etcd(coordinator, settings, report))
-            stack.push_async_callback(end, checking)
+            stack.push_async_callback(stop_tasks, checking)
             if embedded is not None:
                 monitor.watch_coordinator(embedded)
             moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
@@ -203,7 +203,7 @@ async def running(
             monitor.watch_ingest(gateway)
             address = gateway.address
             served = grpc_served(settings, monitor.readiness, gateway, guard)
-        stack.push_async_callback(end, task)
+        stack.push_async_callback(stop_tasks, task)
         grpc = await stack.enter_async_context(served)
         stack.callback(monitor.stopping)
         warn_if_open(keys, address, report)
@@ -233,7 +233,7 @@ async def _watch_recovery(
         recovering.set()
 
     if is_etcd(settings.coordinator):
-        stack.push_async_callback(end, asyncio.create_task(ask(await last_recovery(coordinator))))
+        stack.push_async_callback(stop_tasks, asyncio.create_task(ask(await last_recovery(coordinator))))
     return recovering
 
 
@@ -249,8 +249,7 @@ async def _unless_stopped(waiting: Coroutine[Any, Any, T], stop: asyncio.Event) 
             raise StoppedEarlyError from None
         raise
     finally:
-        stopped.cancel()
-        await asyncio.gather(stopped, return_exceptions=True)
+        await stop_tasks(stopped)
 
 
 async def _wait_coordinator(

@@ -69,6 +69,7 @@ from tallymark_runtime.server.handlers import Handlers, Origin, handles
 from tallymark_runtime.stores.moved_alerts import read_alerts
 from tallymark_runtime.stores.requests import Asking
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import started
 
 PASSED_ON_MAX = 4_096  # questions under way without a task
 _RESULT = int(FrameType.RESULT)
@@ -515,10 +516,4 @@ async def serve(
     config: QueryConfig, coordinator: Coordinator, clock: Clock, rng: random.Random, guard: Guard = OPEN
 ) -> QueryService:
     """Start a query node; close it at the end."""
-    service = QueryService(config, coordinator, clock, rng, guard)
-    try:
-        await service.start()
-    except BaseException:
-        await service.close()
-        raise
-    return service
+    return await started(QueryService(config, coordinator, clock, rng, guard))

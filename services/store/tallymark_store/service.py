@@ -35,6 +35,7 @@ from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import started
 from tallymark_store import memory_budget
 from tallymark_store.config import StoreConfig
 from tallymark_store.dedicated_threads import DedicatedThreads
@@ -241,12 +242,8 @@ async def serve(
         DiskError: the data directory cannot be used.
         UnavailableError: another store has this node's name, or its data cannot be used.
     """
-    service = StoreService(
-        config, disk, coordinator, clock, rng, report, hosted, lease_coordinator, guard, moving, secrets
+    return await started(
+        StoreService(
+            config, disk, coordinator, clock, rng, report, hosted, lease_coordinator, guard, moving, secrets
+        )
     )
-    try:
-        await service.start()
-    except BaseException:
-        await service.close()
-        raise
-    return service

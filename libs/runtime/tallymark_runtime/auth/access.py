@@ -77,6 +77,7 @@ from tallymark_runtime.cluster.catalog import Catalog
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -186,9 +187,7 @@ class KeyCatalog(Catalog):
 
     async def close(self) -> None:
         """Stop following."""
-        if self._prober is not None:
-            self._prober.cancel()
-            await asyncio.gather(self._prober, return_exceptions=True)
+        await stop_tasks(self._prober)
         await super().close()
 
     async def _probe(self) -> None:

@@ -20,6 +20,7 @@ from tallymark_runtime.cluster.assignments import ASSIGNMENTS, Assignment, assig
 from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES, Leader, Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator, EventKind, Get, KeyValue, Snapshot, follow
 from tallymark_runtime.system.loops import shared_task
+from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
@@ -49,9 +50,7 @@ class Catalog:
 
     async def close(self) -> None:
         """Stop following."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await stop_tasks(self._task)
 
     def halt(self) -> None:
         """Stop following at once, without waiting for the task: the process ends in a moment."""
@@ -65,17 +64,13 @@ class Catalog:
             UnavailableError: the coordinator cannot be reached, or is before that revision itself.
         """
         while self.revision < revision:
-            changed = self._changed
-            try:
-                async with asyncio.timeout(0.05):
-                    await changed.wait()
-            except TimeoutError:
+            if not await wait_event(self._changed, 0.05):
                 # The revision may have touched other prefixes only, and the watch doesn't report those.
                 await self._list()
                 if self.revision < revision:
                     raise UnavailableError(
                         f"the coordinator is at revision {self.revision}, before {revision}"
-                    ) from None
+                    )
 
     async def catch_up(self) -> None:
         """Wait until the catalog has all changes that the coordinator had at this call.

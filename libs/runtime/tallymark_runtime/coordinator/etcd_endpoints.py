@@ -37,6 +37,7 @@ from tallymark_framing.addresses import split_address
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_runtime.coordinator.etcd_translation import FOREIGN_ERRORS, NoLeaderError, error_of
 from tallymark_runtime.generated import etcdserverpb as etcd
+from tallymark_runtime.system.tasks import stop_tasks
 
 T = TypeVar("T")
 
@@ -256,10 +257,7 @@ class Endpoint:
     async def close(self) -> None:
         """Close the connection for good."""
         self._closed = True
-        pulse = self._pulse
-        if pulse is not None:
-            pulse.cancel()
-            await asyncio.gather(pulse, return_exceptions=True)
+        await stop_tasks(self._pulse)
         self.drop()
 
 

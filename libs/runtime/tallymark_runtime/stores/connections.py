@@ -18,6 +18,7 @@ from tallymark_runtime.cluster.catalog import LeaderCatalog, NodeCatalog
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.peer import PeerClient, PeerOptions
 from tallymark_runtime.network.pool import POOL_OPTIONS, PeerPool
+from tallymark_runtime.system.tasks import stop_tasks
 
 CATCH_UP_S: Final = 0.25  # between two questions to the coordinator for the leaders
 # Codes of failed requests after which the store may lead the partition no longer.
@@ -85,9 +86,7 @@ class StoreConnections:
     async def close(self) -> None:
         """Stop following, and close the connections."""
         self._is_closed = True
-        if self._catching_up is not None:
-            self._catching_up.cancel()
-            await asyncio.gather(self._catching_up, return_exceptions=True)
+        await stop_tasks(self._catching_up)
         await self.leaders.close()
         await self.nodes.close()
         await self._peers.close()

@@ -42,6 +42,7 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
+from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
@@ -132,9 +133,7 @@ class Senders:
 
         `close` does it, too.
         """
-        if self._main is not None:
-            self._main.cancel()
-            await asyncio.gather(self._main, return_exceptions=True)
+        await stop_tasks(self._main)
         await self._end(list(self._tasks))
 
     async def close(self) -> None:
@@ -191,11 +190,7 @@ class Senders:
                     work = self._report(sender_id, *found)
                     task = asyncio.get_running_loop().create_task(work)
                     self._tasks[sender_id] = found[0].mod_revision, task
-            try:
-                async with asyncio.timeout(_POLL_S):
-                    await self._changed.wait()
-            except TimeoutError:
-                continue
+            await wait_event(self._changed, _POLL_S)
 
     def _revision(self, sender_id: str) -> int:
         """Return the revision of a sender's record; 0 for a sender that doesn't fall here, or was deleted."""
@@ -214,9 +209,7 @@ class Senders:
                     for one in reporters:
                         await one.idle.wait()
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await stop_tasks(*tasks)
 
     # ------------------------------------------------------------ one sender
 
@@ -267,9 +260,7 @@ class Senders:
                 if reporter is not None and requests != self._served.get(sender_id, 0):
                     await self._write_state(sender_id, item, sender, reporter, State())
                 self._served[sender_id] = requests
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._config.interval_s * (1 + 0.1 * self._rng.random())):
-                        await requested.wait()
+                await wait_event(requested, self._config.interval_s * (1 + 0.1 * self._rng.random()))
         finally:
             self._served.pop(sender_id, None)
             for task in beside:

@@ -35,6 +35,7 @@ from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.loops import poll_until
 from tallymark_runtime.system.randomness import secret_bytes
+from tallymark_runtime.system.tasks import stop_tasks
 
 __all__ = ["Webhooks", "WebhooksConfig"]
 
@@ -119,9 +120,7 @@ class Webhooks:
     async def close(self) -> None:
         """Write the progress of all own webhooks, and leave them to other instances. Call it once."""
         await self.owners.close()
-        if self._watching is not None:
-            self._watching.cancel()
-            await asyncio.gather(self._watching, return_exceptions=True)
+        await stop_tasks(self._watching)
 
     @handles
     async def answer(self, call: WebhookCall) -> Message:

@@ -31,6 +31,7 @@ from tallymark_protocol.messages import AlertRecord, AlertsBatch
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.system.clock import machine_clock
 from tallymark_runtime.system.loops import poll_until
+from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
@@ -142,10 +143,7 @@ class Endpoint:
             found = raised.exceptions[0]
             raise found from None
         finally:
-            begun = [*self._under_way, *self._finding.values()]
-            for task in begun:
-                task.cancel()
-            await asyncio.gather(*begun, return_exceptions=True)
+            await stop_tasks(*self._under_way, *self._finding.values())
             await self._sender.close()
 
     async def finish(self, wait_s: float) -> None:
@@ -161,9 +159,8 @@ class Endpoint:
         self._is_finishing = True
         if self.outbox is None:
             return
-        with contextlib.suppress(
-            TimeoutError
-        ):  # attempts that still run are cancelled, and their deliveries stay pending
+        # Attempts that still run at the timeout are cancelled, and their deliveries stay pending.
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await asyncio.gather(*self._under_way, return_exceptions=True)
         if not self._progress.may_write_last:
@@ -368,9 +365,6 @@ class Endpoint:
     @staticmethod
     async def _wait(event: asyncio.Event, timeout_s: float | None) -> None:
         try:
-            async with asyncio.timeout(timeout_s):
-                await event.wait()
-        except TimeoutError:
-            return
+            await wait_event(event, timeout_s)
         finally:
             event.clear()

@@ -45,6 +45,7 @@ from tallymark_alerts.webhooks.shared import Shared
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Get, Put, Target, absent
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
@@ -202,7 +203,7 @@ class Owners:
     async def _pause(self) -> None:
         self._changed.clear()
         if not self._is_closing:
-            await self._wait_change(_RETRY_S)
+            await wait_event(self._changed, _RETRY_S)
 
     async def _own(self) -> None:
         """Own webhooks until the lease is lost or this instance stops, and stop all endpoints at the end."""
@@ -219,8 +220,7 @@ class Owners:
             await self._stop_all()
             if keeping.done() and not keeping.cancelled() and keeping.exception() is None:
                 _log.log(level, "the lease for delivering to webhooks is lost: %s", keeping.result())
-            keeping.cancel()
-            await asyncio.gather(keeping, return_exceptions=True)
+            await stop_tasks(keeping)
             await self._revoke(lease)
 
     async def _announce(self) -> int:
@@ -273,7 +273,7 @@ class Owners:
                     await asyncio.sleep(GIVE_UP_INTERVAL_S)
                     await self._give_up()
                 else:
-                    await self._wait_change(_POLL_S)
+                    await wait_event(self._changed, _POLL_S)
             except TallymarkError as error:
                 _log.warning("webhooks can't be claimed or released: %s", error)
                 await asyncio.sleep(_RETRY_S)
@@ -384,8 +384,7 @@ class Owners:
             return
         self.endpoints.pop(webhook_id, None)
         self._shared.owned = len(self._tasks)
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await stop_tasks(task)
 
     async def _finish_all(self) -> None:
         """Write the progress of all endpoints as far as possible while the lease lasts."""
@@ -401,10 +400,3 @@ class Owners:
             task.cancel()
         for webhook_id in list(self._tasks):
             await self._stop(webhook_id)
-
-    async def _wait_change(self, timeout_s: float | None) -> None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._changed.wait()
-        except TimeoutError:
-            return

@@ -24,6 +24,7 @@ from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 if TYPE_CHECKING:
     from tallymark_api.stripe.library import StripeReader
@@ -63,9 +64,7 @@ class StripeFollower:
 
     async def close(self) -> None:
         """Stop, and hand the ownership over."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await stop_tasks(self._task)
         await self._signals.close()
         await self._reader.close()
 

@@ -44,6 +44,7 @@ from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import wait_event
 
 if TYPE_CHECKING:
     from tallymark_api.stripe.library import StripeReader
@@ -169,7 +170,7 @@ class Owner:
                     await self._publish()
                 wait_s = min(wait_s * 2, retry_max_s)
                 await asyncio.sleep(0.25)
-                await _wait_set(wakes, wait_s)
+                await wait_event(wakes, wait_s)
 
     def _check_lease(self) -> None:
         if not self._lease.is_valid:
@@ -222,7 +223,7 @@ class Owner:
             await self._follow(waiting)
         self._errors.pop("signals", None)
         await self._publish()
-        await _wait_set(self._signals.signalled, self._feed.wait_s())
+        await wait_event(self._signals.signalled, self._feed.wait_s())
 
     async def _follow(self, signals: list[KeyValue]) -> None:
         """Read the events, and fetch their subjects and those of some signals.
@@ -332,7 +333,7 @@ class Owner:
         await self._publish()
         if asked is not None:
             await self._remove(asked)
-        await _wait_set(self._signals.asked, self._interval_s(self._reader.read_count - read_count))
+        await wait_event(self._signals.asked, self._interval_s(self._reader.read_count - read_count))
 
     def _interval_s(self, read_count: int) -> float:
         """Return the time to the next comparison.
@@ -440,9 +441,3 @@ async def _for_each(things: Iterable[T], work: Callable[[T], Awaitable[None]]) -
                 workers.create_task(worker())
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
-
-
-async def _wait_set(event: asyncio.Event, seconds: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()

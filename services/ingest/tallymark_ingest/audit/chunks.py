@@ -36,6 +36,7 @@ from tallymark_runtime.coordinator import Coordinator, Get
 from tallymark_runtime.server.audited_changes import Actor, name_of
 from tallymark_runtime.server.frame_server import ServerConnection
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 OWN_CODE: Final = INTERNAL_PREFIX.encode()
 # A chunk without `OWN_CODE` below this position has no such change.
@@ -94,9 +95,7 @@ class AuditedChunks:
 
     async def close(self) -> None:
         """Give up the entries that are being stored: their callers have no receipt."""
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await stop_tasks(*self.tasks)
 
 
 class _Receiver:

@@ -52,6 +52,7 @@ from tallymark_runtime.coordinator import Coordinator, Delete, Put, absent
 from tallymark_runtime.server.audited_changes import Actor
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -128,9 +129,7 @@ class AuditLog:
 
     async def close(self) -> None:
         """Stop moving entries."""
-        if self._moving is not None:
-            self._moving.cancel()
-            await asyncio.gather(self._moving, return_exceptions=True)
+        await stop_tasks(self._moving)
 
     # ------------------------------------------------------------ storing
 

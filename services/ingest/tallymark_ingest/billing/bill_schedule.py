@@ -25,6 +25,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -70,9 +71,7 @@ class BillSchedule:
 
     async def close(self) -> None:
         """End the schedule."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await stop_tasks(*self._tasks)
 
     async def review(self) -> None:
         """Create the adjustments that are due. Raises TallymarkError."""

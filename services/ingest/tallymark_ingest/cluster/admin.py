@@ -58,6 +58,7 @@ from tallymark_runtime.recovery.records import HOW_TO_RECOVER, begin_recovery
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -156,9 +157,7 @@ class ClusterAdmin:
 
     async def close(self) -> None:
         """Stop watching, and close the connections to stores."""
-        if self._watcher is not None:
-            self._watcher.cancel()
-            await asyncio.gather(self._watcher, return_exceptions=True)
+        await stop_tasks(self._watcher)
         peers, self._peers = list(self._peers.values()), {}
         for peer in peers:
             await peer.close()

@@ -20,6 +20,7 @@ from tallymark_protocol.rules.clock_times import target_ns
 from tallymark_runtime.cluster.clock_record import ClockRecord, put_clock, read_clock
 from tallymark_runtime.server.audited_changes import AuditedCoordinator
 from tallymark_runtime.system.clock import TestClock
+from tallymark_runtime.system.tasks import stop_tasks
 
 
 class Stop(NamedTuple):
@@ -130,6 +131,4 @@ class ClockAdvances:
     async def close(self) -> None:
         """End a move, and all watches."""
         self.watchers.close()
-        if self._moving is not None:
-            self._moving.cancel()
-            await asyncio.gather(self._moving, return_exceptions=True)
+        await stop_tasks(self._moving)

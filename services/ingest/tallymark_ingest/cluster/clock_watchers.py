@@ -24,6 +24,7 @@ from tallymark_runtime.server.frame_server import ServerConnection, call_deadlin
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import TestClock
 from tallymark_runtime.system.loops import poll_until
+from tallymark_runtime.system.tasks import wait_event
 
 PATIENCE_S: Final = 3.0  # for a client's acknowledgement
 _DATED_AHEAD_NS: Final = 60 * SECOND_NS  # by which a chunk's date may be ahead of the clock without harm
@@ -59,9 +60,9 @@ class ClockWatchers:
         self._watchers.add(connection)
         if call.seen == self._announcement and not self._is_closed:
             self._stop_awaiting(connection)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(less_margin(call_deadline() - asyncio.get_running_loop().time())):
-                    await self._announced.wait()
+            await wait_event(
+                self._announced, less_margin(call_deadline() - asyncio.get_running_loop().time())
+            )
         if self._is_closed:
             raise UnavailableError("the server is stopping", code=ErrorCode.CLOSED)
         waited_ns = self._clock.monotonic_ns() - began_ns

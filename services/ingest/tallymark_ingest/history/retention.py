@@ -55,6 +55,7 @@ from tallymark_runtime.cluster.records import SENDERS, Node, decode_value, node_
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -155,9 +156,7 @@ class RetentionKeeper:
 
     async def close(self) -> None:
         """Stop."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await stop_tasks(self._task)
 
     async def _run(self) -> None:
         while True:

@@ -18,6 +18,7 @@ from tallymark_ingest.accounts.joins import JoinAdmin
 from tallymark_ingest.operations import join_credits
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.rules.joins import JoinRecord
+from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
@@ -44,9 +45,7 @@ class MovedCredits:
 
     async def close(self) -> None:
         """Stop polling."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await stop_tasks(self._task)
 
     def wake(self) -> None:
         """Poll now: accounts have been joined."""
@@ -73,9 +72,7 @@ class MovedCredits:
     async def _poll(self) -> None:
         pause_s, done = _POLL_S, 0  # differences may have been waiting while no gateway ran
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._is_due.wait()
+            await wait_event(self._is_due, pause_s)
             self._is_due.clear()
             try:
                 joins = await self._joins.with_moved_credits()

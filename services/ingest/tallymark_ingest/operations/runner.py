@@ -40,6 +40,7 @@ from tallymark_runtime.catalogs.operations import (
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, Put, absent
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -133,10 +134,7 @@ class Runner:
         """Stop, and leave unfinished operations to other gateways, or to the next start."""
         self._is_closed = True
         await self.catalog.close()
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks(*self._tasks.values())
         if self._client is not None:
             await self._client.close(timeout=0)
 

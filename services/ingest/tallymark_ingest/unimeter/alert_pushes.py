@@ -10,6 +10,7 @@ from typing import Final
 
 from tallymark import AlertSubscription, AsyncClient, TallymarkError
 from tallymark_ingest.unimeter.connection import UnimeterConnection
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -51,9 +52,7 @@ class AlertPushes:
 
     async def close(self) -> None:
         """End the subscription."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await stop_tasks(self._task)
 
     async def _push(self, subscription: AlertSubscription) -> None:
         """Push alerts.

@@ -40,6 +40,7 @@ from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.periods.instants import to_ns
 from tallymark_runtime.auth.access import Access
 from tallymark_runtime.server.endpoint import Server
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -127,9 +128,7 @@ class UnimeterCalls:
     async def close(self) -> None:
         """Drop what is under way."""
         await self.pushes.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await stop_tasks(*self._tasks)
         if self._client is not None:
             await self._client.close(timeout=0.0)
 

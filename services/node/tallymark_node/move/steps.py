@@ -52,6 +52,7 @@ from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import DiskError, RealDisk
 from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.replication.ports import Member
 from tallymark_store.split.successors import Successors
 from tallymark_store.wal import Wal
@@ -412,6 +413,4 @@ async def _gather(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     try:
         return await asyncio.gather(*tasks)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks(*tasks)

@@ -48,6 +48,7 @@ from tallymark_query.bills.plan_differences import divided
 from tallymark_query.bills.reader import BillReader, Page
 from tallymark_query.bills.senders import SentParts
 from tallymark_runtime.server.connection import with_deadline
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -69,10 +70,7 @@ class Reviews:
 
     async def close(self) -> None:
         """Stop the reviews of whole partitions."""
-        tasks = list(self._running.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks(*self._running.values())
 
     async def of_accounts(self, accounts: Iterable[int], operation: str = "") -> None:
         """Make the adjustments of some accounts, and of those that are joined into them."""

@@ -8,7 +8,6 @@ the number that the store last set, the coordinator has lost its state, and the 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable
 from typing import Final
@@ -29,6 +28,7 @@ from tallymark_runtime.recovery.records import (
     recovery_in,
     saved_key,
 )
+from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.coordinator_copy.file import Copy, read_copy, write_copy
 from tallymark_store.coordinator_copy.outdated import mark_if_outdated
 from tallymark_store.engine.ports import Ports
@@ -112,9 +112,7 @@ class CopyKeeper:
     async def run(self) -> None:
         """Save changes until the coordinator loses its state, or a recovery begins."""
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(DELAY_S):
-                    await self._is_awaited.wait()
+            await wait_event(self._is_awaited, DELAY_S)
             try:
                 if not await self._save():
                     return

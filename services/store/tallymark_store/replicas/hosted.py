@@ -6,8 +6,6 @@ The replication state machines decide what happens to a replica, and this module
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Collection
 
@@ -17,6 +15,7 @@ from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableErro
 from tallymark_runtime.cluster.assignments import ReplicaRecord
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.disk import DiskError
+from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.dedicated_threads import wait_despite_cancel
@@ -190,9 +189,7 @@ class HostedReplicas:
         turns = 0
         noted = 0  # the last disk version that the coordinator has confirmed, or 0
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
-                    await self._coordination.removed.wait()
+            await wait_event(self._coordination.removed, POLL_S)
             self._coordination.removed.clear()
             if self._store.stopped.is_set():
                 return

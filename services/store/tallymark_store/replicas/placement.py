@@ -8,7 +8,6 @@ as enough stores and replicas are registered, so any store can complete what ano
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from typing import Final
 
@@ -16,6 +15,7 @@ from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.cluster.placement import establish_assignments, found_partitions
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.disk import DiskError
+from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.replicas.hosted import HostedReplicas
 from tallymark_store.replication.background import Background
 from tallymark_store.replication.coordination import Coordination
@@ -61,9 +61,7 @@ class Placement:
                 except (TallymarkError, DiskError) as error:
                     _log.warning("the assigned partitions could not be hosted yet: %s", error)
                 if not changed.is_set():
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(RETRY_S):
-                            await changed.wait()
+                    await wait_event(changed, RETRY_S)
             while True:
                 changed.clear()
                 try:

@@ -19,6 +19,7 @@ from tallymark_framing.shields import shield
 from tallymark_protocol.errors import LocalProtocolError, RemoteProtocolError, TallymarkError
 from tallymark_protocol.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, FrameType, Hello
 from tallymark_runtime.disk import BytesLike
+from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
@@ -128,10 +129,7 @@ class Peers:
     async def close(self) -> None:
         """Close all links."""
         self._closed = True
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks(*self._tasks.values())
 
 
 def _view(part: Any) -> memoryview:

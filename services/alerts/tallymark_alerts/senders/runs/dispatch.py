@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -14,6 +13,7 @@ from tallymark_alerts.senders.runs.pace import Pace
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.limits import SENDER_RESEND_NS
 from tallymark_runtime.system.clock import Clock, TestClock
+from tallymark_runtime.system.tasks import wait_event
 
 ATTEMPTS_MAX: Final = 5  # at a report in one run
 PATIENCE_NS: Final = 60 * 10**9  # a run ends rather than wait longer
@@ -136,9 +136,7 @@ class Dispatch:
             if wait_ns > self._patience_ns:
                 break
             if wait_ns:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait_ns / 1e9 * (1 + _JITTER * self._rng.random())):
-                        await self._ending.wait()
+                await wait_event(self._ending, wait_ns / 1e9 * (1 + _JITTER * self._rng.random()))
             if self.is_halted or self.is_old(plan):  # a machine may have slept for days
                 break
             began_ns = self._clock.now_ns()

@@ -1,0 +1,48 @@
+"""Helpers for the life of tasks and services: starting, stopping, and waiting with a time limit."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Protocol, TypeVar
+
+
+class Service(Protocol):
+    """An object that runs from `start` to `close`."""
+
+    async def start(self) -> None:
+        """Begin to run."""
+        ...
+
+    async def close(self) -> None:
+        """Stop, also after a failed start."""
+        ...
+
+
+S = TypeVar("S", bound=Service)
+
+
+async def started(service: S) -> S:
+    """Start a service and return it. If the start fails or is cancelled, close the service."""
+    try:
+        await service.start()
+    except BaseException:
+        await service.close()
+        raise
+    return service
+
+
+async def stop_tasks(*tasks: asyncio.Future[Any] | None) -> None:
+    """Cancel tasks and wait until they have ended, ignoring their errors. None stands for no task."""
+    present = [task for task in tasks if task is not None]
+    for task in present:
+        task.cancel()
+    await asyncio.gather(*present, return_exceptions=True)
+
+
+async def wait_event(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Wait until an event is set, at most for `timeout_s` (None: no limit). Return False after a timeout."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    except TimeoutError:
+        return False
