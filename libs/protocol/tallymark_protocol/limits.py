@@ -45,9 +45,8 @@ SUBSCRIPTIONS_MAX = 50  # groups of plans and add-ons to which one account has e
 SUBSCRIPTION_CHANGES_MAX = 5_000  # of an account in one group
 SUBSCRIPTION_SCHEDULED_MAX = 100  # facts of an account in one group that have yet to take effect
 SUBSCRIPTION_QUANTITY_MAX = 10**9
-CAPS_MAX = (
-    8  # of a feature; of a plan's allowance; of an account for one feature, and as many of its customer
-)
+# The caps of a feature; of a plan's allowance; of an account for one feature, and as many of its customer.
+CAPS_MAX = 8
 CAP_DAYS_MAX = 31  # of a window that the first use opens
 CAP_AMOUNTS_MAX = 1_000  # named values of a cap
 CAP_VALUES_MAX = 100_000  # that one cap counts of one account in a window

@@ -14,7 +14,7 @@ MOVED = Partitioning(12, (Move((10, 20), 1_000), Move((30, 40, 50, 60), 2_000)))
 @given(st.integers(0, 2**64 - 1))
 def test_an_account_has_had_one_partition_of_each_number(account: int) -> None:
     assert MOVED.partitions_of(account) == sorted({partition_of(account, count) for count in (2, 4, 12)})
-    assert all(MOVED.partition_of(account) in MOVED.successors(home) for home in MOVED.partitions_of(account))
+    assert all(MOVED.partition_of(account) in MOVED.successors(old) for old in MOVED.partitions_of(account))
 
 
 def test_an_offset_tells_which_partition_has_given_it() -> None:

@@ -146,9 +146,8 @@ class GatewayServer(HandlerBase):
         # Keys that aren't read from, because they have too much in flight; each with the rest of its last
         # read.
         self._suspended: dict[CallerId, tuple[ServerConnection, list[Frame]]] = {}
-        self._much_bytes = (
-            config.core.pending_bytes_max // 2
-        )  # in flight, from which on the core is asked whether it is full
+        # The bytes in flight from which on the core is asked whether it is full.
+        self._much_bytes = config.core.pending_bytes_max // 2
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = NEVER  # when the timer goes off, on the clock's monotonic time
         self._is_closed = False

@@ -213,7 +213,7 @@ async def test_the_status_has_the_errors_of_copies(cluster):
 
 
 async def test_a_drained_store_becomes_empty(cluster):
-    """No assignment names the store any more, and a mark keeps later changes from using it."""
+    """No assignment names the store any more, and a draining flag keeps later changes from using it."""
     for name in "abcd":
         await cluster.add(name)
     await cluster.place(8, 3)
@@ -247,7 +247,7 @@ async def test_an_undrained_store_gets_copies_at_the_next_rebalance(cluster):
 
 
 async def test_a_change_that_needs_more_stores_is_refused_whole(cluster):
-    """No assignment and no mark is written."""
+    """No assignment and no draining flag is written."""
     for name in "abc":
         await cluster.add(name)
     await cluster.place(4, 3)
@@ -364,7 +364,7 @@ async def test_two_changes_at_once_both_take_effect(cluster, at):
 
 
 async def test_two_drains_at_once_leave_enough_stores(cluster):
-    """Each drain alone would be possible. The second one is refused, and its store gets no mark."""
+    """Each drain alone would be possible. The second one is refused, and its store gets no draining flag."""
     for name in "abc":
         await cluster.add(name)
     await cluster.place(4, 2)

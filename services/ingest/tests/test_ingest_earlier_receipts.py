@@ -32,32 +32,41 @@ def test_the_sdk_learns_the_place_of_each_event(accounts, stored_before, conflic
     A conflict repeats the event at offset 7.
     """
     (chunk,) = encode_events([Event(account, "m") for account in accounts], 1, 1, 0).chunks
-    homes = np.array([partition_of(account, 8) for account in accounts])
+    present = np.array([partition_of(account, 8) for account in accounts])
     state = ChunkState(chunk.body)
     for away in (failing, set()):
         runs, outcomes, failures, inherited, places = [], [], [], {}, {}
-        for home in sorted(set(homes.tolist())):
-            is_inherited = home % 2 in stored_before
-            events = np.flatnonzero(homes % 2 == home % 2 if is_inherited else homes == home).tolist()
-            partition, base = (home % 2, 50) if is_inherited else (home, 500)
+        for partition_now in sorted(set(present.tolist())):
+            is_inherited = partition_now % 2 in stored_before
+            events = np.flatnonzero(
+                present % 2 == partition_now % 2 if is_inherited else present == partition_now
+            ).tolist()
+            partition, base = (partition_now % 2, 50) if is_inherited else (partition_now, 500)
             places |= {event: (partition, base + at) for at, event in enumerate(events)}
             refused = [(at, int(Reason.CONFLICT), 7) for at, event in enumerate(events) if event in conflicts]
-            if home in away:
-                failures.append(PartitionFailure(home, int((homes == home).sum()), AWAY))
+            if partition_now in away:
+                failures.append(PartitionFailure(partition_now, int((present == partition_now).sum()), AWAY))
             elif is_inherited:
-                inherited[home] = ChunkOutcome(base, refused)
+                inherited[partition_now] = ChunkOutcome(base, refused)
             else:
-                runs.append(PartitionRun(home, base, len(events)))
-                outcomes += [EventOutcome(events[at], reason, home, 7, home % 2) for at, reason, _ in refused]
-        answer = receipt_as_before(MOVED, 0, homes, messages.Receipt(8, runs, outcomes, failures), inherited)
+                runs.append(PartitionRun(partition_now, base, len(events)))
+                outcomes += [
+                    EventOutcome(events[at], reason, partition_now, 7, partition_now % 2)
+                    for at, reason, _ in refused
+                ]
+        answer = receipt_as_before(
+            MOVED, 0, present, messages.Receipt(8, runs, outcomes, failures), inherited
+        )
         assert answer.partition_count == 2
         state.take(answer)
         receipt = Receipt(len(accounts), [ChunkPositions(state, range(len(accounts)))], [], None)
-        unanswered = {home % 2 for home in away.intersection(homes.tolist())}
-        assert receipt.unknown == [event for event, home in enumerate(homes) if home % 2 in unanswered]
+        unanswered = {partition_now % 2 for partition_now in away.intersection(present.tolist())}
+        assert receipt.unknown == [
+            event for event, partition_now in enumerate(present) if partition_now % 2 in unanswered
+        ]
     events = range(len(accounts))
     assert receipt.offsets == [None if event in conflicts else places[event] for event in events]
     assert [(one.index, one.partition, one.offset) for one in receipt.conflicts] == [
-        (event, homes[event] % 2, 7) for event in events if event in conflicts
+        (event, present[event] % 2, 7) for event in events if event in conflicts
     ]
     assert (receipt.n_stored, receipt.n_duplicates) == (len(set(events) - conflicts), 0)

@@ -40,9 +40,8 @@ class Aggregation(NamedTuple):
 
     name: AggregationName  # for people, and in JSON
     has_values: bool = True  # an event's value counts, and isn't ignored
-    has_units: bool = (
-        True  # values, thresholds and totals are amounts in the metric's units, with its `decimals`
-    )
+    # Values, thresholds and totals are amounts in the metric's units, with its `decimals`.
+    has_units: bool = True
     adds_up: bool = False  # a total is the sum of its events, so totals of parts, accounts and days add up
     counts_distinct: bool = False  # the statistics have a set of values, and no sum
     needs_order: bool = False  # the total depends on the order of the events

@@ -23,9 +23,8 @@ MARK_DIGITS: Final = 16
 # Begins the marks of versions that files make, of which one file has one mark for all its metrics.
 FILE_MARK: Final = "f11e"
 _HEX: Final = frozenset("0123456789abcdef")
-BACKFILL_PREFIX: Final = (
-    "backfill from "  # with a metric's code, names the load that has copies of its earlier events
-)
+# This prefix and a metric's code name the load that has copies of its earlier events.
+BACKFILL_PREFIX: Final = "backfill from "
 
 
 class LoadState(enum.StrEnum):

@@ -14,9 +14,8 @@ from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, day_of
 from tallymark_protocol.periods.zones import ZoneTable
 
-REPORT_END: Final = (
-    "end"  # the property of a report log's events with the end of the reported time, in seconds
-)
+# The property of a report log's events with the end of the reported time, in seconds.
+REPORT_END: Final = "end"
 # The properties of a report log's events that say nothing about a customer.
 IMPERSONAL_KEYS: Final = frozenset({"step", REPORT_END, "time", "payer", "reason"})
 SenderKind = Literal["stripe", "cloudevents"]  # what a sender's address takes

@@ -18,9 +18,8 @@ AMENDED: Final = "tallymark.amended"  # another event is stored in place of the 
 AMENDS: Final = "amends "
 UNDECLARED: Final = "tallymark.undeclared."  # a value in place of one that wasn't declared, with a number
 WAS: Final = "tallymark.was."  # has the value that wasn't declared, by the same number
-RESERVED: Final = (
-    "tallymark.reserved."  # before the key of a property that caps took from the event's reservation
-)
+# The prefix of the key of a property that caps took from the event's reservation.
+RESERVED: Final = "tallymark.reserved."
 _DERIVED_ID: Final = re.compile(r"(?:amends|again) [0-9]+:([0-9]{1,18})(?: by |$)")
 
 

@@ -48,6 +48,5 @@ class AuditPage(Message, frozen=True):
 
     entries: list[AuditEntry]
     names: dict[int, str] = {}  # of the entries' accounts, where they have any
-    following: tuple[int, str] | None = (
-        None  # `before` of the next page; None: there is none. A page may be short, or empty
-    )
+    # `before` of the next page; None: there is none. A page may be short, or empty.
+    following: tuple[int, str] | None = None

@@ -136,9 +136,8 @@ class ClosingStep(Call, QueryCall, frozen=True, tag="closing_step"):
     after: int = -1  # the last account of the page before
     end: ClosingEnd | None = None
     operation: str = ""
-    began_ns: dict[
-        int, int
-    ] = {}  # as `begin` has answered: an earlier attempt has closed the bills that were closed later
+    # As `begin` has answered: an earlier attempt has closed the bills that were closed later.
+    began_ns: dict[int, int] = {}
 
     # An operation makes the step on behalf of a key.
     rule = Rule(Right.MANAGE, accounts=Accounts.ONE)

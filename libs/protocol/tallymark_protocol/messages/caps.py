@@ -42,9 +42,8 @@ class CapList(Call, frozen=True, tag="cap_list"):
 
     account_id: int
     feature: str = ""  # "": of all features
-    value: str | None = (
-        None  # only this value of the dimensions that caps count by; None: those with the most usage
-    )
+    # Only this value of the dimensions that caps count by; None: those with the most usage.
+    value: str | None = None
     limit: int = 100  # of values, for each cap
 
     rule = Rule(Right.READ, accounts=Accounts.ONE, for_customers=True)

@@ -24,9 +24,8 @@ class PartitionStatus(Message, frozen=True):
     role: str = ""  # "follower", "candidate", "starting", "leader" or "damaged"
     leader: str = ""  # node id of the leader that this copy follows; "" if it knows none
     members: list[tuple[str, str]] = []  # the quorum's members by this copy's log: (node id, copy id)
-    lags: dict[
-        str, int
-    ] = {}  # only from the leader: the offsets that each copy lacks, by node id; learners too
+    # Only from the leader: the offsets that each copy lacks, by node id; learners too.
+    lags: dict[str, int] = {}
     copy_id: str = ""
     # The log time by which periods are sealed until a restore is ended; -1: they are sealed by each event's
     # log time.
@@ -93,9 +92,8 @@ class StoreBackup(NodeCall, frozen=True, tag="store_backup"):
     is_kept: bool = False  # the token names what is kept already: list its checkpoint's files
     # For a move: keep only the log, from this offset on; -1: all of a backup.
     log_from: int = -1
-    is_last: bool = (
-        False  # for a move: refuse unless the cluster is closed, so that the log has every answered call
-    )
+    # For a move: refuse unless the cluster is closed, so that the log has every answered call.
+    is_last: bool = False
 
 
 class BackupFile(Message, frozen=True):

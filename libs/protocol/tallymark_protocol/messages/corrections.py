@@ -212,9 +212,8 @@ class AdjustmentLine(AdjustmentInfo, frozen=True):
     """An adjustment, as answers have it."""
 
     uid: int = 0  # of the metric
-    details: AdjustmentDetails | None = (
-        None  # None: a correction has made it, for a sealed period of one account
-    )
+    # None: a correction has made it, for a sealed period of one account.
+    details: AdjustmentDetails | None = None
     due_ns: int = 0  # while it is open, it stands on the first open bill that ends later
     bill: tuple[int, int] | None = None  # the account and the end of the bill that has settled it
     payer: tuple[int, str] | None = None  # the account that has the adjusted line, if another one

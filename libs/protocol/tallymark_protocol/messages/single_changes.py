@@ -91,9 +91,8 @@ class StoreVoid(NodeCall, frozen=True, tag="store_void"):
     partition: int
     call: EventFind | EventVoid
     derived_metrics: list[str] = []  # as in StoreCorrections
-    audit: AuditEntry | None = (
-        None  # is stored with the void; None: an operation makes the call, and has its own entry
-    )
+    # The entry that is stored with the void; None: an operation makes the call, and has its own entry.
+    audit: AuditEntry | None = None
 
 
 class VoidResult(Message, frozen=True):
@@ -108,9 +107,8 @@ class VoidResult(Message, frozen=True):
     recounts: list[CorrectionTerms] = []
     needs_operation: bool = False  # what those callers are told in place of `recounts`
     until: int = 0  # for the `EventVoid` of that operation
-    unopened: list[
-        str
-    ] = []  # for the gateway: metrics that lack the part for copies, or the audit log's metric
+    # For the gateway: metrics that lack the part for copies, or the audit log's metric.
+    unopened: list[str] = []
 
 
 class LevelSet(Call, frozen=True, tag="level_set"):
@@ -122,9 +120,8 @@ class LevelSet(Call, frozen=True, tag="level_set"):
     time_ns: int
     properties: dict[str, str] = {}
     order: CallOrder = CallOrder()
-    is_now: bool = (
-        False  # `time_ns` is the client's estimate of the present, which may be ahead of the leader's clock
-    )
+    # `time_ns` is the client's estimate of the present, which may be ahead of the leader's clock.
+    is_now: bool = False
 
     rule = Rule(Right.INGEST, accounts=Accounts.ONE_WITHOUT_LOADS, metrics=Metrics.ONE)
 

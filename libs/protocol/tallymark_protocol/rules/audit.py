@@ -27,9 +27,8 @@ OPERATION: Final = b"operation"  # marks the connections over which operations m
 LISTED_MAX: Final = 100  # accounts, and metrics, that a finished entry names
 GRANT: Final = "grant"  # the kind of the entry of a new grant
 UNCOUNTED: Final = 0  # the value of an event that is in no cell
-GRANT_SPREAD_NS: Final = (
-    1_024  # lists page by time, so the entries of one record's grants get different times
-)
+# Lists page by time, so the entries of one record's grants get different times.
+GRANT_SPREAD_NS: Final = 1_024
 _PIECE_CHARACTERS: Final = limits.PROPERTY_VALUE_BYTES_MAX // 4
 _ERASED: Final = "the cause isn't kept, because the account was erased"
 _decode: Final = msgspec.json.Decoder(AuditEntry).decode

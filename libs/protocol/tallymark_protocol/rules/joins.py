@@ -19,9 +19,8 @@ from tallymark_protocol.messages import JoinCredit
 from tallymark_protocol.metric_kinds import PLANS_UID, MetricKind, is_internal, kind_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 
-JOINED_MAX: Final = (
-    2_000  # accounts that were ever joined: a question about all accounts reads each by itself
-)
+# Accounts that were ever joined: a question about all accounts reads each by itself.
+JOINED_MAX: Final = 2_000
 TERMS_MAX: Final = 32  # of an account
 WITH_CREDITS_MAX: Final = 100  # joins of an account that list credits
 CREDITS_MAX: Final = 1_000  # grants that move with a join

@@ -114,9 +114,8 @@ class _Receiver:
         self._producer, self._sequence = layout.CHUNK_HEADER.unpack_from(body)[4:6]
         self._actor = actor
         self._changes = changes
-        self._metrics: dict[
-            str, tuple[int, int]
-        ] = {}  # by the code of a metric of grants, its uid and decimals
+        # By the code of a metric of grants, its uid and decimals.
+        self._metrics: dict[str, tuple[int, int]] = {}
         self._owners: dict[str, list[str]] = {}  # by the part for copies its metric
         self._records: dict[tuple[int, str, int], GrantsRecord] = {}  # by partition, metric and offset
 

@@ -61,9 +61,8 @@ _MOVE_RETRY_S: Final = 5.0
 _WINDOW_NS: Final = 2 * limits.TIME_FUTURE_NS_MAX  # the first range of time that a list reads
 _WINDOW_EVENTS: Final = 2 * limits.AUDIT_PAGE_MAX  # of a partition; a range with more is narrowed
 _WIDER: Final = 8
-_REPEATED_NS: Final = (
-    7 * DAY_NS
-)  # for which a repeated grant stores the entry that its first attempt has left out
+# The time for which a repeated grant stores the entry that its first attempt has left out.
+_REPEATED_NS: Final = 7 * DAY_NS
 _COMMIT_POLL_S: Final = 0.005
 _COMMIT_POLLS: Final = 1_000
 _OTHER_KEY: Final = "(another key)"
@@ -277,9 +276,8 @@ class AuditLog:
             check_account_id(call.account_id)
         await self._catalog.renew()
         found: dict[tuple[int, str], AuditEntry] = {}
-        met: set[tuple[int, str]] = (
-            set()
-        )  # of an entry's copies the first counts: a later one may name another key
+        # Of an entry's copies the first counts: a later one may name another key.
+        met: set[tuple[int, str]] = set()
 
         def take(entries: Iterable[AuditEntry]) -> None:
             for entry in entries:

@@ -31,9 +31,8 @@ _log = logging.getLogger(__name__)
 
 CLOSING_MONTH: Final = b"closing_month"  # the coordinator's key of a month's number, as text
 
-_REVIEW_S: Final = (
-    3_600.0  # between two reviews: raw events are still there then, and senders still report the hours
-)
+# The time between two reviews: raw events are still there then, and senders still report the hours.
+_REVIEW_S: Final = 3_600.0
 _CHECK_S: Final = 60.0  # between two checks whether a day has begun
 _CALL_S: Final = 120.0
 

@@ -58,9 +58,8 @@ from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock, TestClock
 
-_CHECK_S: Final = (
-    0.4  # for which a check waits for a leader, so that a silent one delays no other share's end
-)
+# How long a check waits for a leader, so that a silent one delays no other share's end.
+_CHECK_S: Final = 0.4
 
 
 class _Drawing(msgspec.Struct, frozen=True):

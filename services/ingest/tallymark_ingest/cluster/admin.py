@@ -72,9 +72,8 @@ _DETAILS = ("free_bytes", "queued_bytes", "syncs", "sync_ns")  # of a store's st
 # The fraction of a caller's time that is kept for telling it that the coordinator didn't answer.
 _SPARE: Final = 0.25
 _SPARE_S_MAX: Final = 1.0
-_PER_TXN: Final = (
-    limits.COORDINATOR_OPERATIONS_MAX - 2
-)  # assignments, besides the placement and a draining flag
+# The assignments in one transaction, besides the placement and a draining flag.
+_PER_TXN: Final = limits.COORDINATOR_OPERATIONS_MAX - 2
 
 _END_S: Final = 10.0  # how long a leader may take to end a restore
 ClusterCall = (

@@ -95,9 +95,8 @@ class Append(msgspec.Struct, eq=False):
     is_given_up: bool = False  # its requests were answered for lack of capacity, though it is SENT
     is_counted: bool = False  # whether new requests wait for it
     maybe_stored: bool = False  # an attempt ended, and the leader didn't say that it stored nothing
-    due_ns: int = (
-        -1
-    )  # while WAITING: when to send it again; while SENT: when to send it once more, -1 for no such time
+    # While WAITING: when to send it again; while SENT: when to send it once more, -1 for no such time.
+    due_ns: int = -1
     sent_ns: int = 0  # while SENT: since when
     target: str = ""  # while SENT: the leader's address
     timeout_ns: int = 0  # while SENT: for how long to wait for the answer
@@ -149,15 +148,13 @@ class AppendSender:
         self._take_batches = self._take_requests = 0  # the same two numbers, of takes alone
         self._awaited = 0  # requests that the callers of batches that have ended may still send
         self._linger_ns = 0  # when the wait for these requests ends
-        self._retries: list[
-            tuple[int, int, Append]
-        ] = []  # heap of (due_ns, tie, append); stale entries are skipped
+        # Heap of (due_ns, tie, append); stale entries are skipped.
+        self._retries: list[tuple[int, int, Append]] = []
         self._tie = 0
         self.pending_bytes = 0  # held by requests and appends in flight
         self.appends: list[Append] = []  # see `take_appends`
-        self.soonest_ns = (
-            NEVER  # the first moment that a shell with a timer may not know yet; see `next_deadline`
-        )
+        # The first moment that a shell with a timer may not know yet; see `next_deadline`.
+        self.soonest_ns = NEVER
 
     # ------------------------------------------------------------ in and out
 

@@ -68,9 +68,8 @@ class _Findings(msgspec.Struct, frozen=True):
     open_ns: int = 0  # from which event time on no period was sealed
     is_load_due: bool = False  # whether all partitions have the correction
     failure: WireError | None = None  # why the operation undoes its steps
-    effect: CorrectionEffect | None = (
-        None  # the counts of a dry run: a repeated step counts only what was left to do
-    )
+    # The counts of a dry run: a repeated step counts only what was left to do.
+    effect: CorrectionEffect | None = None
 
 
 # ---------------------------------------------------------------- a correction

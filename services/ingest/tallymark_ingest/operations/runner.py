@@ -46,9 +46,8 @@ _log = logging.getLogger(__name__)
 
 LEASE_S: Final = 4.0
 _REPORT_S: Final = 1.0  # between two renewals of the lease, and two reports of progress
-_CLAIM_S: Final = (
-    0.5  # after which a gateway claims an operation that was submitted elsewhere, and up to twice that
-)
+# The delay after which a gateway claims an operation that was submitted elsewhere, and up to twice that.
+_CLAIM_S: Final = 0.5
 _PAUSE_MIN_S, _PAUSE_MAX_S = (
     0.02,
     10.0,
