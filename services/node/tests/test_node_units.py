@@ -206,3 +206,9 @@ async def test_stripe_gets_no_billionths_of_a_dollar(tmp_path):
         await client.features.create(AI)
         with pytest.raises(InvalidRequestError, match="tiny fraction of 1 USD: set in_units"):
             await client.senders.create("tallymark.overage.ai", url=f"http://{node.api_address}", **asked)
+
+
+def test_an_explanation_shows_refusals_in_the_features_unit(client, tally):
+    """A refusal's amounts are the feature's, which has other decimals than the metric."""
+    assert not client.take("spender", "minutes", 1_000)
+    assert "take €25.00 €10.00" in words(tally("bills", "explain", "spender", "minutes"))

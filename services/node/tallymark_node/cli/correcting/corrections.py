@@ -20,6 +20,7 @@ from tallymark_node.cli.common import (
 from tallymark_node.cli.correcting.effects import EffectShown
 from tallymark_node.cli.period import choose_period, period_options
 from tallymark_node.cli.querying.events import event_row
+from tallymark_node.cli.text.allowances import feature_measures
 from tallymark_node.cli.text.feature_usage import show_refusals
 from tallymark_node.output import many
 from tallymark_protocol.periods.instants import to_ns
@@ -52,9 +53,11 @@ async def explain(
         found = await client.explain(account, code, bounds)
         made = await _corrections_in(client, account, code, found.period)
         adjustments = await client.adjustments.list(code, account=account, settled=True) if made else ()
+        measures = await feature_measures(client) if found.refusals else {}
+    measure = measures.get(found.refusals.feature, schema.places) if found.refusals else None
     refused = found.refused
     if options.as_json:
-        refusals = json_output.refusals(found.refusals, schema.places)
+        refusals = json_output.refusals(found.refusals, measure)
         output.document(json_output.explanation(found, account, made) | refusals)
         return
     names = {"events": "events", "voided": "voided events", "load": "load"}
@@ -89,7 +92,7 @@ async def explain(
         output.line(f"{refused.duplicates:,} duplicate events were ignored")
     for reason, count in refused.rejected.items():
         output.line(f"{count:,} events were refused: {reason.name.lower().replace('_', ' ')}")
-    show_refusals(found.refusals, schema.places or 0)
+    show_refusals(found.refusals, measure)
 
 
 @click.command(short_help="List an account's voided events.")
