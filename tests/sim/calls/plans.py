@@ -2,8 +2,8 @@
 credits that end meanwhile.
 
 Callers give up and die, so nobody knows which of their calls were carried out. At rest, each account's stored
-events are therefore applied to a plain model in the order of the log. The account's alerts (BOOK-1), its
-months and its overage (BOOK-2) have to be those of the model.
+events are therefore applied to a plain model in the order of the log. The account's alerts (USAGE-1), its
+months and its overage (USAGE-2) have to be those of the model.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ class Plans:
             alerts = [model.alert_of(one) for one in await client.list_alerts(account, timeout=_TIMEOUT_S)]
             if alerts != known.alerts and account not in FLOODED:
                 raise SimulationError(
-                    f"BOOK-1: account {account} has the alerts {alerts}, not {known.alerts}"
+                    f"USAGE-1: account {account} has the alerts {alerts}, not {known.alerts}"
                 )
             month = await client.entitlement(account, FEATURE.code, period="current", timeout=_TIMEOUT_S)
             planned = Period(known.grants["plan"].starts_ns, ALWAYS.end_ns)
@@ -154,7 +154,7 @@ class Plans:
             found = month.included, month.over, over, month.used
             if found != (wanted.included, wanted.over, wanted.over, RATE * used):
                 raise SimulationError(
-                    f"BOOK-2: account {account} has included, over, overage and used {found}: the model has "
+                    f"USAGE-2: account {account} has included, over, overage and used {found}: the model has "
                     f"{vars(wanted)}, "
                     f"and its events cost {RATE * used}"
                 )
