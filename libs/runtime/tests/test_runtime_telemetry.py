@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -13,7 +14,7 @@ from tallymark_protocol.errors import ErrorCode, NotFoundError, Reason, Unavaila
 from tallymark_runtime.coordinator.counted import CountedCoordinator
 from tallymark_runtime.coordinator.local import MemoryCoordinator
 from tallymark_runtime.coordinator.port import CompactedError, Put, Snapshot, absent, follow
-from tallymark_runtime.coordinator.telemetry import CoordinatorTelemetry
+from tallymark_runtime.coordinator.telemetry import add_coordinator
 from tallymark_runtime.monitoring.instruments import LATENCY_BOUNDS_NS, Histogram, count_in
 from tallymark_runtime.monitoring.readiness import Readiness
 from tallymark_runtime.monitoring.telemetry import (
@@ -239,7 +240,7 @@ async def test_coordinator_calls_are_counted():
     assert revision > 0
 
     telemetry = _telemetry()
-    telemetry.add("store", CoordinatorTelemetry("store", counted.counters))
+    telemetry.add("store", partial(add_coordinator, "store", counted.counters))
     found = _samples(telemetry)
     assert found["tallymark_coordinator_seconds_count", (("operation", "put"), ("role", "store"))] == 2
     failed = (("code", "not_found"), ("operation", "lease_keepalive"), ("role", "store"))

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from tallymark_alerts import service as alerts
-from tallymark_alerts.telemetry import AlertsTelemetry
+from tallymark_alerts.telemetry import add_alerts
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
@@ -293,7 +293,7 @@ async def test_it_tells_what_it_does(world: World) -> None:
     waiting = asyncio.ensure_future(world.fetch(AlertsFetch(since=since, wait_ms=LONG_MS)))
     await world.until(lambda: world.instances[0].source.waiting_count == 1)
     scrape = Scrape()
-    AlertsTelemetry(world.instances[0])(scrape)
+    add_alerts(world.instances[0], scrape)
     found = {
         (sample.name, *sample.labels.values()): sample.value
         for metric in scrape.metrics()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from functools import partial
 from typing import Any
 
 import pytest
 
 from tallymark_alerts.webhooks import coordinator_records
 from tallymark_alerts.webhooks.retry_schedule import Outcome, OutcomeKind, outcome_of_status
-from tallymark_alerts.webhooks.telemetry import WebhooksTelemetry
+from tallymark_alerts.webhooks.telemetry import add_webhooks
 from tallymark_protocol import limits
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import WebhookDeadLetters, WebhookRedeliver
@@ -526,7 +527,7 @@ def test_telemetry_tells_of_owned_webhooks() -> None:
         made.alerts.add(0, 3)
         await asyncio.sleep(60)
         telemetry = Telemetry(made.clock, node_id="alerts-1", version="1")
-        telemetry.add("alerts", WebhooksTelemetry(made.webhooks))
+        telemetry.add("alerts", partial(add_webhooks, made.webhooks))
         lines = telemetry.render().decode().splitlines()
         told = dict(line.rsplit(" ", 1) for line in lines if line.startswith("tallymark_webhook_"))
         assert float(told["tallymark_webhook_owned"]) == 2

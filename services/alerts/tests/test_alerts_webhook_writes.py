@@ -6,13 +6,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 
 import msgspec
 import pytest
 
 from tallymark_alerts.webhooks import coordinator_records, write_quota
 from tallymark_alerts.webhooks.coordinator_records import Pending, Progress
-from tallymark_alerts.webhooks.telemetry import WebhooksTelemetry
+from tallymark_alerts.webhooks.telemetry import add_webhooks
 from tallymark_alerts.webhooks.write_quota import (
     LESS,
     WRITTEN_BYTES_PER_HOUR,
@@ -188,7 +189,7 @@ def test_a_full_database_gets_no_progress_and_loses_no_alert(caplog: pytest.LogC
         assert "1945 MiB are in use, its file has 1945 MiB, its quota is 2048 MiB" in warnings[0]
         assert "not written" in warnings[0]
         telemetry = Telemetry(made.clock, node_id="alerts-1", version="1")
-        telemetry.add("alerts", WebhooksTelemetry(made.webhooks))
+        telemetry.add("alerts", partial(add_webhooks, made.webhooks))
         told = dict(line.rsplit(" ", 1) for line in telemetry.render().decode().splitlines())
         assert float(told["tallymark_webhook_progress_share"]) == 0
         assert float(told["tallymark_coordinator_database_bytes"]) == size.used_bytes

@@ -19,6 +19,7 @@ import contextlib
 import importlib.metadata
 import ssl
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from tallymark_node.config import Settings
@@ -72,10 +73,10 @@ class Monitor:
         if self.telemetry is None:
             return lambda coordinator: coordinator
         from tallymark_runtime.coordinator.counted import CoordinatorCounters, CountedCoordinator
-        from tallymark_runtime.coordinator.telemetry import CoordinatorTelemetry
+        from tallymark_runtime.coordinator.telemetry import add_coordinator
 
         counters, clock = CoordinatorCounters(), self._clock
-        self.telemetry.add(f"{role}_coordinator", CoordinatorTelemetry(role, counters))
+        self.telemetry.add(f"{role}_coordinator", partial(add_coordinator, role, counters))
         return lambda coordinator: CountedCoordinator(coordinator, clock, counters)
 
     def watch_coordinator(self, coordinator: FileCoordinator) -> None:
@@ -103,37 +104,37 @@ class Monitor:
         """Watch a gateway."""
         self.readiness.add("ingest", _routes(server.leaderless, server.core.partition_count))
         if self.telemetry is not None:
-            from tallymark_ingest.telemetry import IngestTelemetry
+            from tallymark_ingest.telemetry import add_ingest
 
-            self.telemetry.add("ingest", IngestTelemetry(server))
+            self.telemetry.add("ingest", partial(add_ingest, server))
 
     def watch_query(self, service: QueryService) -> None:
         """Watch a query node."""
         self.readiness.add("query", _routes(service.leaderless, service.partition_count))
         if self.telemetry is not None:
-            from tallymark_query.telemetry import QueryTelemetry
+            from tallymark_query.telemetry import add_query
 
-            self.telemetry.add("query", QueryTelemetry(service))
+            self.telemetry.add("query", partial(add_query, service))
 
     def watch_alerts(self, service: AlertsService) -> None:
         """Watch an instance of the alerts role."""
         self.readiness.add("alerts", service.problem)
         if self.telemetry is not None:
-            from tallymark_alerts.senders.telemetry import SendersTelemetry
-            from tallymark_alerts.telemetry import AlertsTelemetry
-            from tallymark_alerts.webhooks.telemetry import WebhooksTelemetry
+            from tallymark_alerts.senders.telemetry import add_senders
+            from tallymark_alerts.telemetry import add_alerts
+            from tallymark_alerts.webhooks.telemetry import add_webhooks
 
-            self.telemetry.add("alerts", AlertsTelemetry(service))
-            self.telemetry.add("alerts_webhooks", WebhooksTelemetry(service.webhooks))
-            self.telemetry.add("alerts_senders", SendersTelemetry(service.senders))
+            self.telemetry.add("alerts", partial(add_alerts, service))
+            self.telemetry.add("alerts_webhooks", partial(add_webhooks, service.webhooks))
+            self.telemetry.add("alerts_senders", partial(add_senders, service.senders))
 
     def watch_api(self, service: ApiInstance) -> None:
         """Watch an instance of the HTTP API."""
         self.readiness.add("api", service.problem)
         if self.telemetry is not None:
-            from tallymark_api.telemetry import ApiTelemetry
+            from tallymark_api.telemetry import add_api
 
-            self.telemetry.add("api", ApiTelemetry(service))
+            self.telemetry.add("api", partial(add_api, service))
 
     def stopping(self) -> None:
         """Say from now on that the process stops."""
@@ -161,8 +162,8 @@ async def monitored(
 
     telemetry = Telemetry(clock, node_id=settings.node_id, version=software_version())
     watch = StallWatch(clock)
-    telemetry.add("loop", lambda scrape: add_loop(watch, scrape))
-    telemetry.add("admission", lambda scrape: add_admission(admission, scrape))
+    telemetry.add("loop", partial(add_loop, watch))
+    telemetry.add("admission", partial(add_admission, admission))
     readiness = Readiness()
     endpoint = Endpoint(telemetry, readiness, admission=admission)
     try:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from tallymark_protocol.messages import Capacity
 from tallymark_protocol.periods.boundaries import DAY_NS
-from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_outcomes
+from tallymark_runtime.monitoring.telemetry import NS, Scrape, add_outcomes, counter, gauge, histogram
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.logs import LeadershipChange
 from tallymark_store import memory_budget
@@ -29,248 +29,122 @@ from tallymark_store.wal import Wal
 if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
 
-_PARTITION = ("partition",)
 CHANGES: Final[tuple[LeadershipChange, ...]] = ("gained", "lost", "failed")
 
-APPENDS = Family("tallymark_store_appends_total", "counter", "Payloads judged as leader.")
+APPENDS = counter("tallymark_store_appends_total", "Payloads judged as leader.")
 # `outcome` is "stored", "repeat" (the event's chunk was in the log already), or the reason why an event was
 # not stored.
-EVENTS = Family(
-    "tallymark_store_events_total",
-    "counter",
-    "Events judged as leader.",
-    ("outcome",),
-)
-FOLDED = Family("tallymark_store_folded_events_total", "counter", "Events folded into totals.")
-HELD_TAILS = Family("tallymark_store_held_tails", "gauge", "Requests waiting for new alert records.")
-BACKLOG = Family("tallymark_store_backlog_bytes", "gauge", "Appended payloads awaiting the fold.")
-SYNC_SECONDS = Family(
-    "tallymark_store_sync_seconds", "histogram", "Duration of log write and fsync.", scale=NS
-)
-SYNCED_BYTES = Family("tallymark_store_synced_bytes_total", "counter", "Log bytes written and synced.")
-UNSYNCED_BYTES = Family("tallymark_store_unsynced_bytes", "gauge", "Log bytes awaiting their sync.")
-LOG_BYTES = Family("tallymark_store_log_bytes", "gauge", "Size of all log files.")
+EVENTS = counter("tallymark_store_events_total", "Events judged as leader.", "outcome")
+FOLDED = counter("tallymark_store_folded_events_total", "Events folded into totals.")
+HELD_TAILS = gauge("tallymark_store_held_tails", "Requests waiting for new alert records.")
+BACKLOG = gauge("tallymark_store_backlog_bytes", "Appended payloads awaiting the fold.")
+SYNC_SECONDS = histogram("tallymark_store_sync_seconds", "Duration of log write and fsync.")
+SYNCED_BYTES = counter("tallymark_store_synced_bytes_total", "Log bytes written and synced.")
+UNSYNCED_BYTES = gauge("tallymark_store_unsynced_bytes", "Log bytes awaiting their sync.")
+LOG_BYTES = gauge("tallymark_store_log_bytes", "Size of all log files.")
 # The archive and the checkpoints hold the data of the removed files.
-RECYCLED_BYTES = Family(
-    "tallymark_store_recycled_bytes_total",
-    "counter",
-    "Size of removed log files.",
+RECYCLED_BYTES = counter("tallymark_store_recycled_bytes_total", "Size of removed log files.")
+MEMORY_FULL = gauge("tallymark_store_memory_full", "1 while new accounts and values are refused.")
+LOG_FULL = gauge("tallymark_store_log_full", "1 while the log is full.")
+CHECKPOINTS = counter("tallymark_store_checkpoints_total", "Checkpoints taken.")
+CHECKPOINT_AGE = gauge(
+    "tallymark_store_checkpoint_age_seconds", "Time since the last checkpoint, or start.", scale=NS
 )
-MEMORY_FULL = Family("tallymark_store_memory_full", "gauge", "1 while new accounts and values are refused.")
-LOG_FULL = Family("tallymark_store_log_full", "gauge", "1 while the log is full.")
-CHECKPOINTS = Family("tallymark_store_checkpoints_total", "counter", "Checkpoints taken.")
-CHECKPOINT_AGE = Family(
-    "tallymark_store_checkpoint_age_seconds",
-    "gauge",
-    "Time since the last checkpoint, or start.",
-    scale=NS,
-)
-CHECKPOINT_OVERDUE = Family(
+CHECKPOINT_OVERDUE = gauge(
     "tallymark_store_checkpoint_overdue_seconds",
-    "gauge",
     "Time for which a checkpoint has been due; 0 if none is.",
     scale=NS,
 )
-CHECKPOINT_SECONDS = Family(
-    "tallymark_store_checkpoint_seconds", "gauge", "Duration of the last checkpoint.", scale=NS
-)
-VERIFIED_BYTES = Family(
-    "tallymark_store_verified_bytes_total", "counter", "Old files verified in the background."
-)
+CHECKPOINT_SECONDS = gauge("tallymark_store_checkpoint_seconds", "Duration of the last checkpoint.", scale=NS)
+VERIFIED_BYTES = counter("tallymark_store_verified_bytes_total", "Old files verified in the background.")
 # A snapshot is sent to a replica that lacks records which the leader's log has dropped.
-SNAPSHOTS = Family(
-    "tallymark_store_snapshots_total",
-    "counter",
-    "Snapshots sent and installed.",
-    ("change",),
-)
-SNAPSHOT_BYTES = Family(
-    "tallymark_store_snapshot_bytes_total",
-    "counter",
-    "Bytes of snapshots.",
-    ("change",),
-)
-ARCHIVED_EVENTS = Family(
-    "tallymark_store_archived_events_total", "counter", "Events archived, merges excluded."
-)
-ARCHIVE_MERGES = Family("tallymark_store_archive_merges_total", "counter", "Merged archive files.")
+SNAPSHOTS = counter("tallymark_store_snapshots_total", "Snapshots sent and installed.", "change")
+SNAPSHOT_BYTES = counter("tallymark_store_snapshot_bytes_total", "Bytes of snapshots.", "change")
+ARCHIVED_EVENTS = counter("tallymark_store_archived_events_total", "Events archived, merges excluded.")
+ARCHIVE_MERGES = counter("tallymark_store_archive_merges_total", "Merged archive files.")
 # Raw events are dropped according to their metric's `retain_raw_days`.
-ARCHIVE_DROPPED = Family(
-    "tallymark_store_archive_dropped_total",
-    "counter",
-    "Raw events dropped by age.",
+ARCHIVE_DROPPED = counter("tallymark_store_archive_dropped_total", "Raw events dropped by age.")
+ARCHIVE_FAILURES = counter(
+    "tallymark_store_archive_failures_total", "Archiving steps postponed or abandoned."
 )
-ARCHIVE_FAILURES = Family(
-    "tallymark_store_archive_failures_total",
-    "counter",
-    "Archiving steps postponed or abandoned.",
-)
-REMOTE_BYTES = Family(
-    "tallymark_store_archive_home_bytes_total",
-    "counter",
-    "Archive bytes copied to and from archive_url.",
-    ("change",),
+REMOTE_BYTES = counter(
+    "tallymark_store_archive_home_bytes_total", "Archive bytes copied to and from archive_url.", "change"
 )
 # Only final files count, which are never merged again.
-REMOTE_WAITING = Family(
-    "tallymark_store_archive_home_waiting_bytes",
-    "gauge",
-    "Archive files awaiting their copy to archive_url.",
+REMOTE_WAITING = gauge(
+    "tallymark_store_archive_home_waiting_bytes", "Archive files awaiting their copy to archive_url."
 )
-REMOTE_CACHED = Family(
-    "tallymark_store_archive_home_cached_bytes",
-    "gauge",
-    "Local copies of files at archive_url.",
-)
-REMOTE_FAILURES = Family(
-    "tallymark_store_archive_home_failures_total",
-    "counter",
-    "Failed passes over remote storage (archive_url).",
+REMOTE_CACHED = gauge("tallymark_store_archive_home_cached_bytes", "Local copies of files at archive_url.")
+REMOTE_FAILURES = counter(
+    "tallymark_store_archive_home_failures_total", "Failed passes over remote storage (archive_url)."
 )
 # The histogram includes merged files, and files that are rewritten without dropped events.
-ARCHIVE_SECONDS = Family(
-    "tallymark_store_archive_seconds",
-    "histogram",
-    "Time to write an archive file.",
-    scale=NS,
-)
+ARCHIVE_SECONDS = histogram("tallymark_store_archive_seconds", "Time to write an archive file.")
 # Absent where `memory_bytes` sets no bound.
-MEMORY_BUDGET = Family("tallymark_store_memory_budget_bytes", "gauge", "Memory allowed by memory_bytes.")
-MEMORY = Family("tallymark_store_memory_bytes", "gauge", "Memory of each kind of state.", ("kind",))
-UNSPILLABLE = Family("tallymark_store_unspillable_bytes", "gauge", "Memory of the state that can't spill.")
+MEMORY_BUDGET = gauge("tallymark_store_memory_budget_bytes", "Memory allowed by memory_bytes.")
+MEMORY = gauge("tallymark_store_memory_bytes", "Memory of each kind of state.", "kind")
+UNSPILLABLE = gauge("tallymark_store_unspillable_bytes", "Memory of the state that can't spill.")
 # The store measures its disk once a minute.
-DISK = Family("tallymark_store_disk_bytes", "gauge", "Size of each kind of file.", ("kind",))
-DISK_FREE = Family("tallymark_store_disk_free_bytes", "gauge", "Free space on the store's disk.")
+DISK = gauge("tallymark_store_disk_bytes", "Size of each kind of file.", "kind")
+DISK_FREE = gauge("tallymark_store_disk_free_bytes", "Free space on the store's disk.")
 # Absent while the store has measured no growth.
-FULL_IN = Family(
-    "tallymark_store_full_in_seconds",
-    "gauge",
-    "Forecast until the memory, or the disk, is full.",
-    ("kind",),
-    scale=NS,
+FULL_IN = gauge(
+    "tallymark_store_full_in_seconds", "Forecast until the memory, or the disk, is full.", "kind", scale=NS
 )
-WARNING = Family(
-    "tallymark_store_capacity_warning", "gauge", "1 while the status has this warning.", ("cause",)
-)
-LEASE_SECONDS = Family(
-    "tallymark_store_lease_seconds",
-    "gauge",
-    "Remaining lease; negative once expired.",
-    scale=NS,
-)
+WARNING = gauge("tallymark_store_capacity_warning", "1 while the status has this warning.", "cause")
+LEASE_SECONDS = gauge("tallymark_store_lease_seconds", "Remaining lease; negative once expired.", scale=NS)
 # Absent while there is no connection to the other store.
-LINK_BYTES = Family(
-    "tallymark_store_link_unsent_bytes",
-    "gauge",
-    "Bytes waiting for another store.",
-    ("peer",),
-)
+LINK_BYTES = gauge("tallymark_store_link_unsent_bytes", "Bytes waiting for another store.", "peer")
 # The unit is a bundle of messages. A bundle is dropped if there is no connection, or its send buffer is full.
-LINK_DROPS = Family(
-    "tallymark_store_link_drops_total",
-    "counter",
-    "Dropped messages to stores, resent if needed.",
-)
+LINK_DROPS = counter("tallymark_store_link_drops_total", "Dropped messages to stores, resent if needed.")
 # Absent where the other store has sent nothing lately.
-CLOCK_DIFFERENCE = Family(
-    "tallymark_store_clock_difference_seconds",
-    "gauge",
-    "Other store's clock minus this store's.",
-    ("peer",),
-    scale=NS,
+CLOCK_DIFFERENCE = gauge(
+    "tallymark_store_clock_difference_seconds", "Other store's clock minus this store's.", "peer", scale=NS
 )
-LOG_END = Family("tallymark_partition_log_end", "gauge", "Next offset to write.", _PARTITION)
-LOG_START = Family("tallymark_partition_log_start", "gauge", "First offset in the log.", _PARTITION)
+LOG_END = gauge("tallymark_partition_log_end", "Next offset to write.", "partition")
+LOG_START = gauge("tallymark_partition_log_start", "First offset in the log.", "partition")
 # Another replica may know a higher watermark.
-HIGH_WATERMARK = Family(
-    "tallymark_partition_high_watermark",
-    "gauge",
-    "Committed below this offset.",
-    _PARTITION,
-)
-APPLIED = Family("tallymark_partition_applied", "gauge", "Folded below this offset.", _PARTITION)
-WAITING = Family("tallymark_partition_waiting_answers", "gauge", "Responses waiting for commit.", _PARTITION)
-EPOCH = Family(
-    "tallymark_partition_epoch",
-    "gauge",
-    "Own epoch as leader, else 0.",
-    _PARTITION,
-)
-ROLE = Family(
-    "tallymark_partition_role",
-    "gauge",
-    "1 for this replica's role.",
-    ("partition", "role"),
-)
-LEADERSHIP = Family(
+HIGH_WATERMARK = gauge("tallymark_partition_high_watermark", "Committed below this offset.", "partition")
+APPLIED = gauge("tallymark_partition_applied", "Folded below this offset.", "partition")
+WAITING = gauge("tallymark_partition_waiting_answers", "Responses waiting for commit.", "partition")
+EPOCH = gauge("tallymark_partition_epoch", "Own epoch as leader, else 0.", "partition")
+ROLE = gauge("tallymark_partition_role", "1 for this replica's role.", "partition", "role")
+LEADERSHIP = counter(
     "tallymark_partition_leadership_changes_total",
-    "counter",
     "Leaderships gained, lost, or failed.",
-    ("partition", "change"),
+    "partition",
+    "change",
 )
 # Only the leader reports it, as of the follower's last acknowledgement.
-REPLICA_LAG = Family(
-    "tallymark_partition_replica_lag",
-    "gauge",
-    "Offsets missing on a follower's disk.",
-    ("partition", "follower"),
+REPLICA_LAG = gauge(
+    "tallymark_partition_replica_lag", "Offsets missing on a follower's disk.", "partition", "follower"
 )
 # A repeated id has two or more entries. Expired entries count until they are removed.
-IDS = Family(
-    "tallymark_partition_remembered_ids",
-    "gauge",
-    "Remembered event ids, with repeats.",
-    _PARTITION,
-)
-IDS_ON_DISK = Family(
-    "tallymark_partition_remembered_ids_on_disk",
-    "gauge",
-    "Remembered event ids in files.",
-    _PARTITION,
+IDS = gauge("tallymark_partition_remembered_ids", "Remembered event ids, with repeats.", "partition")
+IDS_ON_DISK = gauge(
+    "tallymark_partition_remembered_ids_on_disk", "Remembered event ids in files.", "partition"
 )
 # Includes the producer windows.
-ID_BYTES = Family(
-    "tallymark_partition_remembered_bytes",
-    "gauge",
-    "Memory of event ids and producers.",
-    _PARTITION,
+ID_BYTES = gauge("tallymark_partition_remembered_bytes", "Memory of event ids and producers.", "partition")
+CELLS = gauge("tallymark_partition_cells", "Period and day cells.", "partition")
+CELLS_ON_DISK = gauge("tallymark_partition_cells_on_disk", "Cells only in files.", "partition")
+DAMAGED_FILES = gauge(
+    "tallymark_partition_damaged_files", "Damaged files that only a backup can replace.", "partition"
 )
-CELLS = Family("tallymark_partition_cells", "gauge", "Period and day cells.", _PARTITION)
-CELLS_ON_DISK = Family("tallymark_partition_cells_on_disk", "gauge", "Cells only in files.", _PARTITION)
-DAMAGED_FILES = Family(
-    "tallymark_partition_damaged_files", "gauge", "Damaged files that only a backup can replace.", _PARTITION
-)
-CELL_FILES = Family("tallymark_partition_cell_files", "gauge", "Files of cells.", _PARTITION)
-ALERTS = Family("tallymark_partition_alerts", "gauge", "Alert records ever made.", _PARTITION)
-ALERTS_ON_DISK = Family(
-    "tallymark_partition_alerts_on_disk", "gauge", "Alert records only in files.", _PARTITION
-)
-RESTORED = Family(
-    "tallymark_partition_restored",
-    "gauge",
-    "1 while a restore is not ended.",
-    _PARTITION,
-)
-FOLD_BYTES = Family(
-    "tallymark_partition_totals_bytes", "gauge", "Memory of cells, sets and alerts.", _PARTITION
-)
+CELL_FILES = gauge("tallymark_partition_cell_files", "Files of cells.", "partition")
+ALERTS = gauge("tallymark_partition_alerts", "Alert records ever made.", "partition")
+ALERTS_ON_DISK = gauge("tallymark_partition_alerts_on_disk", "Alert records only in files.", "partition")
+RESTORED = gauge("tallymark_partition_restored", "1 while a restore is not ended.", "partition")
+FOLD_BYTES = gauge("tallymark_partition_totals_bytes", "Memory of cells, sets and alerts.", "partition")
 
 # Absent if this replica has no archive.
-ARCHIVED = Family(
-    "tallymark_partition_archived",
-    "gauge",
-    "Archived below this offset.",
-    _PARTITION,
-)
+ARCHIVED = gauge("tallymark_partition_archived", "Archived below this offset.", "partition")
 # The store leaves an unusable archive unchanged. Absent while archiving is off.
-ARCHIVE_REFUSED = Family(
-    "tallymark_partition_archive_refused",
-    "gauge",
-    "1 while this replica's archive is unusable.",
-    _PARTITION,
+ARCHIVE_REFUSED = gauge(
+    "tallymark_partition_archive_refused", "1 while this replica's archive is unusable.", "partition"
 )
-ARCHIVE_FILES = Family("tallymark_partition_archive_files", "gauge", "Archive files.", _PARTITION)
-ARCHIVE_BYTES = Family("tallymark_partition_archive_bytes", "gauge", "Size of archive files.", _PARTITION)
+ARCHIVE_FILES = gauge("tallymark_partition_archive_files", "Archive files.", "partition")
+ARCHIVE_BYTES = gauge("tallymark_partition_archive_bytes", "Size of archive files.", "partition")
 
 
 class StoreTelemetry:

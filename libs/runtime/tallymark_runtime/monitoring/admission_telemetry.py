@@ -5,22 +5,20 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_runtime.admission.connections import Admission
-from tallymark_runtime.monitoring.telemetry import Family, Scrape
+from tallymark_runtime.monitoring.telemetry import Scrape, counter, gauge
 
-CONNECTIONS: Final = Family("tallymark_admission_connections", "gauge", "Accepted connections on all ports.")
-CONNECTIONS_MAX: Final = Family(
-    "tallymark_admission_connections_max", "gauge", "Their limit, which depends on the limit of open files."
+CONNECTIONS: Final = gauge("tallymark_admission_connections", "Accepted connections on all ports.")
+CONNECTIONS_MAX: Final = gauge(
+    "tallymark_admission_connections_max", "Their limit, which depends on the limit of open files."
 )
-BUFFERS: Final = Family(
-    "tallymark_admission_buffer_bytes", "gauge", "Bytes of unfinished requests and unread responses."
+BUFFERS: Final = gauge(
+    "tallymark_admission_buffer_bytes", "Bytes of unfinished requests and unread responses."
 )
-EVICTIONS: Final = Family(
+EVICTIONS: Final = counter(
     "tallymark_admission_evictions_total",
-    "counter",
     "Connections and unfinished requests that were ended to make room. The kinds of caller are `key`, "
-    "`token`, `anonymous`, "
-    "`node`, and `open` where no key is required.",
-    ("kind",),
+    "`token`, `anonymous`, `node`, and `open` where no key is required.",
+    "kind",
 )
 
 

@@ -5,25 +5,18 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_runtime.monitoring.stalls import STALL_NS, StallWatch
-from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape
+from tallymark_runtime.monitoring.telemetry import NS, Scrape, counter, histogram
 
-LAG: Final = Family(
-    "tallymark_loop_lag_seconds", "histogram", "How late the event loop ran a periodic timer.", (), NS
-)
-STALLS: Final = Family(
+LAG: Final = histogram("tallymark_loop_lag_seconds", "How late the event loop ran a periodic timer.")
+STALLS: Final = counter(
     "tallymark_loop_stalls_total",
-    "counter",
     f"Times that the event loop was {STALL_NS // 10**6} ms late or more, with the module responsible. The "
-    "causes are "
-    "`computing`, `system_call`, `interpreter_lock`, `garbage_collection` and `no_processor`.",
-    ("cause", "module"),
+    "causes are `computing`, `system_call`, `interpreter_lock`, `garbage_collection` and `no_processor`.",
+    "cause",
+    "module",
 )
-STALLED: Final = Family(
-    "tallymark_loop_stalled_seconds_total",
-    "counter",
-    "The duration of these stalls.",
-    ("cause", "module"),
-    NS,
+STALLED: Final = counter(
+    "tallymark_loop_stalled_seconds_total", "The duration of these stalls.", "cause", "module", scale=NS
 )
 
 

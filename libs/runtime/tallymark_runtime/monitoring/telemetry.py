@@ -51,12 +51,27 @@ class Family(NamedTuple):
     scale: float = 1.0  # numbers times this are in the unit of the name
 
 
+def counter(name: str, documentation: str, *labels: str, scale: float = 1.0) -> Family:
+    """Declare a family of counters."""
+    return Family(name, "counter", documentation, labels, scale)
+
+
+def gauge(name: str, documentation: str, *labels: str, scale: float = 1.0) -> Family:
+    """Declare a family of gauges."""
+    return Family(name, "gauge", documentation, labels, scale)
+
+
+def histogram(name: str, documentation: str, *labels: str) -> Family:
+    """Declare a family of histograms of durations, which are observed in nanoseconds."""
+    return Family(name, "histogram", documentation, labels, NS)
+
+
 # The labels identify the node.
-INFO: Final = Family("tallymark_node_info", "gauge", "Always 1.", ("node", "role", "version"))
+INFO: Final = gauge("tallymark_node_info", "Always 1.", "node", "role", "version")
 # Series of families that have more than `SERIES_MAX`.
-DROPPED: Final = Family("tallymark_telemetry_dropped", "gauge", "Series left out of this scrape.")
-FAILURES: Final = Family(
-    "tallymark_telemetry_failures_total", "counter", "Failures to collect a role's telemetry.", ("source",)
+DROPPED: Final = gauge("tallymark_telemetry_dropped", "Series left out of this scrape.")
+FAILURES: Final = counter(
+    "tallymark_telemetry_failures_total", "Failures to collect a role's telemetry.", "source"
 )
 
 
@@ -83,17 +98,17 @@ class Scrape:
             values = dict(zip(family.labels, labels, strict=True))
             metric.add_sample(family.name, values, value * family.scale)
 
-    def add_histogram(self, family: Family, histogram: Histogram, *labels: str) -> None:
+    def add_histogram(self, family: Family, observed: Histogram, *labels: str) -> None:
         """Add one histogram's series."""
         assert family.kind == "histogram", "others are added by add"
         metric = self._family_for(family, labels)
         if metric is None:
             return
         values = dict(zip(family.labels, labels, strict=True))
-        counts = list(histogram.counts)  # one copy, so that buckets and count agree
-        total = histogram.total
+        counts = list(observed.counts)  # one copy, so that buckets and count agree
+        total = observed.total
         bucket = family.name + "_bucket"
-        for bound, cumulated in zip((*histogram.bounds, None), itertools.accumulate(counts), strict=True):
+        for bound, cumulated in zip((*observed.bounds, None), itertools.accumulate(counts), strict=True):
             le = "+Inf" if bound is None else f"{bound * family.scale:.9g}"
             metric.add_sample(bucket, {**values, "le": le}, cumulated)
         metric.add_sample(family.name + "_sum", values, total * family.scale)
