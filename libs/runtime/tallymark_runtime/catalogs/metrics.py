@@ -13,7 +13,7 @@ import msgspec
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.model import EventSource, Feature
-from tallymark_runtime.cluster.catalog import Catalog, readable
+from tallymark_runtime.cluster.catalog import Catalog, RecordCatalog
 from tallymark_runtime.cluster.records import (
     EPOCH_BASE,
     FEATURES,
@@ -150,33 +150,21 @@ class UnitsCatalog(Catalog):
     on_delete = on_put
 
 
-class SourceCatalog(Catalog):
-    """The sources of metrics. `on_change` is called when some were set or deleted."""
+class SourceCatalog(RecordCatalog[EventSource]):
+    """The sources of metrics, by code. `on_change` is called once after each batch of changes."""
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[], None] = lambda: None) -> None:
-        super().__init__(coordinator, SOURCES)
-        self._on_change = on_change
+        super().__init__(coordinator, SOURCES, EventSource, self._note_change)
+        self._on_batch = on_change
         self._has_changed = False
-        self._sources: dict[bytes, EventSource] = {}
 
-    def on_put(self, item: KeyValue) -> None:
-        """Take a metric's source. A source that can't be read counts nothing."""
-        source = readable(EventSource, item)
-        if source is None:
-            self._sources.pop(item.key, None)
-        else:
-            self._sources[item.key] = source
-        self._has_changed = True
-
-    def on_delete(self, item: KeyValue) -> None:
-        """Forget a metric's source."""
-        self._sources.pop(item.key, None)
+    def _note_change(self) -> None:
         self._has_changed = True
 
     def _advance(self, revision: int) -> None:
         if self._has_changed:
             self._has_changed = False
-            self._on_change()
+            self._on_batch()
         super()._advance(revision)
 
     def of_type(self, kind: str) -> list[tuple[str, EventSource]]:
@@ -188,11 +176,7 @@ class SourceCatalog(Catalog):
         return self._that(lambda source: bool(source.metric))
 
     def _that(self, counts: Callable[[EventSource], bool]) -> list[tuple[str, EventSource]]:
-        return [
-            (key[len(SOURCES) :].decode(), self._sources[key])
-            for key in sorted(self._sources)
-            if counts(self._sources[key])
-        ]
+        return [(code, self.records[code]) for code in sorted(self.records) if counts(self.records[code])]
 
 
 class FeatureCatalog(Catalog):

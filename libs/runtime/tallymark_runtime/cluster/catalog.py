@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 
 from tallymark_framing.identity import identity_of
 from tallymark_framing.shields import shield
 from tallymark_protocol.errors import NotFoundError, RemoteProtocolError, TallymarkError, UnavailableError
-from tallymark_runtime.cluster.assignments import ASSIGNMENTS, Assignment, assignment_key
+from tallymark_runtime.cluster.assignments import ASSIGNMENTS, Assignment
 from tallymark_runtime.cluster.records import CLUSTER, LEADERS, NODES, Leader, Node, decode_value, node_key
 from tallymark_runtime.coordinator import Coordinator, EventKind, Get, KeyValue, Snapshot, follow
 from tallymark_runtime.system.loops import shared_task
@@ -162,6 +162,42 @@ class Catalog:
         changed.set()
 
 
+class RecordCatalog(Catalog, Generic[S]):
+    """Follows records of one kind, and calls `on_change` after each. An unreadable record counts as absent.
+
+    Attributes:
+        records: by name, which is the rest of the key after the prefix.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        prefix: bytes,
+        kind: type[S],
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(coordinator, prefix)
+        self.records: dict[str, S] = {}
+        self._kind = kind
+        self._on_change = on_change
+
+    def on_put(self, item: KeyValue) -> None:
+        """Take a new or changed record."""
+        self._set(item.key, readable(self._kind, item))
+
+    def on_delete(self, item: KeyValue) -> None:
+        """Forget a record."""
+        self._set(item.key, None)
+
+    def _set(self, key: bytes, record: S | None) -> None:
+        name = key.removeprefix(self._prefix).decode(errors="replace")
+        if record is None:
+            self.records.pop(name, None)
+        else:
+            self.records[name] = record
+        self._on_change()
+
+
 class LeaderCatalog(Catalog):
     """Who leads which partition.
 
@@ -211,75 +247,47 @@ class LeaderCatalog(Catalog):
         return {leader.address for leader in self._leaders.values()}
 
 
-class NodeCatalog(Catalog):
-    """Which nodes there are.
-
-    `on_change` is called after each change. A node that can't be read counts as absent.
-    """
+class NodeCatalog(RecordCatalog[Node]):
+    """The registered nodes, by "<role>/<node id>"."""
 
     def __init__(self, coordinator: Coordinator, on_change: Callable[[], None] = lambda: None) -> None:
-        super().__init__(coordinator, NODES)
-        self._on_change = on_change
-        self._nodes: dict[bytes, Node] = {}
-
-    def on_put(self, item: KeyValue) -> None:
-        """Take a node that was registered."""
-        node = readable(Node, item)
-        if node is None:
-            self._nodes.pop(item.key, None)
-        else:
-            self._nodes[item.key] = node
-        self._on_change()
-
-    def on_delete(self, item: KeyValue) -> None:
-        """Forget a node."""
-        self._nodes.pop(item.key, None)
-        self._on_change()
+        super().__init__(coordinator, NODES, Node, on_change)
 
     def addresses(self, role: str) -> list[str]:
         """Return the addresses of all nodes of a role, in the order of their node ids."""
-        prefix = NODES + role.encode() + b"/"
-        return [self._nodes[key].address for key in sorted(self._nodes) if key.startswith(prefix)]
+        return [self.records[name].address for name in sorted(self.records) if name.startswith(f"{role}/")]
 
     def all_know_operations(self) -> bool:
         """Return whether no node runs a release without operations and without the audit log."""
-        return all(node.knows_operations for node in self._nodes.values())
+        return all(node.knows_operations for node in self.records.values())
 
     def insides(self) -> dict[str, str]:
         """Return by address where other nodes reach the nodes that applications reach elsewhere."""
-        return {node.address: node.inside for node in self._nodes.values() if node.inside}
+        return {node.address: node.inside for node in self.records.values() if node.inside}
 
     def inside(self, address: str) -> str:
         """Return where other nodes reach the node that applications reach at an address."""
         return next(
-            (node.inside for node in self._nodes.values() if node.address == address and node.inside), address
+            (node.inside for node in self.records.values() if node.address == address and node.inside),
+            address,
         )
 
     def address(self, role: str, node_id: str) -> str | None:
         """Return the address of a node; None while it is not registered."""
-        node = self._nodes.get(node_key(role, node_id))
+        node = self.records.get(f"{role}/{node_id}")
         return None if node is None else node.address
 
 
-class AssignmentCatalog(Catalog):
-    """The nodes that shall hold each partition. An assignment that can't be read counts as absent."""
+class AssignmentCatalog(RecordCatalog[Assignment]):
+    """The nodes that shall hold each partition."""
 
     def __init__(self, coordinator: Coordinator) -> None:
-        super().__init__(coordinator, ASSIGNMENTS)
-        self._nodes: dict[bytes, tuple[str, ...]] = {}
-
-    def on_put(self, item: KeyValue) -> None:
-        """Take a partition's assignment."""
-        assignment = readable(Assignment, item)
-        self._nodes[item.key] = () if assignment is None else assignment.nodes
-
-    def on_delete(self, item: KeyValue) -> None:
-        """Forget a partition's assignment."""
-        self._nodes.pop(item.key, None)
+        super().__init__(coordinator, ASSIGNMENTS, Assignment)
 
     def nodes(self, partition: int) -> tuple[str, ...]:
         """Return the ids of the nodes that shall hold a partition."""
-        return self._nodes.get(assignment_key(partition), ())
+        assignment = self.records.get(str(partition))
+        return () if assignment is None else assignment.nodes
 
 
 def readable(kind: type[S], item: KeyValue) -> S | None:
@@ -331,9 +339,8 @@ async def register(
                         await coordinator.lease_keepalive(lease)
                     except NotFoundError:
                         lease = await announce()
-                except (
-                    TallymarkError
-                ) as error:  # the coordinator may come back, and must then learn of this node
+                except TallymarkError as error:
+                    # The coordinator may come back, and must then learn of this node.
                     _log.warning("can't register this node with the coordinator: %s", error)
         finally:
             await coordinator.lease_revoke(lease)

@@ -29,7 +29,7 @@ from tallymark_alerts.senders.customers import CustomerCatalog
 from tallymark_alerts.senders.feedback import Progress
 from tallymark_alerts.senders.metrics import corrections_of, metric_and_problem
 from tallymark_alerts.senders.ports import Outlet, SenderUsage
-from tallymark_alerts.senders.records import Sender, SenderCatalog, State, state_in, state_key
+from tallymark_alerts.senders.records import Sender, State, sender_key, state_in, state_key
 from tallymark_alerts.senders.runs.pace import ACCOUNTS_MAX
 from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.webhooks.lookups import Lookups
@@ -37,6 +37,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import Message, SenderCall
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.cluster.catalog import RecordCatalog
 from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
 from tallymark_runtime.server.handlers import handles
@@ -112,11 +113,11 @@ class Senders:
         self._make_usage = make_usage or self._cluster_usage
         self._make_outlet = make_outlet or _HttpOutlets(allow_private=config.allow_private)
         self._changed = asyncio.Event()
-        self._senders = SenderCatalog(coordinator, lambda _: self._changed.set())
+        self._senders = RecordCatalog(coordinator, SENDERS, Sender, self._changed.set)
         self._customers = CustomerCatalog(coordinator)
         self._calls: SenderCalls | None = None
-        # By sender its task, with the revision of the sender's record.
-        self._tasks: dict[str, tuple[int, asyncio.Task[None]]] = {}
+        # By sender its task, with the stored record that the task runs with.
+        self._tasks: dict[str, tuple[KeyValue, asyncio.Task[None]]] = {}
         self._main: asyncio.Task[None] | None = None
         self._requests = 0  # how often `catch_up` has asked all senders for a run
         self._requested = asyncio.Event()
@@ -150,13 +151,15 @@ class Senders:
         """
         await self._senders.renew()
         await self._customers.renew()
-        if not self._senders.found:
+        if not self._senders.records:
             return TIME_END_NS
         self._requests += 1
         requested, self._requested = self._requested, asyncio.Event()
         requested.set()
         self._changed.set()
-        await poll_until(lambda: all(self._served.get(one) == self._requests for one in self._senders.found))
+        await poll_until(
+            lambda: all(self._served.get(one) == self._requests for one in self._senders.records)
+        )
         return min([TIME_END_NS, *(one.next_stop_ns(is_first=is_first) for one in self.running.values())])
 
     @handles
@@ -181,21 +184,17 @@ class Senders:
         """Run exactly the senders that are assigned to this instance."""
         while True:
             self._changed.clear()
-            await self._end(
-                [one for one, (revision, _) in self._tasks.items() if self._revision(one) != revision]
-            )
-            for sender_id in sorted(self._senders.found):
-                found = self._senders.get(sender_id)
-                if found is not None and sender_id not in self._tasks and self._revision(sender_id):
-                    work = self._report(sender_id, *found)
-                    task = asyncio.get_running_loop().create_task(work)
-                    self._tasks[sender_id] = found[0].mod_revision, task
+            await self._end([one for one, (item, _) in self._tasks.items() if self._own_item(one) != item])
+            for sender_id, sender in sorted(self._senders.records.items()):
+                item = self._own_item(sender_id)
+                if item is not None and sender_id not in self._tasks:
+                    self._tasks[sender_id] = item, asyncio.create_task(self._report(sender_id, item, sender))
             await wait_event(self._changed, _POLL_S)
 
-    def _revision(self, sender_id: str) -> int:
-        """Return the revision of a sender's record; 0 for a sender that doesn't fall here, or was deleted."""
-        found = self._senders.get(sender_id)
-        return 0 if found is None or not self._falls_here(sender_id) else found[0].mod_revision
+    def _own_item(self, sender_id: str) -> KeyValue | None:
+        """Return a sender's stored record; None for a sender that doesn't fall here, or was deleted."""
+        is_own = sender_id in self._senders.records and self._falls_here(sender_id)
+        return self._senders.item(sender_key(sender_id)) if is_own else None
 
     async def _end(self, sender_ids: Sequence[str]) -> None:
         """Stop the reporters of some senders."""
@@ -244,7 +243,7 @@ class Senders:
                         ]
                     if reporter is not None and not problem:
                         corrections = await corrections_of(self._coordinator, sender.metric_code)
-                        await reporter.run(corrections, sender_count=len(self._senders.found))
+                        await reporter.run(corrections, sender_count=len(self._senders.records))
                         reporter.trouble = ""
                         problem = reporter.stopped
                     if problem and not sender.paused:

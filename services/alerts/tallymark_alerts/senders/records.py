@@ -8,18 +8,16 @@ The coordinator doesn't record what was reported: that is in the sender's report
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
-from tallymark_alerts.webhooks.coordinator_records import RecordCatalog
 from tallymark_protocol.definitions.senders import SenderKind, ledger_code, reported_metric
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import SenderBacklog, SenderInfo, UnclearReport
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_runtime.cluster.records import SENDERS, decode_value
-from tallymark_runtime.coordinator import Coordinator, KeyValue
+from tallymark_runtime.coordinator import KeyValue
 
 STATES: Final = b"sender_states/"
 
@@ -135,18 +133,3 @@ def describe(sender_id: str, sender: Sender, state: State) -> SenderInfo:
         report_time=sender.report_time,
         in_units=sender.sends_units or sender.kind != "stripe",
     )
-
-
-class SenderCatalog(RecordCatalog):
-    """The senders, by id."""
-
-    def __init__(self, coordinator: Coordinator, on_change: Callable[[str], None]) -> None:
-        super().__init__(coordinator, SENDERS, Sender, on_change)
-
-    def get(self, sender_id: str) -> tuple[KeyValue, Sender] | None:
-        """Return a sender with its record; None where there is none."""
-        found = self.found.get(sender_id)
-        if found is None:
-            return None
-        assert isinstance(found[1], Sender), "decoded as one"
-        return found[0], found[1]

@@ -138,7 +138,7 @@ class Webhooks:
         def outboxes() -> list[tuple[Endpoint, Outbox]]:
             return [(one, one.outbox) for one in owners.endpoints.values() if one.outbox is not None]
 
-        await poll_until(lambda: {one.webhook_id for one, _ in outboxes()} == set(owners.webhooks.ids()))
+        await poll_until(lambda: {one.webhook_id for one, _ in outboxes()} == set(owners.webhooks.records))
         return min(
             [TIME_END_NS, *await asyncio.gather(*(one.catch_up(outbox) for one, outbox in outboxes()))]
         )

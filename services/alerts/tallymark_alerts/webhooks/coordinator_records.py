@@ -23,22 +23,17 @@ gets no more.
 
 from __future__ import annotations
 
-import logging
+from collections import Counter
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import KeyPrefix
-from tallymark_runtime.cluster.catalog import Catalog
-from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.cluster.catalog import Catalog, RecordCatalog
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 
-_log = logging.getLogger(__name__)
-
-S = TypeVar("S", bound=msgspec.Struct)
 Place = tuple[int, int]  # partition and position: an alert's name in the store
 
 WEBHOOKS: Final = KeyPrefix.WEBHOOKS.value
@@ -187,99 +182,32 @@ def letters_max(webhooks: int) -> int:
     return _bound_of_one(limits.WEBHOOK_DEAD_LETTERS_MAX, LETTERS_IN_ALL, webhooks)
 
 
-class RecordCatalog(Catalog):
-    """Follows records of one kind, by the last part of their keys. An unreadable record counts as absent.
-
-    `on_change` is called with the name of each record that was added, changed or deleted.
-    """
-
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        prefix: bytes,
-        kind: type[msgspec.Struct],
-        on_change: Callable[[str], None],
-    ) -> None:
-        super().__init__(coordinator, prefix)
-        self._on_change = on_change
-        self._kind = kind
-        self.found: dict[str, tuple[KeyValue, msgspec.Struct]] = {}
-
-    def on_put(self, item: KeyValue) -> None:
-        """Take a new or changed record."""
-        name = self._name(item)
-        try:
-            self.found[name] = item, decode_value(self._kind, item)
-        except RemoteProtocolError as error:
-            _log.warning("an unreadable webhook record is treated as absent: %s", error.message)
-            self.found.pop(name, None)
-        self._on_change(name)
-
-    def on_delete(self, item: KeyValue) -> None:
-        """Drop a deleted record."""
-        name = self._name(item)
-        self.found.pop(name, None)
-        self._on_change(name)
-
-    def _name(self, item: KeyValue) -> str:
-        return item.key[len(self._prefix) :].decode("utf-8", "replace")
-
-
-class WebhookCatalog(RecordCatalog):
-    """The webhooks, by id."""
-
-    def __init__(self, coordinator: Coordinator, on_change: Callable[[str], None]) -> None:
-        super().__init__(coordinator, WEBHOOKS, Webhook, on_change)
-
-    def get(self, webhook_id: str) -> Webhook | None:
-        """Return a webhook, or None."""
-        found = self.found.get(webhook_id)
-        if found is None:
-            return None
-        assert isinstance(found[1], Webhook), "decoded as one"
-        return found[1]
-
-    def ids(self) -> list[str]:
-        """Return the ids of all webhooks, in order."""
-        return sorted(self.found)
-
-
-class InstanceCatalog(RecordCatalog):
+class InstanceCatalog(RecordCatalog[Instance]):
     """The instances that may deliver."""
 
-    def __init__(self, coordinator: Coordinator, on_change: Callable[[str], None]) -> None:
+    def __init__(self, coordinator: Coordinator, on_change: Callable[[], None]) -> None:
         super().__init__(coordinator, INSTANCES, Instance, on_change)
 
     def able(self) -> set[str]:
         """Return the instances that should own webhooks: those that reach all leaders, or else all."""
-        able = set()
-        for name, (_, instance) in self.found.items():
-            assert isinstance(instance, Instance), "decoded as one"
-            if not instance.is_cut_off:
-                able.add(name)
-        return able or set(self.found)
+        able = {name for name, instance in self.records.items() if not instance.is_cut_off}
+        return able or set(self.records)
 
 
-class OwnerCatalog(RecordCatalog):
-    """The owners of webhooks."""
+class OwnerCatalog(RecordCatalog[Owner]):
+    """The owners, by webhook."""
 
-    def __init__(self, coordinator: Coordinator, on_change: Callable[[str], None]) -> None:
+    def __init__(self, coordinator: Coordinator, on_change: Callable[[], None]) -> None:
         super().__init__(coordinator, OWNERS, Owner, on_change)
 
     def revision_of(self, webhook_id: str, instance: str) -> int:
         """Return the create revision of a webhook's owner key if it is this instance's, else 0."""
-        found = self.found.get(webhook_id)
-        if found is None or not isinstance(found[1], Owner) or found[1].instance != instance:
-            return 0
-        return found[0].create_revision
+        owner, item = self.records.get(webhook_id), self.item(owner_key(webhook_id))
+        return 0 if owner is None or item is None or owner.instance != instance else item.create_revision
 
     def held(self) -> dict[str, int]:
         """Return how many webhooks each instance owns, without the instances that own none."""
-        counts: dict[str, int] = {}
-        for _, owner in self.found.values():
-            assert isinstance(owner, Owner), "decoded as one"
-            counts[owner.instance] = counts.get(owner.instance, 0) + 1
-        return counts
+        return Counter(owner.instance for owner in self.records.values())
 
     def is_free(self, webhook_id: str) -> bool:
         """Return whether a webhook has no known owner. An unreadable key counts as an owner."""

@@ -28,13 +28,13 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from tallymark_alerts.webhooks.coordinator_records import (
+    WEBHOOKS,
     Instance,
     InstanceCatalog,
     Owner,
     OwnerCatalog,
     RequestCatalog,
     Webhook,
-    WebhookCatalog,
     instance_key,
     owner_key,
     webhook_key,
@@ -43,6 +43,7 @@ from tallymark_alerts.webhooks.delivery import Endpoint
 from tallymark_alerts.webhooks.progress import LostError
 from tallymark_alerts.webhooks.shared import Shared
 from tallymark_protocol.errors import TallymarkError
+from tallymark_runtime.cluster.catalog import RecordCatalog
 from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Get, Put, Target, absent
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
@@ -118,9 +119,10 @@ class Owners:
         rng: random.Random,
     ) -> None:
         self.endpoints: dict[str, Endpoint] = {}
-        self.webhooks = WebhookCatalog(coordinator, self._on_change)
-        self.owners = OwnerCatalog(coordinator, self._on_change)
-        self._instances = InstanceCatalog(coordinator, self._on_change)
+        self._changed = asyncio.Event()
+        self.webhooks = RecordCatalog(coordinator, WEBHOOKS, Webhook, self._changed.set)
+        self.owners = OwnerCatalog(coordinator, self._changed.set)
+        self._instances = InstanceCatalog(coordinator, self._changed.set)
         self._requests = RequestCatalog(coordinator, self._on_request)
         self._node_id = node_id
         self._life = life
@@ -134,7 +136,6 @@ class Owners:
         # Monotonic; None while no other instance reaches more leaders.
         self._behind_since_ns: int | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}  # the endpoints' tasks, by webhook
-        self._changed = asyncio.Event()
         self._main: asyncio.Task[None] | None = None
         self._is_closing = False
 
@@ -171,9 +172,6 @@ class Owners:
             await asyncio.gather(self._main, return_exceptions=True)
         for catalog in (self.webhooks, self.owners, self._instances, self._requests):
             await catalog.close()
-
-    def _on_change(self, _: str) -> None:
-        self._changed.set()
 
     def _on_request(self, webhook_id: str) -> None:
         endpoint = self.endpoints.get(webhook_id)
@@ -251,7 +249,7 @@ class Owners:
         while not keeping.done() and not self._is_closing:
             self._changed.clear()
             await self._match_tasks()
-            webhooks = self.webhooks.ids()
+            webhooks = sorted(self.webhooks.records)
             if self._shared.webhooks != len(webhooks):
                 self._shared.webhooks = len(webhooks)
                 for endpoint in self.endpoints.values():
@@ -292,7 +290,7 @@ class Owners:
         if self.is_behind:
             return len(self._tasks)
         held, instances = self.owners.held(), self._instances.able()
-        return surplus(self._instance, held, instances, len(self.webhooks.found))
+        return surplus(self._instance, held, instances, len(self.webhooks.records))
 
     async def _match_tasks(self) -> None:
         """Run endpoints for exactly the webhooks whose owner key is this instance's."""
@@ -300,12 +298,11 @@ class Owners:
             endpoint = self.endpoints.get(webhook_id)
             revision = self.owners.revision_of(webhook_id, self._instance)
             is_ours = endpoint is None or revision == endpoint.owner_revision
-            if not revision or not is_ours or self.webhooks.get(webhook_id) is None:
+            if not revision or not is_ours or webhook_id not in self.webhooks.records:
                 await self._stop(webhook_id)
-        for webhook_id in self.webhooks.ids():
+        for webhook_id, webhook in sorted(self.webhooks.records.items()):
             revision = self.owners.revision_of(webhook_id, self._instance)
-            webhook = self.webhooks.get(webhook_id)
-            if revision and webhook is not None and webhook_id not in self._tasks:
+            if revision and webhook_id not in self._tasks:
                 self._begin(webhook_id, webhook, revision)
 
     async def _claim(self, lease: int, webhook_ids: list[str]) -> None:

@@ -51,7 +51,7 @@ def add_webhooks(webhooks: Webhooks, scrape: Scrape) -> None:
     endpoints = list(owners.endpoints.values())
     outboxes = [endpoint.outbox for endpoint in endpoints if endpoint.outbox is not None]
     scrape.add(OWNED, len(endpoints))
-    scrape.add(UNOWNED, sum(owners.owners.is_free(one) for one in owners.webhooks.ids()))
+    scrape.add(UNOWNED, sum(owners.owners.is_free(one) for one in owners.webhooks.records))
     scrape.add(PENDING, sum(outbox.failed for outbox in outboxes))
     scrape.add(OUTSTANDING, sum(outbox.outstanding for outbox in outboxes))
     scrape.add(DEAD, sum(outbox.letters for outbox in outboxes))
