@@ -38,7 +38,6 @@ from tallymark_runtime.coordinator import (
     absent,
     follow,
     local,
-    serve_coordinator,
     state_file,
     unchanged,
 )
@@ -53,7 +52,7 @@ class Host(HandlerBase):
     """A node that serves a coordinator."""
 
     def __init__(self, coordinator):
-        self.service = serve_coordinator(coordinator)
+        self.service = CoordinatorService(coordinator)
 
     async def on_call(self, connection, call):
         assert isinstance(call, CoordinatorCall)

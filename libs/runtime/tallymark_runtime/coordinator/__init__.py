@@ -29,7 +29,7 @@ from tallymark_runtime.coordinator.port import (
     follow,
     unchanged,
 )
-from tallymark_runtime.coordinator.remote import CoordinatorService, RemoteCoordinator, serve_coordinator
+from tallymark_runtime.coordinator.remote import CoordinatorService, RemoteCoordinator
 
 __all__ = [
     "CompactedError",
@@ -55,6 +55,5 @@ __all__ = [
     "as_read",
     "follow",
     "open_remote",
-    "serve_coordinator",
     "unchanged",
 ]

@@ -75,9 +75,6 @@ class CountedCoordinator:
         inner: the coordinator that does the work. It is closed with this one.
         clock: times the calls.
         counters: an earlier coordinator's counters to go on with; None for new ones.
-
-    Attributes:
-        counters: the counters.
     """
 
     def __init__(self, inner: Coordinator, clock: Clock, counters: CoordinatorCounters | None = None) -> None:

@@ -67,11 +67,10 @@ from tallymark_runtime.coordinator.etcd_translation import (
 from tallymark_runtime.coordinator.port import (
     CompactedError,
     Compare,
-    Delete,
+    Coordinator,
     Get,
     KeyValue,
     Operation,
-    Put,
     RangeResult,
     Size,
     TxnResult,
@@ -88,7 +87,7 @@ _LISTINGS_MAX: Final = 5  # attempts at one list
 _KEEPALIVE_ATTEMPT_S: Final = 0.5  # short: a second attempt must fit into a lease of two seconds
 
 
-class EtcdCoordinator:
+class EtcdCoordinator(Coordinator):
     """A coordinator in an etcd cluster.
 
     Reads, watches, lease grants and renewals go on at the next member until `timeout_s` has passed without an
@@ -161,14 +160,6 @@ class EtcdCoordinator:
         return revision_of((await self._range(request)).header)
 
     # ------------------------------------------------------------ changes
-
-    async def put(self, key: bytes, value: bytes, *, lease: int = 0) -> int:
-        """Set a key; see the port."""
-        return (await self.txn([], [Put(key, value, lease)])).revision
-
-    async def delete(self, key: bytes) -> bool:
-        """Delete a key; see the port."""
-        return bool((await self.txn([], [Delete(key)])).results[0])
 
     async def txn(
         self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation] = ()

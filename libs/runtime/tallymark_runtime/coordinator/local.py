@@ -20,10 +20,10 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, UnavailableError
 from tallymark_runtime.coordinator.port import (
     Compare,
+    Coordinator,
     Delete,
     KeyValue,
     Operation,
-    Put,
     RangeResult,
     Size,
     TxnResult,
@@ -58,7 +58,7 @@ class _Mutation(Generic[T]):
         self.result: T | None = None  # set when the mutation is applied, returned when it is written
 
 
-class MemoryCoordinator:
+class MemoryCoordinator(Coordinator):
     """A coordinator in memory, which ends with its process. Use it on one event loop.
 
     Args:
@@ -138,14 +138,6 @@ class MemoryCoordinator:
         return [], from_revision
 
     # ------------------------------------------------------------ mutations
-
-    async def put(self, key: bytes, value: bytes, *, lease: int = 0) -> int:
-        """Set a key; see the port."""
-        return (await self.txn([], [Put(key, value, lease)])).revision
-
-    async def delete(self, key: bytes) -> bool:
-        """Delete a key; see the port."""
-        return bool((await self.txn([], [Delete(key)])).results[0])
 
     async def txn(
         self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation] = ()

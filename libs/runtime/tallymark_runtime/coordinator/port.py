@@ -150,7 +150,10 @@ def as_read(key: bytes, item: KeyValue | None) -> Compare:
 
 
 class Coordinator(Protocol):
-    """The port; the module's docstring has the rules for all operations."""
+    """The port; the module's docstring has the rules for all operations.
+
+    An implementation that subclasses the port inherits `put` and `delete`.
+    """
 
     async def get(self, key: bytes) -> KeyValue | None:
         """Read one key; None where it doesn't exist."""
@@ -162,11 +165,11 @@ class Coordinator(Protocol):
 
     async def put(self, key: bytes, value: bytes, *, lease: int = 0) -> int:
         """Set a key; return the revision of the change."""
-        ...
+        return (await self.txn([], [Put(key, value, lease)])).revision
 
     async def delete(self, key: bytes) -> bool:
         """Delete a key; return whether it existed."""
-        ...
+        return bool((await self.txn([], [Delete(key)])).results[0])
 
     async def txn(
         self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation] = ()

@@ -10,21 +10,20 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import CoordinatorCall, CoordinatorResult
 from tallymark_protocol.wire.codec import decode, encode
+from tallymark_runtime.coordinator.local import MemoryCoordinator
 from tallymark_runtime.coordinator.port import (
     CompactedError,
     Compare,
     Coordinator,
-    Delete,
     KeyValue,
     Operation,
-    Put,
     RangeResult,
     Size,
     TxnResult,
@@ -56,25 +55,10 @@ class _PollResult(msgspec.Struct, frozen=True, array_like=True):
     compacted: int | None = None  # set if the requested events are gone: history up to this revision is
 
 
-class PollableCoordinator(Coordinator, Protocol):
-    """A coordinator whose watches can be polled, as `CoordinatorService` needs."""
-
-    @property
-    def revision(self) -> int:
-        """The revision of the last change."""
-        ...
-
-    async def poll(
-        self, prefix: bytes, from_revision: int, timeout_s: float | None
-    ) -> tuple[list[WatchEvent], int]:
-        """Wait for changes; see `MemoryCoordinator.poll`."""
-        ...
-
-
 class CoordinatorService:
     """Answers the calls of `RemoteCoordinator`s with a coordinator of this process."""
 
-    def __init__(self, coordinator: PollableCoordinator) -> None:
+    def __init__(self, coordinator: MemoryCoordinator) -> None:
         self._coordinator = coordinator
 
     async def on_call(self, call: CoordinatorCall) -> CoordinatorResult:
@@ -113,12 +97,7 @@ class CoordinatorService:
         return _PollResult(events, following)
 
 
-def serve_coordinator(coordinator: PollableCoordinator) -> CoordinatorService:
-    """Return the service for a `FrameHandler.on_call` to answer `CoordinatorCall`s with."""
-    return CoordinatorService(coordinator)
-
-
-class RemoteCoordinator:
+class RemoteCoordinator(Coordinator):
     """The coordinator of another process.
 
     Reads and watches retry over lost connections until `timeout_s` has passed without an answer. A mutation
@@ -142,14 +121,6 @@ class RemoteCoordinator:
     async def range(self, prefix: bytes) -> RangeResult:
         """Read a prefix; see the port."""
         return decode(RangeResult, await self._read("range", encode(prefix)))
-
-    async def put(self, key: bytes, value: bytes, *, lease: int = 0) -> int:
-        """Set a key; see the port."""
-        return (await self.txn([], [Put(key, value, lease)])).revision
-
-    async def delete(self, key: bytes) -> bool:
-        """Delete a key; see the port."""
-        return bool((await self.txn([], [Delete(key)])).results[0])
 
     async def txn(
         self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation] = ()
