@@ -27,7 +27,7 @@ from tallymark_alerts.webhooks import Webhooks, WebhooksConfig
 from tallymark_alerts.window import Window
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.messages import PROTOCOL_VERSION, AlertsBatch, AlertsFetch, Call, Message, Welcome
+from tallymark_protocol.messages import AlertsBatch, AlertsFetch, Call, Message
 from tallymark_protocol.values.partitions import Move, Partitioning
 from tallymark_runtime.admission.callers import CallerId, CallerKind
 from tallymark_runtime.admission.quotas import Quota
@@ -36,7 +36,13 @@ from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_runtime.server.audited_changes import AuditedCoordinator
 from tallymark_runtime.server.endpoint import ServerLimits
-from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, call_deadline
+from tallymark_runtime.server.frame_server import (
+    FrameServer,
+    HandlerBase,
+    ServerConnection,
+    call_deadline,
+    welcome_of,
+)
 from tallymark_runtime.server.handlers import Handlers, handles
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock
@@ -84,7 +90,6 @@ class AlertsService(HandlerBase):
         self.address = ""
         self.counters = AlertsCounters()
         self._config = config
-        self._clock = clock
         self._access = guard.access
         self._audited = AuditedCoordinator(coordinator, guard.access, clock, rng)
         partitioning = Partitioning(config.partition_count, config.moves)
@@ -138,7 +143,9 @@ class AlertsService(HandlerBase):
             "subscribers' filters", count_max=SERVER_LIMITS.calls_max, size_max=NAMES_MAX
         )
         self._handlers = Handlers(self, self.webhooks, self.senders)
-        self._server = FrameServer(self, self._welcome, limits=SERVER_LIMITS, guard=guard)
+        self._server = FrameServer(
+            self, welcome_of(config.node_id, "alerts", clock), limits=SERVER_LIMITS, guard=guard
+        )
 
     async def start(self) -> None:
         """Learn the cluster's state, listen, and start the tail."""
@@ -179,11 +186,6 @@ class AlertsService(HandlerBase):
         for endpoint in self.webhooks.owners.endpoints.values():
             if endpoint.outbox is not None:
                 endpoint.outbox.forget_name(account_id)
-
-    def _welcome(self) -> Welcome:
-        return Welcome(
-            version=PROTOCOL_VERSION, node_id=self._config.node_id, role="alerts", now_ns=self._clock.now_ns()
-        )
 
     @property
     def partition_count(self) -> int:

@@ -26,15 +26,7 @@ from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import HOSTS_EVERYWHERE, follow_keys, new_secret, protected, warn_if_open
-from tallymark_node.roles import (
-    lease_coordinator,
-    open_coordinator,
-    start_alerts,
-    start_api,
-    start_gateway,
-    start_query,
-    store_config,
-)
+from tallymark_node.roles import RoleStarter, api_config, lease_coordinator, open_coordinator, store_config
 from tallymark_node.store_names import with_stored_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_query import service as query
@@ -45,7 +37,6 @@ from tallymark_runtime.disk import RealDisk
 from tallymark_runtime.system.clock import Clock, RealClock, SteadyClock
 from tallymark_runtime.system.loops import polling
 from tallymark_runtime.system.randomness import new_random
-from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store import service as store
 
 _INNER = "127.0.0.1:0"  # where a role listens that only this machine needs to reach
@@ -239,48 +230,24 @@ async def roles_running(
         )
         stack.push_async_callback(stores.close)
         monitor.watch_store(stores)
-        counted = monitor.counted("query", fenced)
+        starter = RoleStarter(stack, monitor, clock, rng, for_callers, moving)
         told, listen = _role_addresses(settings, slot.number)
-        queries, query_task = await start_query(told, counted, clock, rng, listen, for_callers)
-        stack.push_async_callback(queries.close)
-        monitor.watch_query(queries)
-        stack.push_async_callback(stop_tasks, query_task)
+        queries = await starter.start_query(told, monitor.counted("query", fenced), listen)
         alerting = None
         if slot.number == 1:
-            counted = monitor.counted("alerts", fenced)
             told, listen = _role_addresses(settings, 0)
-            alerting, alerts_task = await start_alerts(told, counted, clock, rng, listen, for_callers)
-            stack.push_async_callback(alerting.close)
-            monitor.watch_alerts(alerting)
-            stack.push_async_callback(stop_tasks, alerts_task)
+            alerting = await starter.start_alerts(told, monitor.counted("alerts", fenced), listen)
         if drained is not None:
             stack.push_async_callback(drained)
         counted = monitor.counted("ingest", fenced)
-        gateway, gateway_task = await start_gateway(
-            settings, counted, clock, rng, slot.gateway_listen, for_callers, moving
-        )
-        stack.push_async_callback(gateway.close)
-        stack.push_async_callback(stop_tasks, gateway_task)
+        gateway = await starter.start_gateway(settings, counted, slot.gateway_listen)
         if alerting is not None:
             stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
-        monitor.watch_ingest(gateway)
-        counted = monitor.counted("api", fenced)
+        outbox = settings.api_outbox or str(outbox_folder(Path(settings.data_dir)))
+        for_api = msgspec.structs.replace(alone, api_outbox=outbox)
         # A test's first request must be as quick as the others, or a middleware's timeout changes its result.
-        http, http_task = await start_api(
-            msgspec.structs.replace(
-                alone, api_outbox=settings.api_outbox or str(outbox_folder(Path(settings.data_dir)))
-            ),
-            counted,
-            clock,
-            slot.api_listen,
-            [gateway.address],
-            for_callers,
-            moving,
-            waits=gateway.test_clock is None,
-        )
-        stack.push_async_callback(http.close)
-        stack.push_async_callback(stop_tasks, http_task)
-        monitor.watch_api(http)
+        config = api_config(for_api, slot.api_listen, [gateway.address], waits=gateway.test_clock is None)
+        http = await starter.start_api(for_api, monitor.counted("api", fenced), config)
         grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, gateway, for_callers))
         stack.callback(monitor.stopping)
         if gateway.test_clock is not None and alerting is not None:

@@ -35,13 +35,11 @@ from tallymark_node.store_names import store_name, with_stored_name
 from tallymark_node.supervisor import Worker, WorkerSpec
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
-    PROTOCOL_VERSION,
     Call,
     ClusterChange,
     ClusterRebalance,
     CoordinatorCall,
     Message,
-    Welcome,
 )
 from tallymark_runtime.cluster.clock_record import ONE_PROCESS, check_no_test_clock
 from tallymark_runtime.cluster.move_switch import MoveCatalog
@@ -49,7 +47,7 @@ from tallymark_runtime.cluster.records import CLUSTER, read_cluster
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.network.listeners import inherited_address, listen
 from tallymark_runtime.network.peer import PeerClient
-from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, welcome_of
 from tallymark_runtime.system.clock import RealClock
 from tallymark_runtime.system.randomness import new_random
 from tallymark_runtime.system.system_calls import processor_count
@@ -121,9 +119,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         stack.push_async_callback(keys.close)
         server = FrameServer(
             _CoordinatorHandler(CoordinatorService(coordinator)),
-            lambda: Welcome(
-                version=PROTOCOL_VERSION, node_id=settings.node_id, role="store", now_ns=clock.now_ns()
-            ),
+            welcome_of(settings.node_id, "store", clock),
             guard=protection.guards(keys, clock)[1],
         )
         shared = msgspec.structs.replace(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from tallymark_alerts import service as alerts
 from tallymark_api import instance as api
@@ -19,18 +21,21 @@ from tallymark_node.monitor import Monitor, software_version
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.rules.retention import Retention
 from tallymark_query import service as query
-from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.auth.access import Guard
 from tallymark_runtime.cluster.catalog import register
-from tallymark_runtime.cluster.move_switch import STAYING, Moving
+from tallymark_runtime.cluster.move_switch import Moving
 from tallymark_runtime.cluster.records import Cluster, read_cluster
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
 from tallymark_runtime.coordinator.factory import is_etcd
 from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_runtime.system.randomness import new_random
+from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store import service as store
 from tallymark_store.wal import WalConfig
 
 LEASE_TTL_S = 10.0
+
+_Service = query.QueryService | alerts.AlertsService | ingest.GatewayServer | api.ApiInstance
 
 
 def _lease_ttl_s(settings: Settings) -> float:
@@ -100,99 +105,10 @@ def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ServerC
     )
 
 
-async def start_query(
-    settings: Settings,
-    coordinator: Coordinator,
-    clock: Clock,
-    rng: random.Random,
-    listen: str,
-    guard: Guard = OPEN,
-) -> tuple[query.QueryService, asyncio.Task[None]]:
-    """Start a query node and register it."""
-    cluster = await read_cluster(coordinator)
-    config = query.QueryConfig(
-        node_id=settings.node_id,
-        partition_count=cluster.partition_count,
-        moves=cluster.moves,
-        listen=listen,
-        advertise=settings.advertise,
-    )
-    service = await query.serve(config, coordinator, clock, rng, guard)
-    task = await register(
-        coordinator, "query", settings.node_id, service.address, LEASE_TTL_S, inside=settings.advertise_inside
-    )
-    return service, task
-
-
-async def start_alerts(
-    settings: Settings,
-    coordinator: Coordinator,
-    clock: Clock,
-    rng: random.Random,
-    listen: str,
-    guard: Guard = OPEN,
-) -> tuple[alerts.AlertsService, asyncio.Task[None]]:
-    """Start an instance of the alerts role and register it."""
-    cluster = await read_cluster(coordinator)
-    config = alerts.AlertsConfig(
-        node_id=settings.node_id,
-        partition_count=cluster.partition_count,
-        moves=cluster.moves,
-        listen=listen,
-        advertise=settings.advertise,
-        lease_ttl_s=_lease_ttl_s(settings),
-        webhook_allow_private=settings.webhook_allow_private,
-        webhook_retry_s=settings.webhook_retry_s,
-        sender_interval_s=settings.sender_interval_s,
-    )
-    service = await alerts.serve(config, coordinator, clock, rng, guard)
-    task = await register(
-        coordinator,
-        "alerts",
-        settings.node_id,
-        service.address,
-        LEASE_TTL_S,
-        inside=settings.advertise_inside,
-    )
-    return service, task
-
-
-async def start_gateway(
-    settings: Settings,
-    coordinator: Coordinator,
-    clock: Clock,
-    rng: random.Random,
-    listen: str,
-    guard: Guard = OPEN,
-    moving: Moving = STAYING,
-) -> tuple[ingest.GatewayServer, asyncio.Task[None]]:
-    """Start a gateway and register it."""
-    cluster = await read_cluster(coordinator)
-    config = gateway_config(settings, cluster, listen)
-    server = await ingest.serve(config, coordinator, clock, rng, guard, moving)
-    task = await register(
-        coordinator,
-        "ingest",
-        settings.node_id,
-        settings.advertise or server.address,
-        LEASE_TTL_S,
-        inside=settings.advertise_inside,
-    )
-    return server, task
-
-
-async def start_api(
-    settings: Settings,
-    coordinator: Coordinator,
-    clock: Clock,
-    listen: str,
-    gateways: Sequence[str] = (),
-    guard: Guard = OPEN,
-    moving: Moving = STAYING,
-    *,
-    waits: bool = False,
-) -> tuple[api.ApiInstance, asyncio.Task[None]]:
-    """Start an instance of the HTTP API and register it; `waits` as in `ApiConfig`."""
+def api_config(
+    settings: Settings, listen: str, gateways: Sequence[str] = (), *, waits: bool = False
+) -> ApiConfig:
+    """Return the settings of an instance of the HTTP API; `gateways` and `waits` as in `ApiConfig`."""
     stripe = StripeConfig(
         key=settings.stripe_key,
         webhook_secret=settings.stripe_webhook_secret,
@@ -200,7 +116,7 @@ async def start_api(
         keeps_past_due=settings.stripe_past_due == "keep",
         compare_interval_s=settings.stripe_compare_interval_s,
     )
-    config = ApiConfig(
+    return ApiConfig(
         listen=listen,
         gateways=list(gateways),
         hosts=[name.strip().lower() for name in settings.api_hosts.split(",") if name.strip()],
@@ -214,9 +130,83 @@ async def start_api(
         waits=waits and not stripe.key and not settings.api_brand_logo,
         stripe=stripe if stripe.key else None,
     )
-    service = await api.serve(config, coordinator, clock, guard, moving)
-    address = settings.advertise or service.address
-    return service, await register(coordinator, "api", settings.node_id, address, LEASE_TTL_S)
+
+
+class RoleStarter(NamedTuple):
+    """Starts the roles that applications connect to, registers them, and has them monitored."""
+
+    stack: contextlib.AsyncExitStack  # unregisters and closes each role at its exit
+    monitor: Monitor
+    clock: Clock
+    rng: random.Random
+    guard: Guard
+    moving: Moving
+
+    async def start_query(
+        self, settings: Settings, coordinator: Coordinator, listen: str
+    ) -> query.QueryService:
+        """Start a query node."""
+        cluster = await read_cluster(coordinator)
+        config = query.QueryConfig(
+            node_id=settings.node_id,
+            partition_count=cluster.partition_count,
+            moves=cluster.moves,
+            listen=listen,
+            advertise=settings.advertise,
+        )
+        service = await query.serve(config, coordinator, self.clock, self.rng, self.guard)
+        await self._register("query", service, settings, coordinator)
+        self.monitor.watch_query(service)
+        return service
+
+    async def start_alerts(
+        self, settings: Settings, coordinator: Coordinator, listen: str
+    ) -> alerts.AlertsService:
+        """Start an instance of the alerts role."""
+        cluster = await read_cluster(coordinator)
+        config = alerts.AlertsConfig(
+            node_id=settings.node_id,
+            partition_count=cluster.partition_count,
+            moves=cluster.moves,
+            listen=listen,
+            advertise=settings.advertise,
+            lease_ttl_s=_lease_ttl_s(settings),
+            webhook_allow_private=settings.webhook_allow_private,
+            webhook_retry_s=settings.webhook_retry_s,
+            sender_interval_s=settings.sender_interval_s,
+        )
+        service = await alerts.serve(config, coordinator, self.clock, self.rng, self.guard)
+        await self._register("alerts", service, settings, coordinator)
+        self.monitor.watch_alerts(service)
+        return service
+
+    async def start_gateway(
+        self, settings: Settings, coordinator: Coordinator, listen: str
+    ) -> ingest.GatewayServer:
+        """Start a gateway."""
+        config = gateway_config(settings, await read_cluster(coordinator), listen)
+        server = await ingest.serve(config, coordinator, self.clock, self.rng, self.guard, self.moving)
+        await self._register("ingest", server, settings, coordinator)
+        self.monitor.watch_ingest(server)
+        return server
+
+    async def start_api(
+        self, settings: Settings, coordinator: Coordinator, config: ApiConfig
+    ) -> api.ApiInstance:
+        """Start an instance of the HTTP API."""
+        service = await api.serve(config, coordinator, self.clock, self.guard, self.moving)
+        await self._register("api", service, settings, coordinator)
+        self.monitor.watch_api(service)
+        return service
+
+    async def _register(
+        self, role: str, service: _Service, settings: Settings, coordinator: Coordinator
+    ) -> None:
+        self.stack.push_async_callback(service.close)
+        address = settings.advertise or service.address
+        inside = "" if role == "api" else settings.advertise_inside  # no node calls the API
+        task = await register(coordinator, role, settings.node_id, address, LEASE_TTL_S, inside=inside)
+        self.stack.push_async_callback(stop_tasks, task)
 
 
 def open_coordinator(settings: Settings) -> FileCoordinator:

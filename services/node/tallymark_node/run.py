@@ -7,7 +7,7 @@ import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from tallymark_framing.addresses import join_address
 from tallymark_framing.system_calls import IS_LINUX
@@ -16,15 +16,7 @@ from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import Protection, cluster_secrets, follow_keys, protected, warn_if_open
-from tallymark_node.roles import (
-    lease_coordinator,
-    open_coordinator,
-    start_alerts,
-    start_api,
-    start_gateway,
-    start_query,
-    store_config,
-)
+from tallymark_node.roles import RoleStarter, api_config, lease_coordinator, open_coordinator, store_config
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_runtime.cluster.clock_record import ONE_PROCESS, check_no_test_clock
 from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
@@ -48,36 +40,17 @@ RECOVERY_POLL_S = 1.0
 T = TypeVar("T")
 
 
-class Role:
-    """A running role.
+class Role(NamedTuple):
+    """A running role."""
 
-    Attributes:
-        address: "host:port" by which others reach it.
-        failed: when one of these is set, the process must end.
-        monitor: the process's telemetry and readiness.
-        moving: says when the cluster has moved away.
-        grpc_address: of gRPC health and administration; "" without them.
-        recovering: set when a recovery of etcd has begun: the role must stop, and start again.
-        needs_recovery: says whether the role has failed because etcd has lost its state.
-    """
-
-    def __init__(
-        self,
-        address: str,
-        failed: tuple[asyncio.Event, ...],
-        monitor: Monitor,
-        moving: MoveCatalog,
-        grpc_address: str,
-        recovering: asyncio.Event,
-        needs_recovery: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self.needs_recovery = needs_recovery
-        self.recovering = recovering
-        self.grpc_address = grpc_address
-        self.address = address
-        self.failed = failed
-        self.monitor = monitor
-        self.moving = moving
+    address: str  # "host:port" by which others reach it
+    failed: tuple[asyncio.Event, ...]  # when one of these is set, the process must end
+    monitor: Monitor  # the process's telemetry and readiness
+    moving: MoveCatalog  # says when the cluster has moved away
+    grpc_address: str  # of gRPC health and administration; "" without them
+    recovering: asyncio.Event  # set when a recovery of etcd has begun: the role must stop, and start again
+    # Says whether the role has failed because etcd has lost its state.
+    needs_recovery: Callable[[], bool] = lambda: False
 
 
 class StoppedEarlyError(Exception):
@@ -179,32 +152,18 @@ async def running(
         keys = await follow_keys(coordinator, clock)
         stack.push_async_callback(keys.close)
         guard, _ = protection.guards(keys, clock)
+        starter = RoleStarter(stack, monitor, clock, rng, guard, moving)
+        gateway = None
         if role == "query":
-            queries, task = await start_query(settings, coordinator, clock, rng, listen, guard)
-            stack.push_async_callback(queries.close)
-            monitor.watch_query(queries)
-            address = queries.address
-            served = grpc_served(settings, monitor.readiness, guard=guard)
+            address = (await starter.start_query(settings, coordinator, listen)).address
         elif role == "alerts":
-            alerting, task = await start_alerts(settings, coordinator, clock, rng, listen, guard)
-            stack.push_async_callback(alerting.close)
-            monitor.watch_alerts(alerting)
-            address = alerting.address
-            served = grpc_served(settings, monitor.readiness, guard=guard)
+            address = (await starter.start_alerts(settings, coordinator, listen)).address
         elif role == "api":
-            api, task = await start_api(settings, coordinator, clock, listen, (), guard, moving)
-            stack.push_async_callback(api.close)
-            monitor.watch_api(api)
-            address = api.address
-            served = grpc_served(settings, monitor.readiness, guard=guard)
+            address = (await starter.start_api(settings, coordinator, api_config(settings, listen))).address
         else:
-            gateway, task = await start_gateway(settings, coordinator, clock, rng, listen, guard, moving)
-            stack.push_async_callback(gateway.close)
-            monitor.watch_ingest(gateway)
+            gateway = await starter.start_gateway(settings, coordinator, listen)
             address = gateway.address
-            served = grpc_served(settings, monitor.readiness, gateway, guard)
-        stack.push_async_callback(stop_tasks, task)
-        grpc = await stack.enter_async_context(served)
+        grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, gateway, guard))
         stack.callback(monitor.stopping)
         warn_if_open(keys, address, report)
         yield Role(address, (), monitor, moving, grpc, await _watch_recovery(stack, coordinator, settings))

@@ -24,7 +24,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import (
-    PROTOCOL_VERSION,
     AlertsResult,
     Call,
     Consistency,
@@ -49,7 +48,6 @@ from tallymark_protocol.messages import (
     StoreAlerts,
     StoreTotals,
     TotalsResult,
-    Welcome,
 )
 from tallymark_protocol.rules.alert_offsets import offset_ahead
 from tallymark_protocol.rules.joins import Joins, is_joinable
@@ -64,7 +62,13 @@ from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.catalogs.joins import JoinCatalog
 from tallymark_runtime.catalogs.metrics import MetricCatalog, UnitsCatalog
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, call_deadline
+from tallymark_runtime.server.frame_server import (
+    FrameServer,
+    HandlerBase,
+    ServerConnection,
+    call_deadline,
+    welcome_of,
+)
 from tallymark_runtime.server.handlers import Handlers, Origin, handles
 from tallymark_runtime.stores.moved_alerts import read_alerts
 from tallymark_runtime.stores.requests import Asking
@@ -108,7 +112,7 @@ class QueryService(HandlerBase):
         self._units = UnitsCatalog(coordinator)
         self._joins = JoinCatalog(coordinator)
         self._asking = Asking(coordinator, config.node_id, rng)
-        self._server = FrameServer(self, self._welcome, guard=guard)
+        self._server = FrameServer(self, welcome_of(config.node_id, "query", clock), guard=guard)
         self._access = guard.access
         around = Surroundings(coordinator, clock, self._asking, self._joins, self._metrics)
         self._bills = BillCalls(around, config.partition_count, self._metric)
@@ -132,11 +136,6 @@ class QueryService(HandlerBase):
         await self._units.close()
         await self._joins.close()
         await self._asking.close()
-
-    def _welcome(self) -> Welcome:
-        return Welcome(
-            version=PROTOCOL_VERSION, node_id=self._config.node_id, role="query", now_ns=self._clock.now_ns()
-        )
 
     @property
     def partition_count(self) -> int:

@@ -18,13 +18,11 @@ from typing import Final
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import RemoteProtocolError, UnavailableError
 from tallymark_protocol.messages import (
-    PROTOCOL_VERSION,
     Call,
     CoordinatorCall,
     FrameType,
     Message,
     StoreRealtime,
-    Welcome,
 )
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.auth.access import OPEN, Guard
@@ -33,7 +31,7 @@ from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk
-from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, welcome_of
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import started
 from tallymark_store import memory_budget
@@ -80,9 +78,8 @@ class StoreService(HandlerBase):
     ) -> None:
         self.address = ""
         self._config = config
-        self._clock = clock
         self._hosted = hosted
-        self._server = FrameServer(self, self._welcome, guard=guard)
+        self._server = FrameServer(self, welcome_of(config.node_id, "store", clock), guard=guard)
         self._nodes = NodeCatalog(coordinator)
         self._gateways: dict[ServerConnection, None] = {}  # the connections that have sent appends, in order
         self._is_paused = False
@@ -200,11 +197,6 @@ class StoreService(HandlerBase):
             return await self._hosted.on_call(call)
         answer = await self.node.call(call, connection)
         return await super().on_call(connection, call) if answer is None else answer
-
-    def _welcome(self) -> Welcome:
-        return Welcome(
-            version=PROTOCOL_VERSION, node_id=self._config.node_id, role="store", now_ns=self._clock.now_ns()
-        )
 
 
 async def serve(

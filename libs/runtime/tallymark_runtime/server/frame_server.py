@@ -28,7 +28,7 @@ from typing import Final
 
 from tallymark_framing import local_connections
 from tallymark_protocol.errors import ErrorCode, UnavailableError, WireError
-from tallymark_protocol.messages import Call, FrameType, Message, Welcome
+from tallymark_protocol.messages import PROTOCOL_VERSION, Call, FrameType, Message, Welcome
 from tallymark_protocol.wire.codec import encode
 from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.admission.connections import Admission
@@ -38,6 +38,7 @@ from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.server.connection import FrameHandler, ServerConnection, call_deadline
 from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, ServerLimits
 from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherFactory
+from tallymark_runtime.system.clock import Clock
 
 __all__ = [
     "FrameHandler",
@@ -46,11 +47,17 @@ __all__ = [
     "ServerConnection",
     "ServerLimits",
     "call_deadline",
+    "welcome_of",
 ]
 
 
 _RESULT: Final = int(FrameType.RESULT)
 _DEFAULT_LIMITS: Final = ServerLimits()
+
+
+def welcome_of(node_id: str, role: str, clock: Clock) -> Callable[[], Welcome]:
+    """Return the function that makes the answer to a HELLO, for a role that announces only its time."""
+    return lambda: Welcome(PROTOCOL_VERSION, node_id, role, clock.now_ns())
 
 
 class HandlerBase:
