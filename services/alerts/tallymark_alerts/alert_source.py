@@ -19,16 +19,17 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from tallymark_alerts.counters import AlertsCounters
 from tallymark_alerts.filters import Filter, Matching
 from tallymark_alerts.older_alerts import READ_S, Page, Pages
 from tallymark_alerts.response_pacer import Pacer
-from tallymark_alerts.stores import Stores
+from tallymark_alerts.stores import Stores, read_end
 from tallymark_alerts.window import Window
 from tallymark_framing.shields import shield
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord, AlertsBatch, Consistency, StoreAlerts
-from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.alert_offsets import offset_ahead
 from tallymark_protocol.values.partitions import Move, Partitioning
 
@@ -43,23 +44,13 @@ _FILTERS_MAX: Final = 10_000  # how many filters are remembered by their argumen
 _FILTER_NAMES_MAX: Final = 500_000  # accounts and codes in them
 
 
-class Waiter:
-    """A waiting reader; made for one call.
+class Waiter(msgspec.Struct, eq=False):
+    """A waiting reader; made for one call."""
 
-    Attributes:
-        news: done when the reader is to look again.
-        is_late: whether its wait is over.
-        is_queued: whether it is in the queue for its turn.
-        has_turn: whether its answer may go out.
-    """
-
-    __slots__ = ("has_turn", "is_late", "is_queued", "news")
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.news: asyncio.Future[None] = loop.create_future()
-        self.is_late = False
-        self.is_queued = False
-        self.has_turn = False
+    news: asyncio.Future[None]  # done when the reader is to look again
+    is_late: bool = False  # whether its wait is over
+    is_queued: bool = False  # whether it is in the queue for its turn
+    has_turn: bool = False  # whether its answer may go out
 
     def end_wait(self) -> None:
         """End the reader's wait."""
@@ -220,7 +211,7 @@ class AlertSource:
 
     async def _end(self, partition: int) -> int:
         try:
-            return await self._leaders_end(partition, Consistency.LEADER)
+            return await read_end(self.stores, partition, Consistency.LEADER, ENDS_S)
         except TallymarkError as error:
             window = self.windows.get(partition)
             if window is None:
@@ -229,23 +220,14 @@ class AlertSource:
                 ) from error
             return window.end
 
-    async def _leaders_end(self, partition: int, consistency: Consistency) -> int:
-        """Return the end of a partition's records by its leader."""
-        # No record is of that time, so the answer has only the position to go on from.
-        question = StoreAlerts(
-            partition, start_ns=TIME_END_NS, end_ns=TIME_END_NS, limit=1, consistency=consistency
-        )
-        return (await self.stores.read(question, self._loop.time() + ENDS_S)).next_position
-
     async def _check_ahead(self, partition: int, position: int) -> None:
         """Refuse a position that the partition's leader hasn't reached either.
 
         This instance alone may be behind.
         """
         try:
-            end = await self._leaders_end(
-                partition, Consistency.QUORUM
-            )  # a deposed leader may be behind, too
+            # A deposed leader may be behind, too.
+            end = await read_end(self.stores, partition, Consistency.QUORUM, ENDS_S)
         except TallymarkError:
             return  # the next call checks again
         if position > end:
@@ -394,7 +376,7 @@ class _Reader:
         self.is_registered = False
         self.limit = limit
         self.timer: asyncio.TimerHandle | None = None
-        self.waiter = Waiter(asyncio.get_running_loop())
+        self.waiter = Waiter(asyncio.get_running_loop().create_future())
         self.wanted = wanted
         self._source = source
         self._positions = (

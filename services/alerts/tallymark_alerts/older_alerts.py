@@ -17,6 +17,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from tallymark_alerts.counters import AlertsCounters
 from tallymark_alerts.filters import Filter
 from tallymark_alerts.stores import Stores
@@ -44,46 +46,21 @@ class Waking(Protocol):
         ...
 
 
-class Page:
-    """One page, from the first request for it.
+class Page(msgspec.Struct, eq=False):
+    """One page, from the first request for it."""
 
-    Attributes:
-        number: its partition.
-        position: the position at which it begins.
-        answer: the records; None until they are read.
-        error: why the read failed. The page is over soon after, and can be asked for anew.
-        is_over: the page is dropped, and changes no more.
-        read: the running read, or None.
-        waiters: the readers that wait for it.
-    """
-
-    __slots__ = (
-        "answer",
-        "error",
-        "is_over",
-        "limit",
-        "number",
-        "position",
-        "read",
-        "timer",
-        "waiters",
-        "wanted",
-        "weight",
-    )
-
-    def __init__(self, number: int, position: int, wanted: Filter, limit: int) -> None:
-        self.answer: AlertsResult | None = None
-        self.error: TallymarkError | None = None
-        self.is_over = False
-        self.limit = limit
-        self.number = number
-        self.position = position
-        self.read: asyncio.Task[None] | None = None
-        # Drops the page if its read failed or it has no readers.
-        self.timer: asyncio.TimerHandle | None = None
-        self.waiters: dict[Waking, None] = {}
-        self.wanted = wanted
-        self.weight = 0  # its weight among the pages without readers
+    number: int  # its partition
+    position: int  # the position at which it begins
+    wanted: Filter
+    limit: int
+    answer: AlertsResult | None = None  # the records; None until they are read
+    # Why the read failed. The page is over soon after, and can be asked for anew.
+    error: TallymarkError | None = None
+    is_over: bool = False  # the page is dropped, and changes no more
+    read: asyncio.Task[None] | None = None  # the running read
+    timer: asyncio.TimerHandle | None = None  # drops the page if its read failed or it has no readers
+    waiters: dict[Waking, None] = {}  # the readers that wait for it
+    weight: int = 0  # its weight among the pages without readers
 
     @property
     def is_under_way(self) -> bool:

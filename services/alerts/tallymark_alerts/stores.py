@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable
 from typing import Protocol
 
-from tallymark_protocol.messages import AlertsResult, StoreAlerts, StoreTail, TailResult
+from tallymark_protocol.messages import AlertsResult, Consistency, StoreAlerts, StoreTail, TailResult
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.stores.moved_alerts import read_alerts
@@ -39,7 +41,16 @@ class Stores(Protocol):
         ...
 
 
-class AskedStores:
+async def read_end(stores: Stores, partition: int, consistency: Consistency, timeout_s: float) -> int:
+    """Return the end of a partition's records by its leader. Raises as `Stores.read`."""
+    # No record is of that time, so the answer has only the position to go on from.
+    question = StoreAlerts(
+        partition, start_ns=TIME_END_NS, end_ns=TIME_END_NS, limit=1, consistency=consistency
+    )
+    return (await stores.read(question, asyncio.get_running_loop().time() + timeout_s)).next_position
+
+
+class AskedStores(Asking):
     """The stores over real connections. Call `start` first and `close` at the end.
 
     `on_news` is called with a partition whose leader has changed or gone, or can be reached again.
@@ -53,29 +64,17 @@ class AskedStores:
         on_news: Callable[[int], None],
         partitioning: Partitioning,
     ) -> None:
+        super().__init__(coordinator, node_id, rng, on_news)
         self._partitioning = partitioning
-        self._asking = Asking(coordinator, node_id, rng, on_news)
-
-    async def start(self) -> None:
-        """Learn the leaders, and connect."""
-        await self._asking.start()
-
-    async def close(self) -> None:
-        """Stop following, and close the connections."""
-        await self._asking.close()
 
     def leader(self, partition: int) -> str | None:
         """See `Stores`."""
-        return self._asking.leaders.address(partition)
-
-    def doubt(self) -> None:
-        """See `Stores`."""
-        self._asking.doubt()
+        return self.leaders.address(partition)
 
     async def tail(self, address: str, call: StoreTail, timeout_s: float) -> TailResult:
         """See `Stores`."""
-        return await self._asking.call(address, call, TailResult, timeout_s)
+        return await self.call(address, call, TailResult, timeout_s)
 
     async def read(self, call: StoreAlerts, deadline: float) -> AlertsResult:
         """See `Stores`."""
-        return await read_alerts(self._asking, self._partitioning, call, deadline=deadline)
+        return await read_alerts(self, self._partitioning, call, deadline=deadline)

@@ -20,14 +20,15 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
+
 from tallymark_alerts.counters import AlertsCounters
 from tallymark_alerts.lost_leaders import LostLeaders
-from tallymark_alerts.stores import Stores
+from tallymark_alerts.stores import Stores, read_end
 from tallymark_alerts.window import Window
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, TallymarkError
-from tallymark_protocol.messages import AlertRecord, Consistency, StoreAlerts, StoreTail, TailPart, TailResult
-from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.messages import AlertRecord, Consistency, StoreTail, TailPart, TailResult
 from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks
@@ -50,23 +51,13 @@ BEGIN_S: Final = 5.0  # how long a leader may take to give the end of its record
 _DOUBTS: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.PARTITION_UNAVAILABLE, ErrorCode.CLOSED})
 
 
-class _Leader:
-    """The calls to one address.
+class _Leader(msgspec.Struct, eq=False):
+    """The calls to one address."""
 
-    Attributes:
-        asked: the partitions of the running call.
-        call: the running call, or None.
-        timer: starts the next call; None unless one is due later.
-        delay: the pause before the next call, after a failure.
-    """
-
-    __slots__ = ("asked", "call", "delay", "timer")
-
-    def __init__(self) -> None:
-        self.asked: frozenset[int] = frozenset()
-        self.call: asyncio.Task[None] | None = None
-        self.timer: asyncio.TimerHandle | None = None
-        self.delay = RETRY_S
+    asked: frozenset[int] = frozenset()  # the partitions of the running call
+    call: asyncio.Task[None] | None = None  # the running call
+    timer: asyncio.TimerHandle | None = None  # starts the next call; None unless one is due later
+    delay: float = RETRY_S  # the pause before the next call, after a failure
 
 
 class Tail:
@@ -171,13 +162,7 @@ class Tail:
         self.on_news(partition)
 
     async def _ask_end(self, partition: int, consistency: Consistency) -> int:
-        """Return the end of a partition's records by its leader."""
-        # No record is of that time, so the answer has only the position to go on from.
-        question = StoreAlerts(
-            partition, start_ns=TIME_END_NS, end_ns=TIME_END_NS, limit=1, consistency=consistency
-        )
-        deadline = asyncio.get_running_loop().time() + BEGIN_S
-        return (await self._stores.read(question, deadline)).next_position
+        return await read_end(self._stores, partition, consistency, BEGIN_S)
 
     async def _check_end(self, partition: int) -> None:
         """Warn if a lost leader is back with fewer records than the tail has: they are other records."""

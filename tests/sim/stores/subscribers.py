@@ -159,7 +159,7 @@ class Instance:
             SimCoordinator(self._s.etcd, self.name, loop), self.name, rng, on_news, Partitioning(count)
         )
         pool = _Pool(self)
-        connections = stores._asking._stores
+        connections = stores._stores
         pool.on_connected = connections._connected
         connections._peers = pool  # type: ignore[assignment]
         counters = self.counted = AlertsCounters()

@@ -18,6 +18,7 @@ import msgspec
 
 from tallymark_alerts.webhooks.calls import WebhookCall, WebhookCalls
 from tallymark_alerts.webhooks.coordinator_records import Webhook
+from tallymark_alerts.webhooks.database_size import Database
 from tallymark_alerts.webhooks.delivery import Endpoint
 from tallymark_alerts.webhooks.delivery_counters import WebhookCounters
 from tallymark_alerts.webhooks.lookups import Lookups
@@ -80,6 +81,7 @@ class Webhooks:
     ) -> None:
         self.counters = WebhookCounters()
         self.calls = WebhookCalls(coordinator, reader, clock, secrets, allow_private=config.allow_private)
+        self.database = Database(coordinator, clock)
         lookups = Lookups()
 
         def make_http(webhook: Webhook) -> Sender:
@@ -100,17 +102,10 @@ class Webhooks:
             schedule=Schedule(first_ns=int(config.retry_first_s * 1e9)),
             make_sender=make_http if make_sender is None else make_sender,
             user_agent=f"tallymark/{importlib.metadata.version('tallymark')}",
+            database=self.database,
         )
-        self.database = self._shared.database
         self._watching: asyncio.Task[None] | None = None
-        self.owners = Owners(
-            node_id=config.node_id,
-            life=f"{config.node_id}.{rng.getrandbits(64):016x}",
-            coordinator=coordinator,
-            shared=self._shared,
-            clock=clock,
-            rng=rng,
-        )
+        self.owners = Owners(config.node_id, self._shared)
 
     async def start(self) -> None:
         """Learn the webhooks, and start delivering for those that fall to this instance."""

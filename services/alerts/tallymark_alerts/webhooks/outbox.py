@@ -33,29 +33,15 @@ _RECOVERY_NS = 60_000_000_000
 _FAILURES_OF_OUTAGE = 3  # so many failures in a row, of any deliveries, mean that the endpoint itself fails
 
 
-class Delivery:
-    """An alert that the endpoint doesn't have yet.
+class Delivery(msgspec.Struct, eq=False):
+    """An alert that the endpoint doesn't have yet."""
 
-    Attributes:
-        place: the alert's place in the store.
-        alert: the alert; None after a takeover, until it has been read again.
-        attempts: the number of failed attempts.
-        first_ns: the time of the first attempt; 0 before it.
-        next_ns: the earliest time of the next attempt.
-        is_under_way: whether an attempt is running.
-    """
-
-    __slots__ = ("alert", "attempts", "first_ns", "is_under_way", "next_ns", "place")
-
-    def __init__(
-        self, place: Place, alert: AlertRecord | None, *, attempts: int, first_ns: int, next_ns: int
-    ) -> None:
-        self.place = place
-        self.alert = alert
-        self.attempts = attempts
-        self.first_ns = first_ns
-        self.next_ns = next_ns
-        self.is_under_way = False
+    place: Place  # the alert's place in the store
+    alert: AlertRecord | None  # None after a takeover, until the alert has been read again
+    next_ns: int  # the earliest time of the next attempt
+    attempts: int = 0  # the number of failed attempts
+    first_ns: int = 0  # the time of the first attempt; 0 before it
+    is_under_way: bool = False  # whether an attempt is running
 
     def pending(self) -> Pending:
         """Return the delivery as the coordinator stores it."""
@@ -146,7 +132,7 @@ class Outbox:
             place = alert.partition, alert.position
             if alert.position < self.positions.get(alert.partition, 0) or place in self._deliveries:
                 continue
-            self._add(Delivery(place, alert, attempts=0, first_ns=0, next_ns=now_ns))
+            self._add(Delivery(place, alert, next_ns=now_ns))
         for partition, position in batch.next.items():
             if position > self.positions.get(partition, -1):
                 self.positions[partition] = position
@@ -165,7 +151,7 @@ class Outbox:
                 delivery.attempts = delivery.first_ns = 0
                 self._deliveries[place] = delivery
                 continue
-            self._add(Delivery(place, alert, attempts=0, first_ns=0, next_ns=now_ns))
+            self._add(Delivery(place, alert, next_ns=now_ns))
         self.letters = letters + len(self._unsaved)
         self._version += 1
 

@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import random
 from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
@@ -44,8 +43,7 @@ from tallymark_alerts.webhooks.progress import LostError
 from tallymark_alerts.webhooks.shared import Shared
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.cluster.catalog import RecordCatalog
-from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Get, Put, Target, absent
-from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.coordinator import Compare, Delete, Get, Put, Target, absent
 from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
@@ -98,26 +96,12 @@ async def _all(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 class Owners:
     """Owns webhooks and runs their endpoints. Call `start` first and `close` at the end.
 
-    Args:
-        node_id: this node's id.
-        life: a unique name of this process life.
-        shared: the things that endpoints share.
-        clock: tells how long other instances have reached more leaders.
-
     Attributes:
         endpoints: this instance's endpoints, by webhook.
     """
 
-    def __init__(
-        self,
-        *,
-        node_id: str,
-        life: str,
-        coordinator: Coordinator,
-        shared: Shared,
-        clock: Clock,
-        rng: random.Random,
-    ) -> None:
+    def __init__(self, node_id: str, shared: Shared) -> None:
+        coordinator = shared.coordinator
         self.endpoints: dict[str, Endpoint] = {}
         self._changed = asyncio.Event()
         self.webhooks = RecordCatalog(coordinator, WEBHOOKS, Webhook, self._changed.set)
@@ -125,12 +109,10 @@ class Owners:
         self._instances = InstanceCatalog(coordinator, self._changed.set)
         self._requests = RequestCatalog(coordinator, self._on_request)
         self._node_id = node_id
-        self._life = life
-        self._instance = life  # the name under this lease: see `_run`
+        self._life = f"{node_id}.{shared.rng.getrandbits(64):016x}"  # a unique name of this process life
+        self._instance = self._life  # the name under this lease: see `_run`
         self._coordinator = coordinator
         self._shared = shared
-        self._rng = rng
-        self._clock = clock
         self._keeper = shared.lease
         self._is_cut_off = False  # as last written under this instance's key
         # Monotonic; None while no other instance reaches more leaders.
@@ -148,7 +130,7 @@ class Owners:
     def is_behind(self) -> bool:
         """Whether this instance has long been cut off from leaders while another instance hasn't."""
         since_ns = self._behind_since_ns
-        return since_ns is not None and self._clock.monotonic_ns() - since_ns >= BEHIND_S * 1e9
+        return since_ns is not None and self._shared.clock.monotonic_ns() - since_ns >= BEHIND_S * 1e9
 
     def falls_here(self, name: str) -> bool:
         """Return whether this instance does some work that two instances may briefly do without harm.
@@ -261,12 +243,12 @@ class Owners:
                 if free and self._behind_since_ns is None:
                     before = rank(self._instance, held, instances)
                     if before:
-                        await asyncio.sleep(before * CLAIM_STEP_S * (1 + self._rng.random()))
+                        await asyncio.sleep(before * CLAIM_STEP_S * (1 + self._shared.rng.random()))
                         free = [one for one in free if self.owners.is_free(one)]
                     # Claim only a random part of the free webhooks, because other instances claim at the same
                     # time.
                     count = min(-(-len(free) // len(instances | {self._instance})), CLAIMS_MAX)
-                    await self._claim(lease, self._rng.sample(free, count))
+                    await self._claim(lease, self._shared.rng.sample(free, count))
                 elif self._surplus():
                     await asyncio.sleep(GIVE_UP_INTERVAL_S)
                     await self._give_up()
@@ -283,7 +265,7 @@ class Owners:
         if not self._is_cut_off or self._instance in self._instances.able():
             self._behind_since_ns = None
         elif self._behind_since_ns is None:
-            self._behind_since_ns = self._clock.monotonic_ns()
+            self._behind_since_ns = self._shared.clock.monotonic_ns()
 
     def _surplus(self) -> int:
         """Return how many webhooks this instance should give up."""
@@ -329,7 +311,7 @@ class Owners:
         """Give up some webhooks, if this instance still has more than its part."""
         # Only a few at a time, because meanwhile new instances may change the size of every part.
         count = min(-(-self._surplus() // 4), CLAIMS_MAX, len(self._tasks))
-        await _all(self._leave(one) for one in self._rng.sample(sorted(self._tasks), count))
+        await _all(self._leave(one) for one in self._shared.rng.sample(sorted(self._tasks), count))
 
     async def _leave(self, webhook_id: str) -> None:
         revision = self.owners.revision_of(webhook_id, self._instance)

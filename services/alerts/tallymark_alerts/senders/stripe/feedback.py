@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
 from tallymark_alerts.senders.feedback import Feedback, FeedbackSources, Progress
-from tallymark_alerts.senders.redaction import without_secrets
 from tallymark_alerts.senders.report_log import PlannedReport
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_alerts.senders.stripe.invoice_checks import InvoiceChecks
@@ -24,21 +22,11 @@ class StripeFeedback(Feedback):
     """The feedback of Stripe."""
 
     def __init__(self, sources: FeedbackSources) -> None:
-        sender_id, sender, self._zone, usage, outlet, self._customers, progress = sources
-        clean = partial(without_secrets, secret=sender.secret)
-        self._sender, self._usage = sender, usage
-        self._meter = OwnMeter(outlet, sender.event_name)
-        self._rejections = Rejections(
-            sender_id,
-            sender.ledger_uid,
-            usage,
-            outlet,
-            self._meter,
-            clean,
-            progress.heard_ns,
-            sender.retried_ns,
-        )
-        self._periods = StripePeriods(outlet)
+        self._sender, self._usage = sources.sender, sources.usage
+        self._zone, self._customers = sources.zone, sources.customers
+        self._meter = OwnMeter(sources.outlet, sources.sender.event_name)
+        self._rejections = Rejections(sources, self._meter)
+        self._periods = StripePeriods(sources.outlet)
         self._checks = InvoiceChecks(sources, self._periods, self._meter, self.customer)
         self._run_ns = 0  # when the last run began
         self._busy_ns = 0  # when the last run with usage began, or else the first run

@@ -15,11 +15,14 @@ concern its meter, at a time when it sent reports.
 from __future__ import annotations
 
 import enum
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
+from functools import partial
 from typing import Final
 from urllib.parse import quote
 
-from tallymark_alerts.senders.ports import Outlet, SenderUsage, Written
+from tallymark_alerts.senders.feedback import FeedbackSources
+from tallymark_alerts.senders.ports import SenderUsage, Written
+from tallymark_alerts.senders.redaction import without_secrets
 from tallymark_alerts.senders.report_log import Fate, Filed, Refusal, Step, parse_identifier
 from tallymark_alerts.senders.stripe import error_reports
 from tallymark_alerts.senders.stripe.error_reports import NO_CUSTOMER, Cause, ErrorReport
@@ -69,45 +72,24 @@ async def take_back(usage: SenderUsage, filed: Filed, refusal: Refusal) -> bool:
 class Rejections:
     """Follows what Stripe rejects of one sender.
 
-    Args:
-        sender_id: the sender's id.
-        ledger_uid: of its report log.
-        usage: reads and writes the report log.
-        outlet: the way to Stripe.
-        meter: the sender's.
-        clean: returns an error of Stripe without secrets.
-        heard_ns: up to when error reports are known.
-        retried_ns: when a person last resumed the sender.
-
     Attributes:
         heard_ns: up to when error reports are known at present.
         problem: why nobody knows what Stripe rejects; "" while it is known.
         stopped: why Stripe rejects all reports; "" while it doesn't.
     """
 
-    def __init__(
-        self,
-        sender_id: str,
-        ledger_uid: int,
-        usage: SenderUsage,
-        outlet: Outlet,
-        meter: OwnMeter,
-        clean: Callable[[str], str],
-        heard_ns: int,
-        retried_ns: int,
-    ) -> None:
-        self.heard_ns = heard_ns
+    def __init__(self, sources: FeedbackSources, meter: OwnMeter) -> None:
+        self.heard_ns = sources.progress.heard_ns
         self.problem = ""
         self.stopped = ""
-        self._sender_id = sender_id
-        self._ledger_uid = ledger_uid
-        self._usage = usage
-        self._outlet = outlet
+        self._sender_id = sources.sender_id
+        self._sender = sources.sender
+        self._usage = sources.usage
+        self._outlet = sources.outlet
         self._meter = meter
-        self._clean = clean
-        self._retried_ns = retried_ns
+        self._clean = partial(without_secrets, secret=sources.sender.secret)
         self._polls = RejectionPolls()
-        self._listed_ns = heard_ns  # up to when error reports were listed
+        self._listed_ns = self.heard_ns  # up to when error reports were listed
         self._ask_ns = 0  # when Stripe is asked next
         self._done: set[str] = set()  # ids of error reports within the time that is asked for again
         # Error reports that wait, as Stripe doesn't say which customers it has.
@@ -210,7 +192,7 @@ class Rejections:
     async def _stop_for_unnamed(self, report: ErrorReport, span: Period, cause: Cause) -> None:
         """Have the sender paused for errors without any identifier, if they may be the sender's."""
         # A resumed sender reads the error report again.
-        if report.created_ns <= self._retried_ns or not await self._is_own(report.meter):
+        if report.created_ns <= self._sender.retried_ns or not await self._is_own(report.meter):
             return
         if [filed async for filed in self._sent_before(report, span)]:
             self.stopped = (
@@ -250,7 +232,9 @@ class Rejections:
     async def _filed(self, identifier: str) -> Filed | None:
         """Return the report with an identifier; None for one of another sender or program."""
         try:
-            account_id, start_ns, number = parse_identifier(self._sender_id, self._ledger_uid, identifier)
+            account_id, start_ns, number = parse_identifier(
+                self._sender_id, self._sender.ledger_uid, identifier
+            )
         except InvalidRequestError:
             return None
         found = await self._usage.filed(account_id, Period(start_ns, start_ns + 1))
