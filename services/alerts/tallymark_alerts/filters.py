@@ -71,9 +71,8 @@ class Matching(Generic[W]):
         self._names_max = names_max
         self._entries: dict[Any, _FilterWaiters[W]] = {}  # by the filter's key
         self._idle: dict[Any, None] = {}  # keys of entries without a waiter, the longest idle first
-        self._by_account: dict[
-            int, dict[_FilterWaiters[W], None]
-        ] = {}  # filters that have accounts, by each of them
+        # Filters that have accounts, by each of them.
+        self._by_account: dict[int, dict[_FilterWaiters[W], None]] = {}
         self._by_metric: dict[str, dict[_FilterWaiters[W], None]] = {}  # filters that have codes only
         self._all: dict[_FilterWaiters[W], None] = {}  # filters that have neither
         self._count = 0

@@ -103,9 +103,8 @@ class Pages:
         self._kept_weight_max = kept_weight_max
         self._loop = asyncio.get_running_loop()
         self._pages: dict[tuple[int, int, Any], Page] = {}  # by key, without those that are over
-        self._lines: list[dict[Page, None]] = [
-            {} for _ in range(partitioning.partition_count)
-        ]  # pages that wait for their read
+        # Pages that wait for their read.
+        self._lines: list[dict[Page, None]] = [{} for _ in range(partitioning.partition_count)]
         self._read_counts = [0] * partitioning.partition_count  # reads under way
         # Pages without readers, the one left longest ago first.
         self._kept: OrderedDict[Page, None] = OrderedDict()

@@ -113,9 +113,8 @@ class Tail:
         self._leaders: dict[str, _Leader] = {}
         self._refused: dict[int, float] = {}  # by partition: the pause before the tail asks for it again
         self._refused_timers: dict[int, asyncio.TimerHandle] = {}
-        self._asking: dict[
-            int, asyncio.Task[None]
-        ] = {}  # by partition: the task that asks for the end of its records
+        # By partition: the task that asks for the end of its records.
+        self._asking: dict[int, asyncio.Task[None]] = {}
         self._is_closed = False
 
     def start(self) -> None:

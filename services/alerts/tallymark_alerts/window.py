@@ -39,7 +39,6 @@ class Window:
     """
 
     __slots__ = (
-        "_base",
         "_by_account",
         "_by_metric",
         "_records",

@@ -34,9 +34,8 @@ class Erasure(msgspec.Struct, frozen=True, omit_defaults=True):
     """How far the erasure of an account is."""
 
     requested_ns: int
-    is_logged: bool = (
-        False  # the partition's leader has committed the erasure: no answer has the name any more
-    )
+    # The partition's leader has committed the erasure: no answer has the name any more.
+    is_logged: bool = False
     is_cleared: bool = False  # an alerts instance has cleared webhooks and senders since
     finished_ns: int = 0  # when a gateway found that nothing is left; 0: no gateway has found that
 

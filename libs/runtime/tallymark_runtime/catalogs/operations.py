@@ -26,9 +26,8 @@ OPERATIONS: Final = b"operations/"
 RECORDS: Final = OPERATIONS + b"record/"
 OWNERS: Final = OPERATIONS + b"owner/"
 VERSION: Final = OPERATIONS + b"version"
-ALL_FEATURES: Final = (
-    MetricKind.GRANTS.value
-)  # stands among an operation's metrics for the grants of every feature
+# Stands among an operation's metrics for the grants of every feature.
+ALL_FEATURES: Final = MetricKind.GRANTS.value
 # Between two steps of these kinds, totals or credits are neither the old ones nor the new ones; or, in a
 # backfill, known to lack usage.
 WITH_HALF_STATES: Final = frozenset(

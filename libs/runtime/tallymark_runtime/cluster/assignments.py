@@ -27,9 +27,8 @@ class Assignment(msgspec.Struct, frozen=True):
     """The nodes that shall hold a partition, the preferred leader first."""
 
     nodes: tuple[str, ...]
-    zones: tuple[
-        str, ...
-    ] = ()  # of the nodes when they were assigned, in case a node is gone later; may be shorter
+    # Of the nodes when they were assigned, in case a node is gone later; may be shorter.
+    zones: tuple[str, ...] = ()
 
 
 class ReplicaRecord(msgspec.Struct, frozen=True):

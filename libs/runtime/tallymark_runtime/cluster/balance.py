@@ -27,9 +27,8 @@ class Choice(msgspec.Struct, frozen=True):
     count: int
     candidates: tuple[str, ...]
     group_of: dict[str, str]  # of every candidate
-    bounds: dict[
-        str, tuple[int, int]
-    ]  # of every group: the fewest and the most candidates to take, both inclusive
+    # Of every group: the fewest and the most candidates to take, both inclusive.
+    bounds: dict[str, tuple[int, int]]
     preferred: frozenset[str] = frozenset()  # candidates that are no change
 
 

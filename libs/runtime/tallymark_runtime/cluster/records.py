@@ -49,9 +49,8 @@ EPOCH_BASE = b"epoch_base"
 RECOVERY = b"recovery"
 SAVED = b"saved/"
 FORMAT_VERSION = 1
-MOVED_VERSION = (
-    2  # of a cluster that has come from a move: earlier releases would give its events other places
-)
+# Of a cluster that has come from a move: earlier releases would give its events other places.
+MOVED_VERSION = 2
 
 
 class Leader(msgspec.Struct, frozen=True):
@@ -86,9 +85,8 @@ class Node(msgspec.Struct, frozen=True):
     knows_version_gaps: bool = False  # whether its release reads plans whose version numbers have gaps
     knows_terms: bool = False  # whether its release reads plans with a yearly term
     copies_coordinator: bool = False  # whether it is a store that keeps a copy of the coordinator's records
-    retention: tuple[int, int] | None = (
-        None  # of a store whose release knows it: `retain_daily_months`, `retain_months`
-    )
+    # Of a store whose release knows it: `retain_daily_months`, `retain_months`.
+    retention: tuple[int, int] | None = None
 
 
 class Units(msgspec.Struct, frozen=True):

@@ -88,9 +88,8 @@ class TxnResult(msgspec.Struct, frozen=True, array_like=True):
 
     succeeded: bool  # True: all comparisons held and `success` was executed; False: `failure` was
     revision: int  # the transaction's revision if it changed a key, else the coordinator's
-    results: list[
-        list[KeyValue]
-    ] = []  # per operation: the keys that a Get read or a Delete deleted, [] for a Put
+    # Per operation: the keys that a Get read or a Delete deleted, [] for a Put.
+    results: list[list[KeyValue]] = []
 
 
 class RangeResult(msgspec.Struct, frozen=True, array_like=True):

@@ -19,9 +19,8 @@ from tallymark_runtime.disk.port import ByteArray, BytesLike, DiskError, DiskFul
 from tallymark_runtime.system.system_calls import SYNCED_WRITE, has_name, read_at, sync_data, write_at
 
 IOV_MAX = 1_000  # buffers in one write; Linux allows 1,024
-_MAKING = (
-    threading.Lock()
-)  # so that no thread uses a folder that another thread has created and not yet synced
+# So that no thread uses a folder that another thread has created and not yet synced.
+_MAKING = threading.Lock()
 
 
 class RealFile:

@@ -84,9 +84,8 @@ class PeerClient(LinkOwner):
         self._connecting: asyncio.Task[Link] | None = None
         self._failures = 0  # attempts to connect that failed since the last that didn't
         self._retry_at = 0.0  # loop time before which no attempt is made
-        self._line = (
-            asyncio.Lock()
-        )  # the request that holds it waits for capacity, and the others for their turn
+        # The request that holds it waits for capacity, and the others for their turn.
+        self._line = asyncio.Lock()
         self._in_line = 0  # how many requests wait
         self._closed = False
 

@@ -128,9 +128,8 @@ class BucketTarget:
             return not (self._create(MARKER, _MARKER_TEXT) and self._create(MARKER, _MARKER_TEXT))
         except OSError:
             with _reached(self._store):
-                self._store.put(
-                    MARKER, _MARKER_TEXT, use_multipart=False
-                )  # raises where nothing can be written
+                # Raises where nothing can be written.
+                self._store.put(MARKER, _MARKER_TEXT, use_multipart=False)
             return False
 
     def _claim(self, name: str, data: bytes) -> bool:

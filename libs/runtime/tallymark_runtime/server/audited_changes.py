@@ -151,9 +151,8 @@ class AuditedCoordinator(ForwardingCoordinator):
                 return msgspec.structs.replace(read, results=[])
             if items and items[0].value == change.value:
                 return await self._inner.txn(compares, success, failure)
-        if isinstance(change, Put) and change.key.startswith(
-            KEYS
-        ):  # only the record has the accounts' numbers
+        # Only the record has the accounts' numbers.
+        if isinstance(change, Put) and change.key.startswith(KEYS):
             entry = msgspec.structs.replace(
                 entry, accounts=list(msgspec.msgpack.decode(change.value, type=KeyRecord).accounts)
             )

@@ -254,9 +254,8 @@ def peak_memory_bytes() -> int:
 
 # ---------------------------------------------------------------- processes
 
-_OPEN_MAX: Final = (
-    10_240  # the soft limit that setrlimit(2) of macOS advises where the hard limit is infinite
-)
+# The soft limit that setrlimit(2) of macOS advises where the hard limit is infinite.
+_OPEN_MAX: Final = 10_240
 _MEMORY_CHECK_SECONDS: Final = 0.02
 
 CAN_FORK_WORKERS: Final = IS_LINUX

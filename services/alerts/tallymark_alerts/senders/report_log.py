@@ -139,9 +139,8 @@ class Filed(NamedTuple):
 
     plan: PlannedReport
     fate: Fate
-    sent_ns: int = (
-        0  # when the report log got to know that the endpoint has the report; 0: it doesn't know that
-    )
+    # When the report log got to know that the endpoint has the report; 0: it doesn't know that.
+    sent_ns: int = 0
     refusal: Refusal | None = None
     refused_ns: int = 0  # when the report log got to know of the refusal
 

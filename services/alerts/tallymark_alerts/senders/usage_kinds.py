@@ -133,9 +133,8 @@ class AdjustmentUsage(ClusterUsage):
 
     def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
         super().__init__(sender_id, sender, client)
-        self._earlier: dict[
-            int, JoinTerm
-        ] = {}  # by joined account for which an earlier release has made adjustments
+        # By joined account for which an earlier release has made adjustments.
+        self._earlier: dict[int, JoinTerm] = {}
 
     def _terms_of(self, account_id: int) -> list[JoinTerm]:
         """Return nothing for adjustments that are stored at the account whose bill they adjust."""
@@ -154,9 +153,8 @@ class AdjustmentUsage(ClusterUsage):
             one.id for one in found if not sender.account_ids or one.change.account_id in sender.account_ids
         ]
         if ids:
-            with suppress(
-                AlreadyExistsError
-            ):  # a credit note has come first; the next run settles the others
+            # A credit note has come first; the next run settles the others.
+            with suppress(AlreadyExistsError):
                 await self._client.adjustments.settle(code, ids, invoice=self._sender_id, timeout=TIMEOUT_S)
         return 0
 

@@ -83,9 +83,8 @@ class Outbox:
         self._saved_version = 0
         self._deliveries: dict[Place, Delivery] = {}
         self._unsaved: dict[Place, tuple[Letter, Delivery]] = {}
-        self._waiting: list[
-            tuple[int, int, Delivery]
-        ] = []  # a heap; outdated entries stay until they come up
+        # A heap; outdated entries stay until they come up.
+        self._waiting: list[tuple[int, int, Delivery]] = []
         self._sequence = 0
         self._failures = 0  # in a row
         self._recovered_ns = 0  # when all waiting deliveries were made due the last time

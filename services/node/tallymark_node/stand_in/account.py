@@ -139,10 +139,6 @@ class StripeAccount(Objects):
         self.catch_up()
         self.invoices.pay_all(customer)
 
-    def _set_items(self, subscription: Object, prices: Mapping[str, int], start_s: int, end_s: int) -> None:
-        """Force a subscription's prices and period, without an event or an invoice."""
-        self.subscriptions.set_items(subscription, prices, start_s, end_s)
-
     # ------------------------------------------------------------ single payments
 
     def buy(

@@ -61,9 +61,8 @@ class Invoices:
         self._stored = stored
         self._meters = meters
         self._on_attempt = on_attempt
-        self._pending: dict[str, list[Object]] = defaultdict(
-            list
-        )  # lines for the next invoice, by subscription
+        # Lines for the next invoice, by subscription.
+        self._pending: dict[str, list[Object]] = defaultdict(list)
         self._held: set[str] = set()  # the ids of drafts that stay drafts after their grace period
 
     def line(self, item: Object, start_s: int, end_s: int) -> Object:

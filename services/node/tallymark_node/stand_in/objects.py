@@ -22,9 +22,8 @@ Object = dict[str, Any]
 API_VERSION: Final = "2026-12-16.endive"
 EVENTS_KEPT_S: Final = 30 * DAY_S
 
-_ITEM_PERIODS_VERSION: Final = (
-    "2025-03-31"  # earlier ones have the period on the subscription, and no `parent`
-)
+# Earlier ones have the period on the subscription, and no `parent`.
+_ITEM_PERIODS_VERSION: Final = "2025-03-31"
 _PERIOD: Final = ("current_period_start", "current_period_end")
 _EMBEDDED_MAX: Final = 10  # entries of a list inside an object
 _KINDS: Final = (
@@ -76,11 +75,6 @@ class Objects:
     def time_s(self) -> int:
         """The time of a change that is made now. A timer that runs late makes its changes at its own time."""
         return self.now_s() if self._timer_s is None else self._timer_s
-
-    @property
-    def next_timer_s(self) -> int | None:
-        """The earliest time at which something may happen by itself."""
-        return self._timers[0][0] if self._timers else None
 
     def set_timer(self, time_s: int, action: Callable[[], None]) -> None:
         """Run an action at a time.

@@ -16,9 +16,8 @@ from tallymark_protocol.periods.instants import SECOND_NS, Period
 from tallymark_protocol.periods.zones import ZoneTable
 
 _RETRY_NS_MIN: Final = 300 * SECOND_NS
-_IDLE_NS: Final = (
-    7 * DAY_NS
-)  # for events that arrive during a move; far less than the age at which usage expires
+# For events that arrive during a move; far less than the age at which usage expires.
+_IDLE_NS: Final = 7 * DAY_NS
 
 
 class ClockStops:
