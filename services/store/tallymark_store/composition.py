@@ -17,7 +17,7 @@ from tallymark_runtime.catalogs.erasures import ErasureCatalog
 from tallymark_runtime.catalogs.zones import ZoneKeeper
 from tallymark_runtime.cluster.lease import LeaseKeeper, LeaseThread
 from tallymark_runtime.cluster.records import Node
-from tallymark_runtime.disk import Disk, reserved
+from tallymark_runtime.disk import reserved
 from tallymark_store import memory_budget
 from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.bills.calls import BillCalls
@@ -41,6 +41,7 @@ from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spiller import Aging, Spilling
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.config import StoreConfig, replica_config
 from tallymark_store.coordinator_listener import CoordinatorListener
 from tallymark_store.corrections.calls import CorrectionCalls
@@ -119,12 +120,7 @@ class _Base(NamedTuple):
     definitions: Definitions
     erasures: Erasures
     partition_count: int
-    store: Store
-    key_requests: KeyRequests
-    checkpoints: Disk
-    manifests: Manifests
-    pins: Pins
-    archiving: Archiving
+    files: StoreFiles
 
 
 def compose(
@@ -152,23 +148,21 @@ def compose(
         on_erasure: is called when another store reports an erasure, and starts the purger.
         spawn: runs a coroutine until the store stops.
     """
-    base = _make_base(config, ports, opened, definitions, erasures, lambda: snapshots, failed)
-    store, archiving = base.store, base.archiving
-    news, coordination, lease, leased_keys = _make_coordination(base, address)
+    requests, partition_count = KeyRequests(), opened.cluster.partition_count
+    files = _make_store(config, ports, opened, definitions, erasures, requests, lambda: snapshots, failed)
+    base = _Base(config, ports, opened, definitions, erasures, partition_count, files)
+    store, archiving = files.store, files.archiving
+    news, coordination, lease, leased_keys = _make_coordination(base, requests, address)
     remote_threads = None
     if config.archive_url and ports.dedicated_offload is None:
         remote_threads = DedicatedThreads(_REMOTE_THREADS, "archive-home")
     make_archiver = partial(_make_archiver, base, remote_threads)
     if config.archive or _must_archive(opened, has_erasure=archiving.has_erasure):
         archiving.archiver = make_archiver()
-    pin_sets = PinSets(
-        store, base.manifests, base.pins, ports.clock, archiving=archiving, offload=ports.offload
-    )
+    pin_sets = PinSets(files)
     snapshots: Snapshots = _make_snapshots(base, pin_sets, on_erasure)
-    copies = _make_replicas(base, coordination, snapshots)
-    backups = Backups(
-        store, opened.disk, pin_sets, archiving=archiving, new_token=ports.new_id, offload=ports.offload
-    )
+    copies = HostedReplicas(files, coordination, snapshots, node_id=config.node_id, new_copy_id=ports.new_id)
+    backups = Backups(files, opened.disk, pin_sets, ports.new_id)
     checkpointer, spilling, capacity = _make_checkpointing(base, pin_sets, spawn)
     purger = _make_purger(base, checkpointer, snapshots, pin_sets, make_archiver, spawn)
     calls, read_threads, threshold_watch, recounts, levels = _make_calls(
@@ -182,13 +176,13 @@ def compose(
         leased_keys=leased_keys,
         archiving=archiving,
         remote_threads=remote_threads,
-        manifests=base.manifests,
+        manifests=files.manifests,
         copies=copies,
         placement=Placement(
             ports.coordinator,
             coordination,
             copies,
-            partition_count=base.partition_count,
+            partition_count=partition_count,
             replication_factor=config.replication_factor,
         ),
         snapshots=snapshots,
@@ -197,7 +191,7 @@ def compose(
         capacity=capacity,
         checkpointer=checkpointer,
         purger=purger,
-        verifier=FileVerifier(store, base.manifests, archiving, ports.rng, ports.offload),
+        verifier=FileVerifier(files, ports.rng),
         calls=calls,
         read_threads=read_threads,
         threshold_watch=threshold_watch,
@@ -206,18 +200,19 @@ def compose(
     )
 
 
-def _make_base(
+def _make_store(
     config: StoreConfig,
     ports: Ports,
     opened: OpenedData,
     definitions: Definitions,
     erasures: Erasures,
+    requests: KeyRequests,
     snapshots: Callable[[], Snapshots],
     failed: asyncio.Event,
-) -> _Base:
+) -> StoreFiles:
     """Make the store itself. It gets `snapshots` as a function, because the two need each other."""
     recovered, partition_count = opened.recovered, opened.cluster.partition_count
-    checkpoints, pins, requests = opened.disk.at("checkpoints"), Pins(), KeyRequests()
+    checkpoints, pins = opened.disk.at("checkpoints"), Pins()
     manifests = Manifests(checkpoints, recovered.partitions, recovered.manifests, pins, ports.offload)
     store = Store(
         StoreData(opened.identity, recovered.wal, recovered.partitions, opened.file, opened.histories),
@@ -234,20 +229,7 @@ def _make_base(
     )
     drops_log = config.recycle or _must_archive(opened, has_erasure=has_erasure)
     archiving = Archiving(drops_log=drops_log, has_erasure=has_erasure)
-    return _Base(
-        config,
-        ports,
-        opened,
-        definitions,
-        erasures,
-        partition_count,
-        store,
-        requests,
-        checkpoints,
-        manifests,
-        pins,
-        archiving,
-    )
+    return StoreFiles(store, checkpoints, manifests, pins, archiving)
 
 
 def _must_archive(opened: OpenedData, *, has_erasure: bool) -> bool:
@@ -256,11 +238,11 @@ def _must_archive(opened: OpenedData, *, has_erasure: bool) -> bool:
 
 
 def _make_coordination(
-    base: _Base, address: str
+    base: _Base, requests: KeyRequests, address: str
 ) -> tuple[CoordinatorListener, Coordination, LeaseKeeper, LeasedKeys]:
     """Make the parts that follow the coordinator, and that hold this store's lease and keys there."""
     config, ports = base.config, base.ports
-    news = CoordinatorListener(base.store, base.key_requests, node_id=config.node_id)
+    news = CoordinatorListener(base.files.store, requests, node_id=config.node_id)
     coordination = Coordination(
         ports.coordinator, node_id=config.node_id, partition_count=base.partition_count, news=news
     )
@@ -273,7 +255,7 @@ def _make_coordination(
         sources=base.definitions.sources,
         moving=ports.moving,
         lease=lease,
-        requests=base.key_requests,
+        requests=requests,
         news=news,
     )
     return news, coordination, lease, leased_keys
@@ -304,32 +286,13 @@ def _node_record(config: StoreConfig, ports: Ports, address: str) -> Node:
 
 
 def _make_snapshots(base: _Base, pin_sets: PinSets, on_erasure: Callable[[], None]) -> Snapshots:
-    config, ports, opened = base.config, base.ports, base.opened
-    id_bytes = memory_budget.ids_of(config.memory_bytes)
+    id_bytes = memory_budget.ids_of(base.config.memory_bytes)
     return Snapshots(
-        base.store,
-        base.manifests,
+        base.files,
         pin_sets,
-        ports.clock,
-        archiving=base.archiving,
         on_erasure=on_erasure,
-        config=replica_config(config),
-        salt=opened.salt,
-        dedup_window_ns=opened.cluster.dedup_window_ns,
+        config=replica_config(base.config),
         id_bytes=None if id_bytes is None else id_bytes // base.partition_count,
-        offload=ports.offload,
-    )
-
-
-def _make_replicas(base: _Base, coordination: Coordination, snapshots: Snapshots) -> HostedReplicas:
-    return HostedReplicas(
-        base.store,
-        coordination,
-        base.manifests,
-        snapshots,
-        node_id=base.config.node_id,
-        new_copy_id=base.ports.new_id,
-        report=base.ports.report,
     )
 
 
@@ -337,42 +300,36 @@ def _make_checkpointing(
     base: _Base, pin_sets: PinSets, spawn: _Spawn
 ) -> tuple[Checkpointer, Spilling, CapacityWatch]:
     """Make the parts that write state to files, and the watch that divides memory among them."""
-    config, ports, opened = base.config, base.ports, base.opened
+    config, ports, opened, files = base.config, base.ports, base.opened, base.files
     id_budget = IdBudget(memory_budget.ids_of(config.memory_bytes))
     checkpointer = Checkpointer(
-        base.store,
-        base.checkpoints,
-        base.manifests,
-        base.pins,
-        ports.clock,
+        files,
         interval_s=config.checkpoint_interval_s,
         events_max=config.checkpoint_events,
         log_bytes_max=config.wal.log_bytes_max,
         id_budget=id_budget,
-        archiving=base.archiving,
         expire=pin_sets.expire,
-        offload=ports.offload,
     )
     spilling = Spilling(
-        base.store.partitions,
-        base.checkpoints,
-        base.pins,
+        files.store.partitions,
+        files.checkpoints,
+        files.pins,
         budget_bytes=memory_budget.cells_of(config.memory_bytes),
         alert_budget_bytes=memory_budget.alerts_of(config.memory_bytes),
         token=opened.token,
-        on_damage=base.store.report_damage,
+        on_damage=files.store.report_damage,
         aging=Aging(config.ages, ports.clock, checkpointer.note_shrunk),
         offload=ports.offload,
         reserve_bytes=config.wal.segment_bytes,
     )
     capacity = CapacityWatch(
-        base.store,
+        files.store,
         ports,
         opened.disk,
-        base.manifests,
-        base.archiving,
+        files.manifests,
+        files.archiving,
         memory_bytes=config.memory_bytes,
-        set_spillable_bytes=partial(_divide_memory, spilling, id_budget, base.archiving),
+        set_spillable_bytes=partial(_divide_memory, spilling, id_budget, files.archiving),
         spawn=spawn,
     )
     return checkpointer, spilling, capacity
@@ -397,17 +354,13 @@ def _make_purger(
             spawn(work)
 
     return Purger(
-        base.store,
+        base.files,
         base.erasures.requested,
-        base.archiving,
         checkpointer,
-        base.manifests,
         make_archiver=make_archiver,
         run_archiver=run_archiver,
         is_receiving=snapshots.is_receiving,
         expire=pin_sets.expire,
-        report=base.ports.report,
-        offload=base.ports.offload,
     )
 
 
@@ -420,14 +373,14 @@ def _make_calls(
     purger: Purger,
 ) -> tuple[Calls, DedicatedThreads | None, ThresholdWatch, LedgerRecounts, ShiftedLevels]:
     """Make the handlers of calls, and the background work that reads partitions as they do."""
-    config, ports, definitions, store = base.config, base.ports, base.definitions, base.store
+    config, ports, definitions, store = base.config, base.ports, base.definitions, base.files.store
     clock, offload, partition_count = ports.clock, ports.offload, base.partition_count
     read_threads = None if ports.dedicated_offload is not None else DedicatedThreads(_READ_THREADS, "reads")
     reads = PartitionReads(
         store,
         definitions.metrics,
         clock,
-        archiving=base.archiving,
+        archiving=base.files.archiving,
         offload=offload,
         aside=read_threads or ports.dedicated_offload or offload,
     )
@@ -441,7 +394,7 @@ def _make_calls(
         store,
         definitions.sources,
         read_calls,
-        StatusCalls(store, checkpointer, base.pins, capacity, node_id=config.node_id, offload=offload),
+        StatusCalls(store, checkpointer, base.files.pins, capacity, node_id=config.node_id, offload=offload),
         EntitlementCalls(store, lease, recounts, reads, corrections, ports.rng),
         ErasureCalls(store, *base.erasures, purger, partition_count=partition_count),
         reading_files=[corrections, single_changes],
@@ -483,7 +436,7 @@ def _make_archiver(base: _Base, remote_threads: DedicatedThreads | None) -> Arch
 
     config, ports, url = base.config, base.ports, base.config.archive_url
     return Archiver(
-        base.store,
+        base.files.store,
         base.opened.disk.at("archive"),
         ports.clock,
         events=config.archive_events,

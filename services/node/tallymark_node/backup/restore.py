@@ -268,7 +268,7 @@ class Restorer:
         folded = disk.at("checkpoints").at(folder(part.partition))
         manifest = checkpoint.load_manifest(folded)
         if manifest is not None:
-            restore_checkpoint(partition, folded, manifest, 0)
+            restore_checkpoint(partition, folded, manifest)
         columns = np.zeros(COLUMNS, dtype=np.int64)
         while partition.applied < part.end:
             found = wal.read(part.partition, partition.applied)

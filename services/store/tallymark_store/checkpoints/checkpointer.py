@@ -11,21 +11,16 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 
-from tallymark_runtime.disk import Disk, DiskError
-from tallymark_runtime.system.clock import Clock
-from tallymark_store.archive.switch import Archiving
+from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_damage import IdDamage
 from tallymark_store.checkpoints.id_merger import IdMerger
 from tallymark_store.checkpoints.id_spiller import IdSpilling
 from tallymark_store.checkpoints.log_recycler import Recycler
-from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.partition_checkpoint import PartitionCheckpoints
-from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.schedule import Backlog, due, spacing_ns
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.poll_interval import PollInterval
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
@@ -43,19 +38,12 @@ class Checkpointer:
     """Takes checkpoints of a store's partitions.
 
     Args:
-        store: the running store.
-        disk: the folder that holds a folder for each partition.
-        manifests: publishes the checkpoints.
-        pins: keep log and files from being removed.
-        clock: measures intervals.
         interval_s: the longest time between two checkpoints of a partition that has new records.
         events_max: the number of events of all partitions after which each has had a checkpoint; see
             `schedule`.
         log_bytes_max: the size at which the log is full; None: only the disk limits it.
         id_budget: how much memory event ids may take.
-        archiving: says whether the log may be dropped. With an archive, only archived records are dropped.
         expire: releases the pins of idle readers. It is called before the log is dropped.
-        offload: runs a blocking function in a thread.
 
     Attributes:
         merger: merges files of event ids, concurrently with checkpoints.
@@ -67,45 +55,28 @@ class Checkpointer:
 
     def __init__(
         self,
-        store: Store,
-        disk: Disk,
-        manifests: Manifests,
-        pins: Pins,
-        clock: Clock,
+        files: StoreFiles,
         *,
         interval_s: float,
         events_max: int,
-        log_bytes_max: int | None = None,
+        log_bytes_max: int | None,
         id_budget: IdBudget,
-        archiving: Archiving,
         expire: Callable[[], None],
-        offload: Offload,
     ) -> None:
-        damage = IdDamage(store, manifests, offload)
-        self.merger = IdMerger(store, manifests, pins, damage, offload)
+        damage = IdDamage(files)
+        self.merger = IdMerger(files, damage)
         self.recycled_bytes = self.count = self.took_ns = 0
-        self.finished_ns = clock.monotonic_ns()
-        self._store = store
-        self._manifests = manifests
-        self._clock = clock
+        self.finished_ns = files.store.clock.monotonic_ns()
+        self._store = files.store
+        self._manifests = files.manifests
+        self._clock = files.store.clock
         self._interval_ns = int(interval_s * 1e9)
         self._events_max = events_max
         self._log_bytes_max = log_bytes_max
-        self._ids = IdSpilling(store, manifests, id_budget, damage, offload)
-        self._partitions = PartitionCheckpoints(
-            store, manifests, self._ids, archiving=archiving, offload=offload
-        )
-        self._recycler = Recycler(
-            store,
-            disk,
-            manifests,
-            pins,
-            clock,
-            archiving=archiving,
-            expire=expire,
-            offload=offload,
-        )
-        self._started_ns = clock.monotonic_ns()
+        self._ids = IdSpilling(files, id_budget, damage)
+        self._partitions = PartitionCheckpoints(files, self._ids)
+        self._recycler = Recycler(files, expire)
+        self._started_ns = self._clock.monotonic_ns()
         # By partition: the start time and the offset of its last attempt.
         self._last: dict[int, tuple[int, int]] = {}
         # By partition: the time since which a due checkpoint has gone unpublished.

@@ -20,12 +20,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.disk import DiskError
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.wal import Position
 
 if TYPE_CHECKING:
@@ -47,49 +44,40 @@ class _Boundaries(NamedTuple):
 
 
 class Purger:
-    """Purges a store's files; see the module's docstring.
+    """Purges a store's files; see the module's docstring. It creates an archiver if the store has none.
 
     Args:
-        store: the running store.
         requested: by partition, the accounts whose erasure is registered at the coordinator, in order of
             arrival.
-        archiving: holds the archiver. If the store has none, the purger creates it.
         checkpointer: takes checkpoints, and drops the log.
-        manifests: the manifests of the newest checkpoints.
         make_archiver: returns an archiver whose archives aren't open yet.
         run_archiver: runs an archiver until the store stops.
         is_receiving: returns whether a snapshot is being received.
         expire: releases the pins of idle readers.
-        report: called with a message for the operator.
-        offload: runs a blocking function in a thread.
     """
 
     def __init__(
         self,
-        store: Store,
+        files: StoreFiles,
         requested: Mapping[int, Sequence[int]],
-        archiving: Archiving,
         checkpointer: Checkpointer,
-        manifests: Manifests,
         *,
         make_archiver: Callable[[], Awaitable[Archiver]],
         run_archiver: Callable[[Archiver], None],
         is_receiving: Callable[[], bool],
         expire: Callable[[], None],
-        report: Callable[[str], None],
-        offload: Offload,
     ) -> None:
-        self._store = store
+        self._store = files.store
         self._requested = requested
-        self._archiving = archiving
+        self._archiving = files.archiving
         self._checkpointer = checkpointer
-        self._manifests = manifests
+        self._manifests = files.manifests
         self._make_archiver = make_archiver
         self._run_archiver = run_archiver
         self._is_receiving = is_receiving
         self._expire = expire
-        self._report = report
-        self._offload = offload
+        self._report = files.store.report
+        self._offload = files.store.offload
         self._boundaries: dict[int, _Boundaries] = {}  # by partition
         self._due: dict[int, int] = {}  # by partition that may need a purge: its highest boundary
         self._problem = ""  # why the last purge failed; "" if it didn't

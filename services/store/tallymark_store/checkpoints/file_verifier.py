@@ -17,13 +17,10 @@ from typing import TYPE_CHECKING, Final
 
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive.manifest import ArchiveError
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.incoming_checkpoint import measure
 from tallymark_store.checkpoints.integrity import DamagedFileError, check_blocks, damage_in_use, opener_of
-from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -42,26 +39,17 @@ _READ_ATTEMPTS: Final = 3  # after this many I/O errors, a file counts as damage
 class FileVerifier:
     """Verifies the files of a store's replicas.
 
-    Args:
-        store: the running store.
-        manifests: list the checkpoints' files.
-        archiving: gives access to the archives.
-        rng: shuffles the files.
-        offload: runs a blocking function in a thread.
-
     Attributes:
         verified_bytes: the bytes verified since startup.
     """
 
-    def __init__(
-        self, store: Store, manifests: Manifests, archiving: Archiving, rng: random.Random, offload: Offload
-    ) -> None:
+    def __init__(self, files: StoreFiles, rng: random.Random) -> None:
         self.verified_bytes = 0
-        self._store = store
-        self._manifests = manifests
-        self._archiving = archiving
+        self._store = files.store
+        self._manifests = files.manifests
+        self._archiving = files.archiving
         self._rng = rng
-        self._offload = offload
+        self._offload = files.store.offload
 
     async def run(self) -> None:
         """Verify forever."""

@@ -6,30 +6,23 @@ Otherwise the replica is damaged.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import Entry
 from tallymark_store.checkpoints.integrity import DamagedFileError, check_ids, damage_in_use
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 
 
 class IdDamage:
-    """Looks for damage in a store's files of event ids.
+    """Looks for damage in a store's files of event ids."""
 
-    Args:
-        store: receives the reports of damage.
-        manifests: the manifests of the newest checkpoints.
-        offload: runs a blocking function in a thread.
-    """
-
-    def __init__(self, store: Store, manifests: Mapping[int, checkpoint.Manifest], offload: Offload) -> None:
-        self._store = store
-        self._manifests = manifests
-        self._offload = offload
+    def __init__(self, files: StoreFiles) -> None:
+        self._store = files.store
+        self._manifests = files.manifests
+        self._offload = files.store.offload
         self._unreadable: dict[int, str] = {}  # by partition: the file whose last read failed
 
     async def investigate(

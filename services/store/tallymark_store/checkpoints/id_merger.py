@@ -27,11 +27,8 @@ from tallymark_store.checkpoints.id_files import (
     merge_step,
     open_ids,
 )
-from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.disk_reserve import NO_RESERVE, DiskReserve
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
 from tallymark_store.partition.dedup.id_file import IdMerge
 from tallymark_store.partition.partition import Partition
 
@@ -85,27 +82,18 @@ class _Merge(NamedTuple):
 class IdMerger:
     """Merges the files of event ids of a store's partitions.
 
-    Args:
-        store: the running store.
-        manifests: list the files.
-        pins: protect the output until a manifest lists it.
-        damage: investigates files that can't be merged.
-        offload: runs a blocking function in a thread.
-
     Attributes:
         count: the number of merges published since startup.
     """
 
-    def __init__(
-        self, store: Store, manifests: Manifests, pins: Pins, damage: IdDamage, offload: Offload
-    ) -> None:
+    def __init__(self, files: StoreFiles, damage: IdDamage) -> None:
         self.count = 0
-        self._store = store
-        self._manifests = manifests
-        self._pins = pins
+        self._store = files.store
+        self._manifests = files.manifests
+        self._pins = files.pins
         self._damage = damage
-        self._offload = offload
-        self._reserve = DiskReserve(store.wal.segment_bytes)
+        self._offload = files.store.offload
+        self._reserve = DiskReserve(files.store.wal.segment_bytes)
         self._wake = asyncio.Event()
         # By partition: the manifest whose files failed to merge. The next attempt waits for a new manifest,
         # whose publication also removes the failed attempt's leftovers.

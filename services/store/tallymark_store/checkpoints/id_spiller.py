@@ -14,9 +14,7 @@ from tallymark_store.checkpoints.checkpoint import CheckpointError, Manifest
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_damage import IdDamage
 from tallymark_store.checkpoints.id_files import id_counts, open_ids
-from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.partition import Partition
 
@@ -24,24 +22,14 @@ _log = logging.getLogger(__name__)
 
 
 class IdSpilling:
-    """Keeps the event ids of a store's partitions within their budget.
+    """Keeps the event ids of a store's partitions within their budget."""
 
-    Args:
-        store: the running store.
-        manifests: list the files that have the ids.
-        budget: how much memory event ids may take.
-        damage: investigates files that can't be opened.
-        offload: runs a blocking function in a thread.
-    """
-
-    def __init__(
-        self, store: Store, manifests: Manifests, budget: IdBudget, damage: IdDamage, offload: Offload
-    ) -> None:
-        self._store = store
-        self._manifests = manifests
+    def __init__(self, files: StoreFiles, budget: IdBudget, damage: IdDamage) -> None:
+        self._store = files.store
+        self._manifests = files.manifests
         self._budget = budget
         self._damage = damage
-        self._offload = offload
+        self._offload = files.store.offload
 
     def is_checkpoint_due(self) -> bool:
         """Return whether the ids use so much memory that a checkpoint is due, so that they can be spilled."""

@@ -26,7 +26,7 @@ _TABLES = frozenset({"fold.cells", "fold.members", "fold.threshold_rows", "fold.
 
 
 def restore(
-    partition: Partition, disk: Disk, manifest: checkpoint.Manifest, salt: int, id_bytes: int | None = None
+    partition: Partition, disk: Disk, manifest: checkpoint.Manifest, id_bytes: int | None = None
 ) -> None:
     """Load a checkpoint into a new partition.
 
@@ -34,7 +34,6 @@ def restore(
         partition: a partition with the log's index and no state yet.
         disk: the partition's folder.
         manifest: the checkpoint's manifest.
-        salt: the seed for hash tables.
         id_bytes: the memory for event ids. The newest ids are loaded up to this size, and older ids are
             looked up in their files. None loads all ids.
 
@@ -50,7 +49,7 @@ def restore(
         partition.fold = restore_fold(
             number,
             fold_parts,
-            hash_seed=salt,
+            hash_seed=partition.salt,
             spilled=[open_cells(disk, name, number) for name in manifest.cell_files],
             alert_files=[open_alerts(disk, name, number) for name in manifest.alert_files],
         )
@@ -79,7 +78,7 @@ def restore(
     except (KeyError, ValueError, TypeError) as error:
         raise checkpoint.CheckpointError(f"the state file holds no valid account names: {error}") from None
     try:
-        partition.judged.ledger = restored_ledger(state, salt)
+        partition.judged.ledger = restored_ledger(state, partition.salt)
     except (KeyError, ValueError, TypeError, msgspec.DecodeError, RemoteProtocolError) as error:
         raise checkpoint.CheckpointError(f"the state file holds no valid grants: {error}") from None
     try:  # a checkpoint of an earlier release has no refusals

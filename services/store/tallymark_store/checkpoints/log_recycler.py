@@ -11,14 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from tallymark_runtime.disk import Disk
-from tallymark_runtime.system.clock import Clock
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import wal_start
-from tallymark_store.checkpoints.checkpoint import Manifest
-from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import PartitionIndex, Wal
 
@@ -59,39 +53,19 @@ def trim_log(wal: Wal, partitions: Mapping[int, Partition], floor: int) -> None:
 class Recycler:
     """Saves the log's state for the next recovery, and drops the log below checkpoints and archives.
 
-    Args:
-        store: the running store.
-        disk: the folder in which the log's state is saved.
-        manifests: the manifests of the newest checkpoints.
-        pins: protect parts of the log.
-        clock: measures intervals.
-        archiving: says whether the log may be dropped, and gives access to the archive, which is the only
-            other copy of raw events.
-        expire: releases the pins of idle readers.
-        offload: runs a blocking function in a thread.
+    `expire` releases the pins of idle readers.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        disk: Disk,
-        manifests: Mapping[int, Manifest],
-        pins: Pins,
-        clock: Clock,
-        *,
-        archiving: Archiving,
-        expire: Callable[[], None],
-        offload: Offload,
-    ) -> None:
-        self._store = store
-        self._disk = disk
-        self._manifests = manifests
-        self._pins = pins
-        self._clock = clock
-        self._archiving = archiving
+    def __init__(self, files: StoreFiles, expire: Callable[[], None]) -> None:
+        self._store = files.store
+        self._disk = files.checkpoints
+        self._manifests = files.manifests
+        self._pins = files.pins
+        self._clock = files.store.clock
+        self._archiving = files.archiving
         self._expire = expire
-        self._offload = offload
-        self._tried_ns = clock.monotonic_ns()  # the time of the last attempt to drop the log
+        self._offload = files.store.offload
+        self._tried_ns = self._clock.monotonic_ns()  # the time of the last attempt to drop the log
         self._archived = 0  # the number of archived events at that time
 
     @property

@@ -22,15 +22,12 @@ import numpy.typing as npt
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.system.system_calls import release_memory
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint, container, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
 from tallymark_store.checkpoints.id_spiller import IdSpilling
-from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.month_writer import write_months
 from tallymark_store.checkpoints.snapshot_publisher import publish_late
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.fold import Fold
 from tallymark_store.fold.month_records import Flush, listed
 from tallymark_store.fold.snapshots import snapshot_of
@@ -61,30 +58,14 @@ class _State(NamedTuple):
 
 
 class PartitionCheckpoints:
-    """Takes checkpoints of single partitions. Hold `Manifests.lock` meanwhile.
+    """Takes checkpoints of single partitions. Hold `Manifests.lock` meanwhile."""
 
-    Args:
-        store: the running store.
-        manifests: publishes the checkpoints.
-        ids: spills event ids after a checkpoint.
-        archiving: publishes a snapshot's archive before its checkpoint.
-        offload: runs a blocking function in a thread.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        manifests: Manifests,
-        ids: IdSpilling,
-        *,
-        archiving: Archiving,
-        offload: Offload,
-    ) -> None:
-        self._store = store
-        self._manifests = manifests
+    def __init__(self, files: StoreFiles, ids: IdSpilling) -> None:
+        self._store = files.store
+        self._manifests = files.manifests
         self._ids = ids
-        self._archiving = archiving
-        self._offload = offload
+        self._files = files
+        self._offload = files.store.offload
 
     async def take(self, partition: Partition) -> None:
         """Take a checkpoint of a partition, if it has changed since the last one.
@@ -109,7 +90,7 @@ class PartitionCheckpoints:
 
     async def _take(self, partition: Partition) -> None:
         number, store, manifests = partition.partition, self._store, self._manifests
-        await publish_late(store, manifests, self._archiving, partition)
+        await publish_late(self._files, partition)
         await manifests.resolve_failed_publish(partition)
         previous = manifests.get(number)
         is_renewed = partition.needs_log  # the last checkpoint's files may be damaged

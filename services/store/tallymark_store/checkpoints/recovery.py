@@ -110,17 +110,8 @@ def recover(
     id_bytes_each = min(START_ID_BYTES if id_bytes is None else id_bytes, START_ID_BYTES) // partition_count
 
     def recovered(number: int) -> _Found:
-        return _recover_partition(
-            disk,
-            wal,
-            recovery,
-            number,
-            dedup_window_ns=dedup_window_ns,
-            salt=salt,
-            report=report,
-            committed_end=committed_end,
-            id_bytes=id_bytes_each,
-        )
+        partition = Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt)
+        return _recover_partition(disk, wal, recovery, partition, report, committed_end, id_bytes_each)
 
     numbers = range(partition_count)
     if threads > 1 and partition_count > 1:
@@ -161,15 +152,12 @@ def _recover_partition(
     disk: Disk,
     wal: Wal,
     recovery: Recovery,
-    number: int,
-    *,
-    dedup_window_ns: int,
-    salt: int,
+    partition: Partition,
     report: Callable[[str], None],
     committed_end: Callable[[Wal, int, checkpoint.Manifest | None], int] | None,
     id_bytes: int,
 ) -> _Found:
-    partition = Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt)
+    number = partition.partition
     if recovery.is_damaged(number):
         partition.error = _damage_error(number, recovery)
         report(partition.error.message)
@@ -178,16 +166,7 @@ def _recover_partition(
     manifest: checkpoint.Manifest | None = None
     replayed = 0
     try:
-        partition, manifest = _load(
-            disk,
-            partition,
-            report,
-            wal,
-            dedup_window_ns,
-            salt,
-            is_of_other_log=recovery.start_ignored,
-            id_bytes=id_bytes,
-        )
+        partition, manifest = _load(disk, partition, report, id_bytes, is_of_other_log=recovery.start_ignored)
         upto = None
         if committed_end is not None:
             upto = max(committed_end(wal, number, manifest), partition.applied)
@@ -199,7 +178,7 @@ def _recover_partition(
             # The damage may be in a cell file, whose blocks are read only when a record needs them. The log
             # is complete, so try again without the checkpoint.
             report(f"partition {number}: perhaps the checkpoint cannot be used, folding the log again")
-            again = Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt)
+            again = partition.empty_copy()
             replayed = replay(wal, again, upto)
             # Replaying the log alone worked, so the checkpoint was damaged.
             checkpoint.discard(disk.at("checkpoints").at(folder(number)))
@@ -241,15 +220,7 @@ def _damage_error(number: int, recovery: Recovery) -> WireError:
 
 
 def _load(
-    root: Disk,
-    partition: Partition,
-    report: Callable[[str], None],
-    wal: Wal,
-    dedup_window_ns: int,
-    salt: int,
-    *,
-    is_of_other_log: bool,
-    id_bytes: int,
+    root: Disk, partition: Partition, report: Callable[[str], None], id_bytes: int, *, is_of_other_log: bool
 ) -> tuple[Partition, checkpoint.Manifest | None]:
     number = partition.partition
     disk = root.at("checkpoints").at(folder(number))
@@ -271,7 +242,7 @@ def _load(
                 f"that it held everything below {manifest.offset}",
                 partition=number,
             )
-        restore(partition, disk, manifest, salt, id_bytes)
+        restore(partition, disk, manifest, id_bytes)
         _remove_unlisted(disk, manifest)
     except (DamagedError, MemoryError):
         raise
@@ -295,7 +266,7 @@ def _load(
             # Keep another release's checkpoint until the next checkpoint, as a fallback if the log is
             # damaged.
             checkpoint.discard(disk)
-        return Partition(number, dedup_window_ns=dedup_window_ns, indexes=wal.partitions, salt=salt), None
+        return partition.empty_copy(), None
     return partition, manifest
 
 

@@ -9,36 +9,28 @@ from __future__ import annotations
 
 import logging
 
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 
 _log = logging.getLogger(__name__)
 
 
 async def publish_snapshot(
-    store: Store,
-    manifests: Manifests,
-    archiving: Archiving,
-    partition: Partition,
-    manifest: checkpoint.Manifest | None = None,
+    files: StoreFiles, partition: Partition, manifest: checkpoint.Manifest | None = None
 ) -> checkpoint.Manifest | None:
     """Publish a replica's snapshot. For arguments, result and errors, see `Manifests.publish_snapshot`."""
     start = partition.index.log_start
-    await store.committer.wait_durable(partition, start)
-    if archiving.archiver is not None:
-        await archiving.archiver.snapshots.install(partition.partition, start)
-    return await manifests.publish_snapshot(partition, manifest)
+    await files.store.committer.wait_durable(partition, start)
+    if files.archiving.archiver is not None:
+        await files.archiving.archiver.snapshots.install(partition.partition, start)
+    return await files.manifests.publish_snapshot(partition, manifest)
 
 
-async def publish_late(
-    store: Store, manifests: Manifests, archiving: Archiving, partition: Partition
-) -> None:
+async def publish_late(files: StoreFiles, partition: Partition) -> None:
     """Retry publishing the snapshot that a replica installed, if an earlier attempt failed.
 
-    Hold `manifests.lock`, and call this before writing or removing any checkpoint file: new files could have
+    Hold `Manifests.lock`, and call this before writing or removing any checkpoint file: new files could have
     the same names as the snapshot's files.
 
     Raises:
@@ -46,8 +38,8 @@ async def publish_late(
         UnavailableError: the replica was discarded meanwhile.
     """
     number, start = partition.partition, partition.index.log_start
-    newest = manifests.get(number)
+    newest = files.manifests.get(number)
     if partition.error is not None or start == 0 or (newest is not None and newest.offset >= start):
         return
-    if await publish_snapshot(store, manifests, archiving, partition) is not None:
+    if await publish_snapshot(files, partition) is not None:
         _log.info("partition %d: the snapshot of offset %d was published late", number, start)

@@ -109,18 +109,12 @@ class TotalsRebuilds:
 
     async def _fold_again(self, partition: Partition) -> None:
         """Fold the log from its start up to the partition's applied offset, and swap in the new totals."""
-        wal = self._wal
-        counted = Partition(
-            partition.partition,
-            dedup_window_ns=partition.dedup_window_ns,
-            indexes=wal.partitions,
-            salt=partition.salt,
-        )
+        counted = partition.empty_copy()
         while self._partitions.get(partition.partition) is partition:
             # `partition.applied` may still rise, because a read that began earlier folds records.
             if counted.applied < partition.applied:
                 upto = min(counted.applied + STEP, partition.applied)
-                await wait_despite_cancel(self._offload(replay, wal, counted, upto))
+                await wait_despite_cancel(self._offload(replay, self._wal, counted, upto))
                 continue
             async with partition.totals_lock.exclusive():
                 await partition.totals_lock.wait()  # an erasure's scan reads the totals without `exclusive`

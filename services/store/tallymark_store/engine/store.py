@@ -123,7 +123,7 @@ class Store:
         self._loop = asyncio.get_running_loop()
         self._checkpoints = checkpoints
         self._snapshots = snapshots
-        self._report = ports.report
+        self.report = ports.report
         self._halted = False
         self._totals_threads = DedicatedThreads(LOCKED_PARTITIONS_MAX, "totals")
         self.tail = AlertTail(
@@ -391,7 +391,7 @@ class Store:
     def discarded(self, partition: Partition, copy_id: str) -> None:
         """Discard a replica's state, and register its empty successor under the replica id `copy_id`."""
         number = partition.partition
-        self._report(f"partition {number}: this replica restarts empty")
+        self.report(f"partition {number}: this replica restarts empty")
         self.forget(number)
         self.replicating.keys.register_copy(number, copy_id)
         self.tail.changed(number)
@@ -401,10 +401,7 @@ class Store:
         """Discard a replica's checkpoint and its state in memory. The caller empties its log."""
         self._snapshots().forget(number)
         self._checkpoints.discard(number)
-        before = self.partitions[number]
-        fresh = Partition(
-            number, dedup_window_ns=before.dedup_window_ns, indexes=self.wal.partitions, salt=before.salt
-        )
+        fresh = self.partitions[number].empty_copy()
         fresh.high_watermark = 0
         self.partitions[number] = fresh
         self.progress.end_generation(number)

@@ -99,6 +99,12 @@ class Partition:
         # An error message for each damaged file that only a backup can replace, by file name.
         self.damaged_files: dict[str, str] = {}
 
+    def empty_copy(self) -> Partition:
+        """Return a new partition with the same number, settings and log, and no state."""
+        return Partition(
+            self.partition, dedup_window_ns=self.dedup_window_ns, indexes=self._indexes, salt=self.salt
+        )
+
     @property
     def index(self) -> PartitionIndex:
         """The index of this partition's records in the log."""

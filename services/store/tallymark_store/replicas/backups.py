@@ -31,9 +31,7 @@ from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, Sto
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.archive import manifest as archives
-from tallymark_store.archive.switch import Archiving
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.packed_records import pack_record
@@ -50,31 +48,18 @@ PIN_LIMITS: Final = PinLimits(count_max=4 * limits.PARTITIONS_MAX, idle_ns=120_0
 class Backups:
     """Handles the calls of a backup: `StoreBackup` and `StoreBackupRead`.
 
-    Args:
-        store: the store whose partitions are backed up.
-        disk: the store's folder.
-        pin_sets: pins the files and the log during a backup.
-        archiving: provides the archive, if archiving is on.
-        new_token: returns a random backup token.
-        offload: runs blocking disk I/O on a thread.
+    `disk` is the store's folder, and `new_token` returns a random backup token.
     """
 
     def __init__(
-        self,
-        store: Store,
-        disk: Disk,
-        pin_sets: PinSets,
-        *,
-        archiving: Archiving,
-        new_token: Callable[[], str],
-        offload: Offload,
+        self, files: StoreFiles, disk: Disk, pin_sets: PinSets, new_token: Callable[[], str]
     ) -> None:
-        self._store = store
+        self._store = files.store
         self._disk = disk
         self._pin_sets = pin_sets
-        self._archiving = archiving
+        self._archiving = files.archiving
         self._new_token = new_token
-        self._offload = offload
+        self._offload = files.store.offload
 
     @handles
     async def begin(self, call: StoreBackup) -> BackupPlan:

@@ -17,9 +17,9 @@ from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.disk import DiskError
 from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.checkpoints.checkpoint import Manifest
-from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.dedicated_threads import wait_despite_cancel
-from tallymark_store.engine.store import DAMAGE_ADVICE, Store
+from tallymark_store.engine.store import DAMAGE_ADVICE
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.coordination import Coordination
@@ -35,34 +35,25 @@ POLLS_PER_SAVE = 5  # the high watermarks are saved at every fifth poll
 class HostedReplicas:
     """The replicas on one store.
 
-    Args:
-        store: the store that runs the replicas.
-        coordination: registers the replicas at the coordinator.
-        manifests: the manifest of each partition's newest checkpoint.
-        snapshots: sends and installs snapshots.
-        node_id: this store's id.
-        new_copy_id: returns a random replica id.
-        report: receives messages for the operator.
+    `node_id` is this store's id, and `new_copy_id` returns a random replica id.
     """
 
     def __init__(
         self,
-        store: Store,
+        files: StoreFiles,
         coordination: Coordination,
-        manifests: Manifests,
         snapshots: Snapshots,
         *,
         node_id: str,
         new_copy_id: Callable[[], str],
-        report: Callable[[str], None],
     ) -> None:
-        self._store = store
+        self._store = files.store
         self._coordination = coordination
         self._node_id = node_id
-        self._manifests = manifests
+        self._manifests = files.manifests
         self._snapshots = snapshots
         self._new_copy_id = new_copy_id
-        self._report = report
+        self._report = files.store.report
 
     # ------------------------------------------------------------ creating
 

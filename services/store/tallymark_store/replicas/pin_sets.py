@@ -21,15 +21,10 @@ import msgspec
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, FileMissingError
-from tallymark_runtime.system.clock import Clock
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.incoming_checkpoint import measure
 from tallymark_store.checkpoints.integrity import DamagedFileError, check_files, damage_in_use
-from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.fold import Fold
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
@@ -97,33 +92,15 @@ class PinSet:
 
 
 class PinSets:
-    """All pin sets of a store.
+    """All pin sets of a store."""
 
-    Args:
-        store: the store whose partitions are pinned.
-        manifests: the manifest of each partition's newest checkpoint.
-        pins: protects the files and the log from deletion.
-        clock: measures how long a reader has been idle.
-        archiving: provides the archive's files, if archiving is on.
-        offload: runs blocking disk I/O on a thread.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        manifests: Manifests,
-        pins: Pins,
-        clock: Clock,
-        *,
-        archiving: Archiving,
-        offload: Offload,
-    ) -> None:
-        self._store = store
-        self._manifests = manifests
-        self._pins = pins
-        self._clock = clock
-        self._archiving = archiving
-        self._offload = offload
+    def __init__(self, files: StoreFiles) -> None:
+        self._store = files.store
+        self._manifests = files.manifests
+        self._pins = files.pins
+        self._clock = files.store.clock
+        self._archiving = files.archiving
+        self._offload = files.store.offload
         self._pin_sets: dict[str, PinSet] = {}  # by name
         # For each fold, by name, the immutable files (cells, alerts and month records) that passed the last
         # verification.

@@ -15,14 +15,11 @@ from typing import Final
 import google_crc32c
 
 from tallymark_runtime.disk import Disk, File
-from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as archives
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.engine.disk_reserve import DiskReserve
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
 from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, PIN_LIMITS
 from tallymark_store.replicas.transfers import GivenUpError, Transfer, piece_count
 from tallymark_store.replication.messages import Ask
@@ -33,30 +30,14 @@ _ARCHIVE_MANIFEST: Final = incoming_archive.staged_name("offered")
 
 
 class Fetcher:
-    """Fetches the files of snapshots.
+    """Fetches the files of snapshots."""
 
-    Args:
-        store: sends the requests.
-        archiving: receives the archive's files, if archiving is on.
-        clock: measures timeouts.
-        config: the timeouts and the transfer rate.
-        offload: runs blocking disk I/O on a thread.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        *,
-        archiving: Archiving,
-        clock: Clock,
-        config: ReplicaConfig,
-        offload: Offload,
-    ) -> None:
-        self._store = store
-        self._archiving = archiving
-        self._clock = clock
+    def __init__(self, files: StoreFiles, config: ReplicaConfig) -> None:
+        self._store = files.store
+        self._archiving = files.archiving
+        self._clock = files.store.clock
         self._config = config
-        self._offload = offload
+        self._offload = files.store.offload
         # The transfers that passed the check for disk space. Each event is set when a piece arrives or the
         # transfer is dropped.
         self._running: dict[Transfer, asyncio.Event] = {}

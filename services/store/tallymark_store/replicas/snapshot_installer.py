@@ -23,14 +23,11 @@ from typing import Final
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import incoming_archive
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.integrity import check_files
 from tallymark_store.checkpoints.loader import restore
-from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.snapshot_publisher import publish_late, publish_snapshot
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.transfers import GivenUpError, Transfer
 from tallymark_store.replication.ports import Member, Membership
@@ -44,34 +41,16 @@ _FULL_LOG_ATTEMPTS: Final = 30
 class Installer:
     """Replaces replicas' logs and states with snapshots.
 
-    Args:
-        store: the store that runs the replicas.
-        manifests: publishes the checkpoints.
-        archiving: publishes the archives, if archiving is on.
-        salt: the seed of this process's hash tables.
-        dedup_window_ns: how long a partition remembers event ids.
-        id_bytes: the memory that a partition's event ids may take when it is loaded, or None for no limit.
-        offload: runs blocking I/O and slow work on a thread.
+    `id_bytes` is the memory that a partition's event ids may take when it is loaded, or None for no limit.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        manifests: Manifests,
-        *,
-        archiving: Archiving,
-        salt: int,
-        dedup_window_ns: int,
-        id_bytes: int | None,
-        offload: Offload,
-    ) -> None:
-        self._store = store
-        self._manifests = manifests
-        self._archiving = archiving
-        self._salt = salt
-        self._dedup_window_ns = dedup_window_ns
+    def __init__(self, files: StoreFiles, id_bytes: int | None) -> None:
+        self._files = files
+        self._store = files.store
+        self._manifests = files.manifests
+        self._archiving = files.archiving
         self._id_bytes = id_bytes
-        self._offload = offload
+        self._offload = files.store.offload
         self._changing: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def changing(self, number: int) -> asyncio.Lock:
@@ -89,7 +68,7 @@ class Installer:
         async with self._manifests.lock:
             transfer.check()
             partition = self._store.partitions[number]
-            await publish_late(self._store, self._manifests, self._archiving, partition)
+            await publish_late(self._files, partition)
             await self._offload(incoming_checkpoint.clear, self._manifests.folder(number))
 
     async def clear_archive(self, number: int) -> None:
@@ -119,25 +98,18 @@ class Installer:
 
     def _load(self, transfer: Transfer, disk: Disk) -> Partition:
         """Load a snapshot into a new `Partition`, without touching the replica's current state."""
-        manifest = transfer.manifest
+        manifest, staged = transfer.manifest, incoming_checkpoint.staged(transfer.manifest)
         incoming_checkpoint.check_offered(disk, transfer.offer)
         # Check the files' own checksums too: the offer's checksums may be those of damaged files.
-        check_files(disk, incoming_checkpoint.staged(manifest))
-        partition = Partition(
-            transfer.number,
-            dedup_window_ns=self._dedup_window_ns,
-            indexes=self._store.wal.partitions,
-            salt=self._salt,
-        )
-        restore(partition, disk, incoming_checkpoint.staged(manifest), self._salt, self._id_bytes)
+        check_files(disk, staged)
+        partition = self._store.partitions[transfer.number].empty_copy()
+        restore(partition, disk, staged, self._id_bytes)
         # Give the open files the names that they will have once they are published.
         for cells, name in zip(partition.fold.state.spilled.files, manifest.cell_files, strict=True):
             cells.name = name
         for alerts, name in zip(partition.fold.alerts.files.files, manifest.alert_files, strict=True):
             alerts.name = name
-        renamed = dict(
-            zip(incoming_checkpoint.staged(manifest).month_files, manifest.month_files, strict=True)
-        )
+        renamed = dict(zip(staged.month_files, manifest.month_files, strict=True))
         for file in partition.fold.month_records.files:
             file.name = renamed[file.name]
         names = {(start, end): name for name, start, end in manifest.id_files}
@@ -202,9 +174,7 @@ class Installer:
         """Publish the snapshot once the reset of the log is durable."""
         number = transfer.number
         try:
-            await publish_snapshot(
-                self._store, self._manifests, self._archiving, partition, transfer.manifest
-            )
+            await publish_snapshot(self._files, partition, transfer.manifest)
         except (DiskError, checkpoint.CheckpointError) as error:
             # The next change of checkpoint files retries the publication (`publish_late`), and so does a
             # restart.

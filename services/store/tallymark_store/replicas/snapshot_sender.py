@@ -8,7 +8,7 @@ are archived first.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 import google_crc32c
@@ -16,9 +16,7 @@ import google_crc32c
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import manifest as archives
-from tallymark_store.archive.switch import Archiving
-from tallymark_store.checkpoints.checkpoint import Manifest
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.replicas.pin_sets import PinLimits, PinnedFile, PinSet, PinSets, archived, in_memory_file
 from tallymark_store.replication.messages import Ask, Offer, Piece
 
@@ -30,14 +28,7 @@ _READS_MAX: Final = 16  # the most concurrent reads of pieces
 
 
 class Sending:
-    """Offers snapshots, and sends their pieces.
-
-    Args:
-        store: the store that runs the replicas.
-        manifests: the manifest of each partition's newest checkpoint.
-        pin_sets: pins the files while they are sent.
-        archiving: provides the archive's files, if archiving is on.
-        spawn: runs a coroutine as a background task.
+    """Offers snapshots, and sends their pieces. `spawn` runs a coroutine as a background task.
 
     Attributes:
         sent: the number of snapshots whose checkpoint was sent completely.
@@ -45,23 +36,16 @@ class Sending:
     """
 
     def __init__(
-        self,
-        store: Store,
-        manifests: Mapping[int, Manifest],
-        pin_sets: PinSets,
-        *,
-        archiving: Archiving,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        self, files: StoreFiles, pin_sets: PinSets, spawn: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
         self.sent = self.sent_bytes = 0
-        self._store = store
-        self._manifests = manifests
+        self._store = files.store
+        self._manifests = files.manifests
         self._pin_sets = pin_sets
-        self._archiving = archiving
+        self._archiving = files.archiving
         self._spawn = spawn
-        self._offered: dict[
-            tuple[int, str], str
-        ] = {}  # by partition and node, the name of the offered snapshot
+        # By partition and node: the name of the offered snapshot.
+        self._offered: dict[tuple[int, str], str] = {}
         self._reads = 0
 
     def offer(self, number: int, to: str, epoch: int) -> None:

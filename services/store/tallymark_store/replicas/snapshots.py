@@ -15,14 +15,10 @@ from collections.abc import Callable
 
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.disk import DiskError, DiskFullError
-from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive.manifest import ArchiveError
-from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import incoming_checkpoint
 from tallymark_store.checkpoints.checkpoint import CheckpointError
-from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.ports import Offload
-from tallymark_store.engine.store import Store
+from tallymark_store.checkpoints.store_files import StoreFiles
 from tallymark_store.replicas.pin_sets import PinSets
 from tallymark_store.replicas.snapshot_fetcher import Fetcher
 from tallymark_store.replicas.snapshot_installer import Installer
@@ -42,17 +38,10 @@ class Snapshots:
     """Sends and receives snapshots for all partitions of a store. `start` it once the archive is open.
 
     Args:
-        store: the store that runs the replicas.
-        manifests: publishes the checkpoints.
         pin_sets: pins the files that are sent.
-        clock: measures timeouts.
-        archiving: provides the archive, whose files are part of a snapshot if archiving is on.
         on_erasure: asks the store to turn archiving on.
         config: the timeouts, and the rate at which replicas catch up.
-        salt: the seed of this process's hash tables.
-        dedup_window_ns: how long a partition remembers event ids.
         id_bytes: the memory that a partition's event ids may take when it is loaded, or None for no limit.
-        offload: runs blocking I/O and slow work on a thread.
 
     Attributes:
         sending: the leader's side, which offers snapshots.
@@ -63,43 +52,28 @@ class Snapshots:
 
     def __init__(
         self,
-        store: Store,
-        manifests: Manifests,
+        files: StoreFiles,
         pin_sets: PinSets,
-        clock: Clock,
         *,
-        archiving: Archiving,
         on_erasure: Callable[[], None],
         config: ReplicaConfig,
-        salt: int,
-        dedup_window_ns: int,
         id_bytes: int | None,
-        offload: Offload,
     ) -> None:
         self.installed = self.received_bytes = 0
         self._background = Background()
-        self.sending = Sending(store, manifests, pin_sets, archiving=archiving, spawn=self._background.spawn)
-        self.installer = Installer(
-            store,
-            manifests,
-            archiving=archiving,
-            salt=salt,
-            dedup_window_ns=dedup_window_ns,
-            id_bytes=id_bytes,
-            offload=offload,
-        )
-        self._store = store
-        self._manifests = manifests
+        self.sending = Sending(files, pin_sets, self._background.spawn)
+        self.installer = Installer(files, id_bytes)
+        self._store = files.store
+        self._manifests = files.manifests
         self._pin_sets = pin_sets
-        self._clock = clock
-        self._archiving = archiving
+        self._clock = files.store.clock
+        self._archiving = files.archiving
         self._on_erasure = on_erasure
         self._config = config
-        self._fetcher = Fetcher(store, archiving=archiving, clock=clock, config=config, offload=offload)
+        self._fetcher = Fetcher(files, config)
         self._transfers: dict[int, Transfer] = {}  # by partition
-        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(
-            asyncio.Lock
-        )  # guards each partition's incoming files
+        # Guards each partition's incoming files.
+        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         # By partition: the number of consecutive failed snapshots, and the time until which offers are
         # ignored.
         self._failed: dict[int, tuple[int, int]] = {}

@@ -143,7 +143,7 @@ class PartitionSplit:
         if self._archive.end_offset < start:
             self._archive = archives.extended(self._archive, start)
         if manifest is not None:
-            restore(self.partition, self.checkpoint_folder, manifest, self.partition.salt, id_bytes=0)
+            restore(self.partition, self.checkpoint_folder, manifest, id_bytes=0)
             self.partition.judged.dedup.spill(
                 manifest.offset, open_ids(self.checkpoint_folder, manifest.id_files)
             )

@@ -178,7 +178,7 @@ class PartitionCheck:
                     found=log_end,
                 )
             partition = self._partition()
-            restore(partition, disk, manifest, 0)
+            restore(partition, disk, manifest)
             if not self._are_files_sound(partition):
                 return None
         except (checkpoint.CheckpointError, RemoteProtocolError) as error:
@@ -286,7 +286,7 @@ class PartitionCheck:
         manifest = checkpoint.load_manifest(disk)
         assert manifest is not None, "it was restored a moment ago"
         partition = self._partition()
-        restore(partition, disk, manifest, 0)
+        restore(partition, disk, manifest)
         self._check_rows(partition.index.log_start, running.applied)
         return partition if self._fold(partition, partition.index.log_end) else None
 

@@ -611,9 +611,7 @@ def test_rot_does_not_come_in_with_a_snapshot(kind: str) -> None:
     transfer: Any = SimpleNamespace(
         number=0, manifest=manifest, offer=SimpleNamespace(files=files, offset=manifest.offset)
     )
-    taker: Any = SimpleNamespace(
-        _dedup_window_ns=1, _store=SimpleNamespace(wal=driver.wal), _salt=5, _id_bytes=0
-    )
+    taker: Any = SimpleNamespace(_store=driver, _id_bytes=0)
     with pytest.raises(DamagedFileError):
         Installer._load(taker, transfer, disk)
 

@@ -835,10 +835,14 @@ async def test_snapshots_that_come_in_together_have_to_fit_together() -> None:
     """Files that are still coming in count as if they were on the disk."""
     sent: list[Any] = []
     replicating = SimpleNamespace(send=lambda number, to, message: sent.append(message))
-    store: Any = SimpleNamespace(replicating=replicating, wal=SimpleNamespace(segment_bytes=100))
-    fetcher = Fetcher(
-        store, archiving=Archiving(), clock=ManualClock(), config=ReplicaConfig(), offload=asyncio.to_thread
+    store = SimpleNamespace(
+        replicating=replicating,
+        wal=SimpleNamespace(segment_bytes=100),
+        clock=ManualClock(),
+        offload=asyncio.to_thread,
     )
+    files: Any = SimpleNamespace(store=store, archiving=Archiving())
+    fetcher = Fetcher(files, ReplicaConfig())
     disk = MemoryDisk(2 * PIECE_BYTES + 99)
     other, transfer = transfer_of(offer(), PIECE_BYTES), transfer_of(offer(), PIECE_BYTES)
     other.expect({0: PIECE_BYTES}, 0)
