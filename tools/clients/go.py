@@ -57,8 +57,8 @@ def _fields(schemas: Schemas, entry: GoType) -> list[Field]:
 
 def _struct(schemas: Schemas, name: str, entry: GoType) -> str:
     fields = _fields(schemas, entry)
-    names = {one.name: entry.names.get(one.name) or released.GO_NAMES.get(one.name) for one in fields}
-    names = {key: given or _pascal(key) for key, given in names.items()}
+    given = {**released.GO_NAMES, **entry.names}
+    names = {one.name: given.get(one.name) or _pascal(one.name) for one in fields}
     rows = [*entry.before, *(_row(schemas, entry, one, names[one.name]) for one in fields)]
     rows += [_KEY] * entry.has_idempotency_key
     has_amounts = any(kind_of(one.schema) == "amount" for one in fields)
