@@ -15,7 +15,6 @@ import msgspec
 
 from tallymark import EventSource, InvalidRequestError, MetricSchema, Period
 from tallymark.reading.kept_time import unless_deleted
-from tallymark_api import limits
 from tallymark_api.requests.route import ApiContext
 from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.limits import SOURCE_METRICS_MAX
@@ -63,7 +62,7 @@ async def with_history(context: ApiContext, schema: MetricSchema) -> MetricSchem
     for other in whole:
         if len(context.metrics.counting_events_of(other.code)) >= SOURCE_METRICS_MAX:
             continue
-        loads = await context.client.loads.list(other.code, timeout=limits.CALL_SECONDS)
+        loads = await context.client.loads.list(other.code)
         if all(load.state is not LoadState.APPLIED for load in loads):
             return msgspec.structs.replace(
                 schema,
@@ -84,12 +83,12 @@ async def with_events(context: ApiContext, schema: MetricSchema) -> list[MetricS
     assert wanted is not None, "a meter has a type"
     same_type = [
         other
-        for other in await context.client.metrics.list(timeout=limits.CALL_SECONDS)
+        for other in await context.client.metrics.list()
         if other.source is not None and other.source.type == wanted.type
     ]
 
     async def has_events(code: str) -> bool:
-        read = context.client.breakdown(None, code, ALL_TIME, group_by=(), timeout=limits.CALL_SECONDS)
+        read = context.client.breakdown(None, code, ALL_TIME, group_by=())
         if (rows := await unless_deleted(read)) is None:
             raise _refused(schema, "and retention has deleted some of them")
         return any(row.value.count for row in rows)
@@ -108,9 +107,7 @@ async def _months(context: ApiContext, schemas: list[MetricSchema]) -> dict[str,
     period = Period(0, context.now_ns() - _SETTLED_NS)
 
     async def count(code: str) -> Counter[int]:
-        rows = await context.client.breakdown(
-            None, code, period, group_by=(), unit="month", time_zone="UTC", timeout=limits.CALL_SECONDS
-        )
+        rows = await context.client.breakdown(None, code, period, group_by=(), unit="month", time_zone="UTC")
         return Counter({row.period.start_ns: row.value.count for row in rows if row.period is not None})
 
     codes = [schema.code for schema in schemas]
@@ -150,14 +147,14 @@ async def fill(context: ApiContext, schema: MetricSchema) -> None:
     """
     if schema.source is None or not schema.source.metric:
         return
-    loads = await context.client.loads.list(schema.code, timeout=limits.CALL_SECONDS)
+    loads = await context.client.loads.list(schema.code)
     if any(load.state is not LoadState.STAGED for load in loads):
         return  # somebody may have taken them back since
     try:
         with with_right_to_read():
-            await context.client.backfill(schema.code, timeout=limits.CALL_SECONDS)
+            await context.client.backfill(schema.code)
     except InvalidRequestError as error:
-        await context.client.metrics.delete(schema.code, timeout=limits.CALL_SECONDS)
+        await context.client.metrics.delete(schema.code)
         raise _refused(schema, f"and it can't: {error.message}") from error
 
 

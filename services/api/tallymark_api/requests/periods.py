@@ -47,7 +47,7 @@ async def billed_period(
         if month is None:
             return period
         with with_right_to_read():  # the account's billing day
-            number = await client.account_number(account, timeout=limits.CALL_SECONDS)
+            number = await client.account_number(account)
             return billed_range(
                 await line_page(client, number, metric, period_of_argument(period), limits.CALL_SECONDS)
             )

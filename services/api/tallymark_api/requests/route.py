@@ -36,7 +36,7 @@ T = TypeVar("T")
 class ApiContext(NamedTuple):
     """The dependencies of route handlers."""
 
-    client: AsyncClient
+    client: AsyncClient  # its default timeout is `limits.CALL_SECONDS`
     metrics: MetricCache
     now_ns: Callable[[], int]  # the time
     otlp: OtlpMemory

@@ -19,7 +19,6 @@ from tallymark import (
     PeriodType,
     UniqueType,
 )
-from tallymark_api import limits
 from tallymark_api.compat.backfills import DECIMALS, with_events
 from tallymark_api.requests.route import (
     Answer,
@@ -188,7 +187,7 @@ async def create(context: ApiContext, call: Call) -> Answer:
 async def covered(context: ApiContext, call: Call) -> list[MetricSchema]:
     """Return the metrics that the caller's key covers, without those that features keep their grants in."""
     codes = call.permissions.metrics
-    found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.metrics.list()
     return [schema for schema in found if (codes is None or schema.code in codes) and not schema.is_internal]
 
 
@@ -221,14 +220,14 @@ async def listed(context: ApiContext, call: Call) -> Answer:
 async def get(context: ApiContext, call: Call) -> Answer:
     """Return a billable metric."""
     code = call.path["code"]
-    schema = await context.client.metrics.get(code, timeout=limits.CALL_SECONDS)
+    schema = await context.client.metrics.get(code)
     return Answer(200, {"billable_metric": document_of(schema)})
 
 
 async def delete(context: ApiContext, call: Call) -> Answer:
     """Delete a billable metric, and return it."""
     code = call.path["code"]
-    schema = await context.client.metrics.get(code, timeout=limits.CALL_SECONDS)
+    schema = await context.client.metrics.get(code)
     await delete_metric(context, call)
     return Answer(200, {"billable_metric": document_of(schema)})
 

@@ -23,7 +23,6 @@ from tallymark import (
     Usage,
     current_billing_period,
 )
-from tallymark_api import limits
 from tallymark_api.compat.lago.metrics import covered, document_of
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics
 from tallymark_documents import values
@@ -125,9 +124,7 @@ async def current_usage(context: ApiContext, call: Call) -> Answer:
 
     async def ask(schema: MetricSchema) -> Usage:
         async with slots:
-            return await context.client.query(
-                account, schema.code, period, filters=asked.group or None, timeout=limits.CALL_SECONDS
-            )
+            return await context.client.query(account, schema.code, period, filters=asked.group or None)
 
     found = list(zip(schemas, await asyncio.gather(*map(ask, schemas)), strict=True))
     bounds = _bounds(found, context.now_ns())

@@ -22,7 +22,6 @@ from tallymark import (
     PeriodType,
     UniqueType,
 )
-from tallymark_api import limits
 from tallymark_api.compat.backfills import DECIMALS, fill, source_of, with_history
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
 from tallymark_api.routes.metering.metrics import created, delete_metric
@@ -151,10 +150,10 @@ def schema_of(meter: NewMeter) -> MetricSchema:
 
 async def found_meter(context: ApiContext, code: str) -> tuple[MetricSchema, Meter]:
     """Return a meter with its metric. Raises NotFoundError."""
-    schema = await context.client.metrics.get(code, timeout=limits.CALL_SECONDS)
+    schema = await context.client.metrics.get(code)
     counted = None
     if schema.source is not None and schema.source.metric:
-        counted = await context.client.metrics.get(schema.source.metric, timeout=limits.CALL_SECONDS)
+        counted = await context.client.metrics.get(schema.source.metric)
     meter = meter_of(schema, counted)
     if meter is None:
         raise NotFoundError(f"the metric {code!r:.80} counts no CloudEvents: give it a `source`")
@@ -202,7 +201,7 @@ async def listed(context: ApiContext, call: Call) -> Answer:
             f"({error!s:.200})"
         ) from None
     covered = call.permissions.metrics
-    found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.metrics.list()
     meters = _meters([schema for schema in found if covered is None or schema.code in covered], found)
     size = max(1, len(meters) if listing.page_size is None else listing.page_size)
     first = (max(1, listing.page) - 1) * size
@@ -234,7 +233,7 @@ async def change(context: ApiContext, call: Call) -> Answer:
     def described(schema: MetricSchema) -> MetricSchema:
         return msgspec.structs.replace(schema, description=text or schema.description)
 
-    await context.client.metrics.edit(code, described, timeout=limits.CALL_SECONDS)
+    await context.client.metrics.edit(code, described)
     return Answer(200, (await found_meter(context, code))[1])
 
 

@@ -15,7 +15,6 @@ from typing import Any, Final
 import msgspec
 
 from tallymark import OTHER, AggType, InvalidRequestError, MetricSchema, Period, Totals
-from tallymark_api import limits
 from tallymark_api.compat.openmeter.meters import found_meter
 from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
@@ -170,11 +169,7 @@ class _Asking:
 
     async def _subjects(self) -> list[str]:
         best = await self._client.top_accounts(
-            self._schema.code,
-            self._period,
-            limit=SUBJECTS_MAX + 1,
-            filters=self._filters,
-            timeout=limits.CALL_SECONDS,
+            self._schema.code, self._period, limit=SUBJECTS_MAX + 1, filters=self._filters
         )
         if len(best) > SUBJECTS_MAX:
             raise InvalidRequestError(f"there are over {SUBJECTS_MAX} subjects: name those to group by")
@@ -195,7 +190,6 @@ class _Asking:
                 unit=unit,
                 time_zone=None if unit is None or zone == self._schema.time_zone else zone,
                 filters=self._filters,
-                timeout=limits.CALL_SECONDS,
             )
         rows = [
             Row(
@@ -279,13 +273,7 @@ async def _period(context: ApiContext, code: str, asked: Question, named: Sequen
         row.period.start_ns
         for account in (*named,) or (None,)
         for row in await context.client.breakdown(
-            account,
-            code,
-            Period(0, end_ns),
-            group_by=(),
-            unit="month",
-            time_zone=asked.window_time_zone,
-            timeout=limits.CALL_SECONDS,
+            account, code, Period(0, end_ns), group_by=(), unit="month", time_zone=asked.window_time_zone
         )
         if row.period is not None and row.value.count
     ]
@@ -330,14 +318,14 @@ def _field(text: str) -> str:
 async def subjects(context: ApiContext, call: Call) -> Answer:
     """Return the names of the accounts with usage of a meter."""
     period, code = _bounds(call), call.path["meter"]
-    listed = context.client.list_totals(code, period, timeout=limits.CALL_SECONDS)
+    listed = context.client.list_totals(code, period)
     return Answer(200, sorted([row.account async for row in listed]))
 
 
 async def group_values(context: ApiContext, call: Call) -> Answer:
     """Return the values of a meter's group."""
     period, code, key = _bounds(call), call.path["meter"], call.path["group"]
-    rows = await context.client.breakdown(None, code, period, group_by=key, timeout=limits.CALL_SECONDS)
+    rows = await context.client.breakdown(None, code, period, group_by=key)
     return Answer(200, [row.group[key] for row in rows if isinstance(row.group[key], str)])
 
 

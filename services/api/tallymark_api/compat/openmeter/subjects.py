@@ -53,7 +53,7 @@ def _check(subject: SubjectChange) -> None:
 
 
 async def _subject(context: ApiContext, key: str) -> Subject:
-    number = await context.client.account_number(values.account(key), timeout=limits.CALL_SECONDS)
+    number = await context.client.account_number(values.account(key))
     return Subject(id=str(number), key=key, display_name=key)
 
 
@@ -62,9 +62,7 @@ async def listed(context: ApiContext, _: Call) -> Answer:
     found: list[Subject] = []
     after = ""
     while True:
-        page = await context.client.accounts.page(
-            after=after, limit=limits.PAGE_MAX, timeout=limits.CALL_SECONDS
-        )
+        page = await context.client.accounts.page(after=after, limit=limits.PAGE_MAX)
         found += [
             Subject(id=str(item.account_id), key=item.account, display_name=item.account) for item in page
         ]

@@ -8,7 +8,6 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import NotAllowedError, internal
-from tallymark_api import limits
 from tallymark_api.requests.route import (
     ADMINISTERING,
     Answer,
@@ -59,7 +58,7 @@ class RightsOut(msgspec.Struct, frozen=True, kw_only=True):
 
 async def list_keys(context: ApiContext, _: Call) -> Answer:
     """Return all keys."""
-    found = await context.client.keys.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.keys.list()
     return Answer(200, KeysOut([key_out(key) for key in found], found.required))
 
 
@@ -74,14 +73,13 @@ async def create_key(context: ApiContext, call: Call) -> Answer:
         accounts=wanted.accounts,
         metric_codes=wanted.metrics,
         expires_in=wanted.expires_in,
-        timeout=limits.CALL_SECONDS,
     )
     return Answer(201, key_out(made))
 
 
 async def revoke_key(context: ApiContext, call: Call) -> Answer:
     """Revoke a key."""
-    await context.client.keys.revoke(call.path["name"], timeout=limits.CALL_SECONDS)
+    await context.client.keys.revoke(call.path["name"])
     return Answer(204)
 
 
@@ -95,12 +93,7 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
             "Bearer tm_…`"
         )
     token = await internal.create_token(
-        context.client,
-        call.key_digest,
-        account,
-        expires_in=wanted.expires_in,
-        sets_caps=wanted.sets_caps,
-        timeout=limits.CALL_SECONDS,
+        context.client, call.key_digest, account, expires_in=wanted.expires_in, sets_caps=wanted.sets_caps
     )
     return Answer(201, TokenOut(token))
 

@@ -40,7 +40,6 @@ async def list_alerts(context: ApiContext, call: Call) -> Answer:
         start=None if period is None else rfc3339(period.start_ns),
         end=None if period is None else rfc3339(period.end_ns),
         limit=params.limit,
-        timeout=limits.CALL_SECONDS,
     )
     decimals = await shown_decimals(context, params.whole, {alert.metric_code for alert in page})
     return Answer(

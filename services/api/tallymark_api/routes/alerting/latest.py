@@ -8,7 +8,6 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import Reason
-from tallymark_api import limits
 from tallymark_api.otlp.warnings import TelemetryNote
 from tallymark_api.requests.rejections import RefusedRequest
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
@@ -61,7 +60,6 @@ async def latest(context: ApiContext, call: Call) -> Answer:
         only_refused=params.refused == "true",
         id=params.id,
         limit=params.limit,
-        timeout=limits.CALL_SECONDS,
     )
     decimals = await decimals_of(
         context, {one.event.metric_code for one in found if one.reason not in _WITHOUT_METRIC}
@@ -90,7 +88,7 @@ class LatestAlerts(msgspec.Struct, frozen=True):
 
 async def latest_alerts(context: ApiContext, call: Call) -> Answer:
     """Return the newest alerts of all accounts."""
-    found = await context.client.latest_alerts(limit=call.params.limit, timeout=limits.CALL_SECONDS)
+    found = await context.client.latest_alerts(limit=call.params.limit)
     decimals = await decimals_of(context, {alert.metric_code for alert in found})
     return Answer(200, LatestAlerts([alert_out(alert, decimals) for alert in found]))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from tallymark.cluster.webhooks import secret_of
-from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Route
 from tallymark_api.routes.metering.event_lists import decimals_of
 from tallymark_documents.alerts import DeadLetterOut, WebhookOut, dead_letter_out, webhook_out
@@ -38,7 +37,7 @@ class DeadLettersOut(msgspec.Struct, frozen=True):
 
 async def list_webhooks(context: ApiContext, _: Call) -> Answer:
     """Return all webhooks."""
-    found = await context.client.webhooks.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.webhooks.list()
     return Answer(200, WebhooksOut([webhook_out(webhook) for webhook in found]))
 
 
@@ -52,36 +51,31 @@ async def create_webhook(context: ApiContext, call: Call) -> Answer:
         metric_codes=wanted.metrics,
         description=wanted.description,
         from_start=wanted.from_start,
-        timeout=limits.CALL_SECONDS,
     )
     return Answer(201, webhook_out(made))
 
 
 async def get_webhook(context: ApiContext, call: Call) -> Answer:
     """Return a webhook."""
-    return Answer(
-        200, webhook_out(await context.client.webhooks.get(call.path["id"], timeout=limits.CALL_SECONDS))
-    )
+    return Answer(200, webhook_out(await context.client.webhooks.get(call.path["id"])))
 
 
 async def delete_webhook(context: ApiContext, call: Call) -> Answer:
     """Delete a webhook."""
-    await context.client.webhooks.delete(call.path["id"], timeout=limits.CALL_SECONDS)
+    await context.client.webhooks.delete(call.path["id"])
     return Answer(204)
 
 
 async def list_dead_letters(context: ApiContext, call: Call) -> Answer:
     """Return the alerts that could not be delivered to a webhook."""
-    found = await context.client.webhooks.dead_letters(
-        call.path["id"], limit=WEBHOOK_DEAD_LETTERS_MAX, timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.webhooks.dead_letters(call.path["id"], limit=WEBHOOK_DEAD_LETTERS_MAX)
     places = await decimals_of(context, {letter.alert.metric_code for letter in found})
     return Answer(200, DeadLettersOut([dead_letter_out(letter, places) for letter in found], found.total))
 
 
 async def redeliver(context: ApiContext, call: Call) -> Answer:
     """Try the dead letters of a webhook again."""
-    found = await context.client.webhooks.redeliver(call.path["id"], timeout=limits.CALL_SECONDS)
+    found = await context.client.webhooks.redeliver(call.path["id"])
     return Answer(200, webhook_out(found))
 
 

@@ -9,7 +9,6 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import CapState
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics
 from tallymark_api.routes.allowances.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.allowances.subscriptions import AccountParams
@@ -78,11 +77,7 @@ async def list_caps(context: ApiContext, call: Call) -> Answer:
     """Return an account's caps."""
     params: CapParams = call.params
     found = await context.client.caps.list(
-        named_account(call),
-        params.feature,
-        value=params.value,
-        limit=params.limit,
-        timeout=limits.CALL_SECONDS,
+        named_account(call), params.feature, value=params.value, limit=params.limit
     )
     return await _answer(context, call, found)
 
@@ -96,7 +91,6 @@ async def set_cap(context: ApiContext, call: Call) -> Answer:
         cap_of(wanted.cap, await decimals_of(context, wanted.feature)),
         expires_at=wanted.expires_at,
         by_customer=wanted.by_customer or call.permissions.is_customer,
-        timeout=limits.CALL_SECONDS,
     )
     return await _answer(context, call, found)
 
@@ -110,7 +104,6 @@ async def remove_cap(context: ApiContext, call: Call) -> Answer:
         wanted.code,
         by_customer=wanted.by_customer or call.permissions.is_customer,
         temporary=wanted.temporary,
-        timeout=limits.CALL_SECONDS,
     )
     return await _answer(context, call, found)
 

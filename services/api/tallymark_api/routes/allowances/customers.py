@@ -103,7 +103,6 @@ async def list_customers(context: ApiContext, call: Call) -> Answer:
         outgrown=_FLAGS[params.outgrown],
         limit=params.limit,
         cursor=params.cursor or None,
-        timeout=limits.CALL_SECONDS,
     )
     rows = [_customer_document(context, params.feature, one, decimals) for one in page.rows]
     return Answer(200, CustomerDocuments(rows, page.total, page.cursor))
@@ -126,7 +125,6 @@ async def least_left(context: ApiContext, call: Call) -> Answer:
         params.feature,
         search=params.search,
         used_since=from_ns(context.now_ns() - _REACH_NS),
-        timeout=limits.CALL_SECONDS,
     )
     page, refused = await recent(order="left", limit=params.limit), await recent(allowed=False, limit=0)
     unit = context.metrics.unit_name(params.feature)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always, covered_metrics
 from tallymark_api.routes.allowances.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.allowances.grants import grants_of_call
@@ -31,7 +30,7 @@ async def get_entitlement(context: ApiContext, call: Call) -> Answer:
     """Return what an account may use of a feature."""
     params: OwnEntitlementParams = call.params
     account, decimals = named_account(call), await decimals_of(context, params.feature)
-    found = await context.client.entitlement(account, params.feature, timeout=limits.CALL_SECONDS)
+    found = await context.client.entitlement(account, params.feature)
     name = params.account or own_name(call)
     unit = context.metrics.unit_name(params.feature)
     return Answer(200, entitlement_document(name, params.feature, found, decimals, unit))
@@ -39,7 +38,7 @@ async def get_entitlement(context: ApiContext, call: Call) -> Answer:
 
 async def list_entitlements(context: ApiContext, call: Call) -> Answer:
     """Return what an account may use of every feature."""
-    found = await context.client.entitlements(named_account(call), timeout=limits.CALL_SECONDS)
+    found = await context.client.entitlements(named_account(call))
     name = call.params.account or own_name(call)
     decimals = await decimals_by_feature(
         context, [code for code in found if covers_feature(call.permissions, code)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from tallymark import Refusals
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Route, always
 from tallymark_api.routes.allowances.entitlements import CUSTOMERS_READING
 from tallymark_api.routes.allowances.features import decimals_of
@@ -40,18 +39,14 @@ async def list_months(context: ApiContext, call: Call) -> Answer:
     """Return what an account has used of a feature in some months."""
     params: MonthsParams = call.params
     period, decimals = period_of(params), await decimals_of(context, params.feature)
-    found = await context.client.feature_usage(
-        values.account(params.account), params.feature, period, timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.feature_usage(values.account(params.account), params.feature, period)
     return Answer(200, MonthDocuments([month_document(month, decimals) for month in found]))
 
 
 async def list_refusals(context: ApiContext, call: Call) -> Answer:
     """Return an account's refusals of a feature."""
     params: EntitlementParams = call.params
-    found = await context.client.refusals(
-        values.account(params.account), params.feature, timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.refusals(values.account(params.account), params.feature)
     return Answer(200, await refusal_documents(context, found))
 
 

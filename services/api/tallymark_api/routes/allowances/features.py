@@ -8,7 +8,6 @@ from itertools import islice
 import msgspec
 
 from tallymark import AlreadyExistsError, Feature, InvalidRequestError, MetricSchema
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
 from tallymark_documents.features import FeatureDocument, feature_document, feature_of, unit_of
 from tallymark_documents.plans import Decimals
@@ -31,7 +30,7 @@ async def create_feature(context: ApiContext, call: Call) -> Answer:
     """Create a feature; the same one again is no error."""
     feature = await _feature_of(context, call.document)
     try:
-        made = await context.client.features.create(feature, timeout=limits.CALL_SECONDS)
+        made = await context.client.features.create(feature)
     except AlreadyExistsError as error:
         if not error.identical:
             raise
@@ -41,7 +40,7 @@ async def create_feature(context: ApiContext, call: Call) -> Answer:
 
 async def list_features(context: ApiContext, call: Call) -> Answer:
     """Return the features that the caller's key covers."""
-    found = await context.client.features.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.features.list()
     return Answer(
         200,
         FeatureDocuments(
@@ -59,7 +58,7 @@ async def get_feature(context: ApiContext, call: Call) -> Answer:
     code = call.path["code"]
     return Answer(
         200,
-        await _document_of(context, await context.client.features.get(code, timeout=limits.CALL_SECONDS)),
+        await _document_of(context, await context.client.features.get(code)),
     )
 
 
@@ -68,13 +67,13 @@ async def update_feature(context: ApiContext, call: Call) -> Answer:
     feature = await _feature_of(context, call.document)
     if feature.code != call.path["code"]:
         raise InvalidRequestError("the code in the body differs from the code in the path")
-    changed = await context.client.features.update(feature, timeout=limits.CALL_SECONDS)
+    changed = await context.client.features.update(feature)
     return Answer(200, await _document_of(context, changed))
 
 
 async def delete_feature(context: ApiContext, call: Call) -> Answer:
     """Delete a feature."""
-    await context.client.features.delete(call.path["code"], timeout=limits.CALL_SECONDS)
+    await context.client.features.delete(call.path["code"])
     return Answer(204)
 
 

@@ -10,7 +10,6 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from tallymark import NotFoundError
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_documents import values
@@ -84,7 +83,6 @@ async def create_grant(context: ApiContext, call: Call) -> Answer:
         limit=wanted.limit,
         max_overage=amount_of(wanted.max_overage, decimals),
         expires_at=wanted.expires_at,
-        timeout=limits.CALL_SECONDS,
     )
     return Answer(201 if is_new else 200, GrantMade(is_new))
 
@@ -103,7 +101,6 @@ async def change_grant(context: ApiContext, call: Call) -> Answer:
         limit=wanted.limit,
         max_overage=amount_of(wanted.max_overage, decimals),
         expires_at=wanted.expires_at,
-        timeout=limits.CALL_SECONDS,
     )
     # A list shows every id as text, such as the integer that the SDK gives a grant without an id.
     *first, last = [*map(decode_event_id, event_ids_named(wanted.id))] or [wanted.id]
@@ -120,7 +117,7 @@ async def list_grants(context: ApiContext, call: Call) -> Answer:
     params: EntitlementParams = call.params
     account = values.account(params.account)
     decimals = await decimals_of(context, params.feature)
-    found = await context.client.grants(account, params.feature, timeout=limits.CALL_SECONDS)
+    found = await context.client.grants(account, params.feature)
     return Answer(200, GrantDocuments([grant_document(grant, decimals) for grant in found]))
 
 

@@ -60,7 +60,7 @@ async def _plan_in(context: ApiContext, call: Call) -> Plan:
     if document.code != call.path.get("code", document.code):
         raise InvalidRequestError("the code in the body differs from the code in the path")
     if any(allowance.caps for allowance in document.features.values()):
-        for current in await context.client.plans.list(timeout=limits.CALL_SECONDS):
+        for current in await context.client.plans.list():
             if current.code == document.code:
                 document = with_cap_names(document, current)
     return plan_of(document, await decimals_by_feature(context, document.features))
@@ -74,22 +74,22 @@ async def create_plan(context: ApiContext, call: Call) -> Answer:
     """Create a plan; the same one again is no error."""
     plan, plans = await _plan_in(context, call), context.client.plans
     try:
-        return Answer(201, await _document_of(context, await plans.create(plan, timeout=limits.CALL_SECONDS)))
+        return Answer(201, await _document_of(context, await plans.create(plan)))
     except AlreadyExistsError as error:
         if not error.identical:
             raise
-    return Answer(200, await _document_of(context, await plans.get(plan.code, timeout=limits.CALL_SECONDS)))
+    return Answer(200, await _document_of(context, await plans.get(plan.code)))
 
 
 async def update_plan(context: ApiContext, call: Call) -> Answer:
     """Store a new version of a plan."""
-    found = await context.client.plans.update(await _plan_in(context, call), timeout=limits.CALL_SECONDS)
+    found = await context.client.plans.update(await _plan_in(context, call))
     return Answer(200, await _document_of(context, found))
 
 
 async def preview_plan(context: ApiContext, call: Call) -> Answer:
     """Check a new or changed plan."""
-    found = await context.client.plans.preview(await _plan_in(context, call), timeout=limits.CALL_SECONDS)
+    found = await context.client.plans.preview(await _plan_in(context, call))
     return Answer(200, await _document_of(context, found))
 
 
@@ -98,11 +98,7 @@ async def what_if(context: ApiContext, call: Call) -> Answer:
     asked: WhatIfRequest = call.document
     plan = plan_of(asked.plan, await decimals_by_feature(context, asked.plan.features))
     found = await context.client.plans.what_if(
-        plan,
-        instead_of=asked.instead_of,
-        versions=asked.versions,
-        months=asked.months,
-        timeout=limits.CALL_SECONDS,
+        plan, instead_of=asked.instead_of, versions=asked.versions, months=asked.months
     )
     decimals = await decimals_by_feature(context, [one.feature for one in found.features])
     return Answer(200, what_if_document(found, decimals, asked.limit))
@@ -110,39 +106,37 @@ async def what_if(context: ApiContext, call: Call) -> Answer:
 
 async def list_plans(context: ApiContext, _: Call) -> Answer:
     """Return the current version of every plan."""
-    found = await context.client.plans.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.plans.list()
     return Answer(200, PlanDocuments([await _document_of(context, plan) for plan in found]))
 
 
 async def get_plan(context: ApiContext, call: Call) -> Answer:
     """Return a plan."""
-    found = await context.client.plans.get(call.path["code"], timeout=limits.CALL_SECONDS)
+    found = await context.client.plans.get(call.path["code"])
     return Answer(200, await _document_of(context, found))
 
 
 async def list_versions(context: ApiContext, call: Call) -> Answer:
     """Return all versions of a plan."""
-    found = await context.client.plans.versions(call.path["code"], timeout=limits.CALL_SECONDS)
+    found = await context.client.plans.versions(call.path["code"])
     return Answer(200, PlanDocuments([await _document_of(context, plan) for plan in found]))
 
 
 async def delete_plan(context: ApiContext, call: Call) -> Answer:
     """Delete a plan."""
-    await context.client.plans.delete(call.path["code"], timeout=limits.CALL_SECONDS)
+    await context.client.plans.delete(call.path["code"])
     return Answer(204)
 
 
 async def count_subscribers(context: ApiContext, _: Call) -> Answer:
     """Return how many accounts each version has."""
-    return Answer(
-        200, SubscriberCounts(await context.client.plans.subscriber_counts(timeout=limits.CALL_SECONDS))
-    )
+    return Answer(200, SubscriberCounts(await context.client.plans.subscriber_counts()))
 
 
 async def migrate(context: ApiContext, call: Call) -> Answer:
     """Migrate a plan's subscribers, or preview that."""
     options = msgspec.structs.asdict(call.document)
-    found = await context.client.plans.migrate(call.path["code"], **options, timeout=limits.CALL_SECONDS)
+    found = await context.client.plans.migrate(call.path["code"], **options)
     decimals = await decimals_by_feature(context, [one.feature for one in found.changes])
     return Answer(200, migration_document(found, decimals))
 

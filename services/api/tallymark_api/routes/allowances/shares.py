@@ -9,7 +9,6 @@ from msgspec import Meta
 
 from tallymark import internal
 from tallymark.limits.shares import InUse
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
 from tallymark_api.routes.allowances.takes import account_of, rate_decimals, stored_value
 from tallymark_documents import values
@@ -69,9 +68,7 @@ async def check_shares(context: ApiContext, call: Call) -> Answer:
     """Say which shares have ended."""
     asked: SharesToCheck = call.document
     shares = [InUse(values.account(one.account), one.metric, one.feature, one.rate) for one in asked.shares]
-    return Answer(
-        200, EndedShares(await internal.ended_shares(context.client, shares, timeout=limits.CALL_SECONDS))
-    )
+    return Answer(200, EndedShares(await internal.ended_shares(context.client, shares)))
 
 
 async def share(context: ApiContext, call: Call) -> Answer:
@@ -86,7 +83,6 @@ async def share(context: ApiContext, call: Call) -> Answer:
         asked.id,
         wanted,
         covered=None if covered is None else sorted(covered),
-        timeout=limits.CALL_SECONDS,
     )
     more = await rate_decimals(context, asked.metric) if found.feature else 0
     return Answer(

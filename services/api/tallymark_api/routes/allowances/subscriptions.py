@@ -148,7 +148,7 @@ async def _arguments(context: ApiContext, call: Call) -> dict[str, Any]:
     given = msgspec.structs.asdict(call.document)
     if overrides := given.get("overrides"):
         given["overrides"] = allowances_of(overrides, await decimals_by_feature(context, overrides))
-    return {**given, "account": values.account(given["account"]), "timeout": limits.CALL_SECONDS}
+    return {**given, "account": values.account(given["account"])}
 
 
 async def _listed(context: ApiContext, found: Sequence[Subscription]) -> Answer:
@@ -192,7 +192,7 @@ async def withdraw_change(context: ApiContext, call: Call) -> Answer:
 async def list_subscriptions(context: ApiContext, call: Call) -> Answer:
     """Return an account's subscriptions."""
     found = await context.client.subscriptions(
-        named_account(call), include_paused=call.params.include_paused == "true", timeout=limits.CALL_SECONDS
+        named_account(call), include_paused=call.params.include_paused == "true"
     )
     return await _listed(context, found)
 

@@ -86,7 +86,6 @@ async def take(context: ApiContext, call: Call) -> Answer:
         id=wanted.id or _id_of(call),
         timestamp=None if wanted.time is None else to_ns(wanted.time),
         properties=wanted.properties,
-        timeout=limits.CALL_SECONDS,
     )
     if found.reason is not Reason.NO_FEATURE:
         decimals = (decimals or 0) + await rate_decimals(context, wanted.metric)
@@ -113,7 +112,6 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
             id=wanted.id,
             seconds=wanted.seconds,
             properties=wanted.properties,
-            timeout=limits.CALL_SECONDS,
         )
     except LimitReachedError as error:
         left = values.shown(error.left or 0, decimals)
@@ -146,7 +144,7 @@ async def settle(context: ApiContext, call: Call) -> Answer:
     wanted: Settlement = call.document
     account = values.account(wanted.account)
     if not wanted.used:  # a settlement with nothing would refuse usage that is reported later
-        await context.client.release(account, wanted.feature, wanted.id, timeout=limits.CALL_SECONDS)
+        await context.client.release(account, wanted.feature, wanted.id)
         return Answer(204)
     used = {metric: (await stored_value(context, metric, value))[0] for metric, value in wanted.used.items()}
     time = None if context.has_test_clock and values.is_own_time(wanted.time) else wanted.time
@@ -163,9 +161,7 @@ async def refund(context: ApiContext, call: Call) -> Answer:
     """Void the take that a secret stands for."""
     wanted: Refund = call.document
     account = values.account(wanted.account)
-    found = await internal.refund(
-        context.client, account, wanted.metric, wanted.secret, timeout=limits.CALL_SECONDS
-    )
+    found = await internal.refund(context.client, account, wanted.metric, wanted.secret)
     return Answer(200, RefundAnswer(found))
 
 

@@ -88,7 +88,7 @@ async def close_bills(context: ApiContext, call: Call) -> Answer:
     """Close the bills of a month."""
     wanted: MonthToClose = call.document
     account = None if wanted.account is None else values.account(wanted.account)
-    found = await context.client.close_bills(wanted.month, account=account, timeout=limits.CALL_SECONDS)
+    found = await context.client.close_bills(wanted.month, account=account)
     return Answer(200, ClosedDocument(**msgspec.structs.asdict(found)))
 
 

@@ -142,7 +142,7 @@ async def apply(context: ApiContext, call: Call) -> Answer:
             await internal.preview_correction(corrections, terms, _TIMEOUT)
         ).terms  # a repeat would preview the amended events
     effect = await corrections.apply(
-        terms, new.name, reason=new.reason, author=new.author, with_load=new.with_load, timeout=_TIMEOUT
+        terms, new.name, reason=new.reason, author=new.author, with_load=new.with_load
     )
     return Answer(200, await _effect(context, call, effect))
 
@@ -150,17 +150,15 @@ async def apply(context: ApiContext, call: Call) -> Answer:
 async def revert(context: ApiContext, call: Call) -> Answer:
     """End a correction."""
     code, name, account = call.path["code"], call.path["name"], _account(call.params)
-    found = await context.client.corrections.get(code, name, account=account, timeout=_TIMEOUT)
+    found = await context.client.corrections.get(code, name, account=account)
     check_subject(call.permissions, code, found.terms.choice.account_id)
-    effect = await context.client.corrections.revert(code, name, account=account, timeout=_TIMEOUT)
+    effect = await context.client.corrections.revert(code, name, account=account)
     return Answer(200, await _effect(context, call, effect))
 
 
 async def list_corrections(context: ApiContext, call: Call) -> Answer:
     """List a metric's corrections."""
-    found = await context.client.corrections.list(
-        call.path["code"], account=_account(call.params), timeout=_TIMEOUT
-    )
+    found = await context.client.corrections.list(call.path["code"], account=_account(call.params))
     return Answer(200, CorrectionsOut([*map(correction_out, found)]))
 
 
@@ -168,7 +166,7 @@ async def list_adjustments(context: ApiContext, call: Call) -> Answer:
     """List a metric's adjustments."""
     params: AdjustmentParams = call.params
     found = await context.client.adjustments.list(
-        call.path["code"], account=_account(params), settled=params.settled == "true", timeout=_TIMEOUT
+        call.path["code"], account=_account(params), settled=params.settled == "true"
     )
     return Answer(200, await _adjustments(context, found))
 
@@ -182,7 +180,6 @@ async def settle_adjustments(context: ApiContext, call: Call) -> Answer:
         credit_note=wanted.credit_note,
         invoice=wanted.invoice,
         account=_account(wanted),
-        timeout=_TIMEOUT,
     )
     return Answer(200, await _adjustments(context, found))
 

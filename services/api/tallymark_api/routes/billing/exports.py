@@ -11,7 +11,6 @@ from typing import Literal
 import msgspec
 
 from tallymark import InvalidRequestError
-from tallymark_api import limits
 from tallymark_api.requests.large_responses import check_size
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import exports
@@ -64,7 +63,7 @@ async def export(context: ApiContext, call: Call) -> Answer:
         schemas = (
             await exports.countable(client)
             if params.metric is None
-            else [await client.metrics.get(params.metric, timeout=limits.CALL_SECONDS)]
+            else [await client.metrics.get(params.metric)]
         )
         codes = [schema.code for schema in schemas]
         sources = [partial(rows.of_metrics, schemas, are_all=params.metric is None)]

@@ -58,7 +58,7 @@ class CustomersOut(msgspec.Struct, frozen=True):
 
 async def list_senders(context: ApiContext, _: Call) -> Answer:
     """Return all senders."""
-    found = await context.client.senders.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.senders.list()
     return Answer(200, SendersOut([sender_out(sender) for sender in found]))
 
 
@@ -76,7 +76,6 @@ async def create_sender(context: ApiContext, call: Call) -> Answer:
         start=wanted.start,
         report_time=wanted.report_time,
         in_units=wanted.in_units,
-        timeout=limits.CALL_SECONDS,
     )
     return Answer(201, sender_out(made))
 
@@ -90,45 +89,39 @@ def _url(url: str) -> str:
 
 async def get_sender(context: ApiContext, call: Call) -> Answer:
     """Return a sender."""
-    return Answer(
-        200, sender_out(await context.client.senders.get(call.path["id"], timeout=limits.CALL_SECONDS))
-    )
+    return Answer(200, sender_out(await context.client.senders.get(call.path["id"])))
 
 
 async def delete_sender(context: ApiContext, call: Call) -> Answer:
     """Delete a sender."""
-    await context.client.senders.delete(call.path["id"], timeout=limits.CALL_SECONDS)
+    await context.client.senders.delete(call.path["id"])
     return Answer(204)
 
 
 async def pause_sender(context: ApiContext, call: Call) -> Answer:
     """Have a sender send nothing."""
-    found = await context.client.senders.pause(call.path["id"], timeout=limits.CALL_SECONDS)
+    found = await context.client.senders.pause(call.path["id"])
     return Answer(200, sender_out(found))
 
 
 async def resume_sender(context: ApiContext, call: Call) -> Answer:
     """Resume a sender."""
     wanted: Resumption = call.document
-    found = await context.client.senders.resume(
-        call.path["id"], start=wanted.start, timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.senders.resume(call.path["id"], start=wanted.start)
     return Answer(200, sender_out(found))
 
 
 async def settle_report(context: ApiContext, call: Call) -> Answer:
     """Say whether the address has a report."""
     wanted: ReportSettlement = call.document
-    found = await context.client.senders.settle(
-        call.path["id"], wanted.identifier, taken=wanted.taken, timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.senders.settle(call.path["id"], wanted.identifier, taken=wanted.taken)
     return Answer(200, sender_out(found))
 
 
 async def set_customers(context: ApiContext, call: Call) -> Answer:
     """Store which Stripe customers accounts are."""
     async with context.customers:  # calls that run side by side would make each other start again
-        count = await context.client.senders.set_customers(call.document, timeout=limits.CALL_SECONDS)
+        count = await context.client.senders.set_customers(call.document)
     return Answer(200, CustomersOut(count))
 
 

@@ -7,7 +7,6 @@ from typing import Any
 import msgspec
 
 from tallymark import InvalidRequestError, MetricSchema
-from tallymark_api import limits
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_api.routes.allowances.feature_usage import refusal_documents
@@ -48,12 +47,7 @@ async def void_event(context: ApiContext, call: Call) -> Answer:
     wanted: EventToVoid = call.document
     account, schema = await _named(context, wanted)
     found = await context.client.void(
-        account,
-        wanted.metric,
-        id=wanted.id,
-        place=_place(wanted.place),
-        reason=wanted.reason,
-        timeout=limits.CALL_SECONDS,
+        account, wanted.metric, id=wanted.id, place=_place(wanted.place), reason=wanted.reason
     )
     return Answer(200, voided_out(found, schema))
 
@@ -71,7 +65,6 @@ async def amend_event(context: ApiContext, call: Call) -> Answer:
         timestamp=wanted.time,
         properties=wanted.properties,
         reason=wanted.reason,
-        timeout=limits.CALL_SECONDS,
     )
     return Answer(200, voided_out(found, schema))
 
@@ -81,7 +74,7 @@ async def explain(context: ApiContext, call: Call) -> Answer:
     params: ExplainParams = call.params
     account = values.account(params.account)
     period = await billed_period(context.client, params, params.metric, account)
-    found = await context.client.explain(account, params.metric, period, timeout=limits.CALL_SECONDS)
+    found = await context.client.explain(account, params.metric, period)
     document = explanation_out(found, params.account)
     if found.refusals is not None and covers_feature(call.permissions, found.refusals.feature):
         document = msgspec.structs.replace(
@@ -95,7 +88,7 @@ async def statement(context: ApiContext, call: Call) -> Answer:
     params: ExplainParams = call.params
     account = values.account(params.account)
     period = await billed_period(context.client, params, params.metric, account)
-    found = await context.client.statement(account, params.metric, period, timeout=limits.CALL_SECONDS)
+    found = await context.client.statement(account, params.metric, period)
     return Answer(200, found.text.encode())
 
 

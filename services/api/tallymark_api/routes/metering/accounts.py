@@ -39,9 +39,7 @@ async def list_accounts(context: ApiContext, call: Call) -> Answer:
     accounts: list[NamedAccount] = []
     after = _name_of(params.cursor)
     for _ in range(ACCOUNTS_MAX // limits.SHORT_PAGE):
-        found = await context.client.accounts.page(
-            prefix=params.prefix, after=after, limit=size, timeout=limits.CALL_SECONDS
-        )
+        found = await context.client.accounts.page(prefix=params.prefix, after=after, limit=size)
         accounts += [
             NamedAccount(item.account, str(item.account_id)) for item in found if is_wanted(item.account)
         ]
@@ -56,7 +54,7 @@ async def list_accounts(context: ApiContext, call: Call) -> Answer:
 
 async def forget_account(context: ApiContext, call: Call) -> Answer:
     """Forget an account's name."""
-    found = await context.client.accounts.forget(call.path["account"], timeout=limits.CALL_SECONDS)
+    found = await context.client.accounts.forget(call.path["account"])
     return Answer(200, NamedAccount(found.account, str(found.account_id)))
 
 
@@ -87,20 +85,14 @@ async def set_billing(context: ApiContext, call: Call) -> Answer:
     """Give an account a billing day and a time zone."""
     wanted: NewBilling = call.document
     found = await context.client.accounts.set_billing(
-        values.account(wanted.account),
-        day=wanted.day,
-        time_zone=wanted.time_zone,
-        since=wanted.since,
-        timeout=limits.CALL_SECONDS,
+        values.account(wanted.account), day=wanted.day, time_zone=wanted.time_zone, since=wanted.since
     )
     return Answer(200, billing_document(found))
 
 
 async def get_billing(context: ApiContext, call: Call) -> Answer:
     """Return an account's own month."""
-    found = await context.client.accounts.billing(
-        named_account(call), at=call.params.at, timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.accounts.billing(named_account(call), at=call.params.at)
     return Answer(200, billing_document(found))
 
 

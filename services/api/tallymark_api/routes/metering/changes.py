@@ -86,7 +86,7 @@ async def changes(context: ApiContext, call: Call) -> Answer:
 
 async def _totals(context: ApiContext, params: ChangeParams, period: PeriodLike) -> dict[str, Decimal]:
     """Return by name the totals of the accounts that are searched for."""
-    rows = context.client.list_totals(params.metric, period, timeout=limits.CALL_SECONDS)
+    rows = context.client.list_totals(params.metric, period)
     is_wanted = name_test(params.search)
     return {
         row.account: Decimal(row.value.total or 0) async for row in bounded(rows) if is_wanted(row.account)

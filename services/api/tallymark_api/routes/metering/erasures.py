@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Repeats, Route
 from tallymark_documents import values
 from tallymark_documents.accounts import Erasure, erasure_document
@@ -24,21 +23,19 @@ class Erasures(msgspec.Struct, frozen=True):
 
 async def erase(context: ApiContext, call: Call) -> Answer:
     """Begin to erase an account."""
-    found = await context.client.accounts.erase(
-        values.account(call.document.account), timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.accounts.erase(values.account(call.document.account))
     return Answer(200 if found.is_finished else 202, erasure_document(found))
 
 
 async def get_erasure(context: ApiContext, call: Call) -> Answer:
     """Return what is left of an erased account."""
-    found = await context.client.accounts.erasure(call.path["account"], timeout=limits.CALL_SECONDS)
+    found = await context.client.accounts.erasure(call.path["account"])
     return Answer(200, erasure_document(found))
 
 
 async def list_erasures(context: ApiContext, _: Call) -> Answer:
     """Return all erasures."""
-    found = await context.client.accounts.erasures(timeout=limits.CALL_SECONDS)
+    found = await context.client.accounts.erasures()
     return Answer(200, Erasures([erasure_document(one) for one in found]))
 
 

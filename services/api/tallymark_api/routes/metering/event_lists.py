@@ -50,12 +50,11 @@ async def list_events(context: ApiContext, call: Call) -> Answer:
         cursor=params.cursor,
         limit=params.limit,
         corrected=True,
-        timeout=limits.CALL_SECONDS,
     )
     decimals = await shown_decimals(context, params.whole, {event.metric_code for event in page})
-    voided = await voided_among(context.client, account, page, timeout=limits.CALL_SECONDS)
+    voided = await voided_among(context.client, account, page)
     schemas = await context.metrics.derived_metrics({event.metric_code for event in page})
-    copies = await copies_among(context.client, page, schemas, timeout=limits.CALL_SECONDS)
+    copies = await copies_among(context.client, page, schemas)
     shown = (
         event_out(event, decimals, is_voided=place in voided, copy_of=copies.get(place, ""))
         for event in page

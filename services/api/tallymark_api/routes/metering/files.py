@@ -43,7 +43,7 @@ async def read_file(context: ApiContext, call: Call) -> Reading:
             "version adds events to a version of a load: name the load with load, and leave replace out"
         )
     covered = call.permissions.metrics
-    schemas = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
+    schemas = await context.client.metrics.list()
     assert context.readers is not None, "the service has readers"
     reader = await call.hold(context.readers.reader(call.body, call.caller))
     wanted = FileToRead(
@@ -82,7 +82,7 @@ async def load_file(context: ApiContext, call: Call) -> Answer:
     read: ReadFile = call.document
     params, codes = call.params, None
     for schema in read.found.new:
-        await context.client.metrics.create(schema, timeout=limits.CALL_SECONDS)
+        await context.client.metrics.create(schema)
     if params.load is not None:
         codes = LoadCodes(
             context.client,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from tallymark import Join
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route, nothing
 from tallymark_documents import values
 from tallymark_documents.accounts import JoinOut, join_out
@@ -39,10 +38,7 @@ async def join(context: ApiContext, call: Call) -> Answer:
     """Join two accounts."""
     wanted: NewJoin = call.document
     found = await context.client.accounts.join(
-        values.account(wanted.account),
-        into=values.account(wanted.into),
-        move_credits=wanted.move_credits,
-        timeout=limits.CALL_SECONDS,
+        values.account(wanted.account), into=values.account(wanted.into), move_credits=wanted.move_credits
     )
     return Answer(200, await _document(context, call, found))
 
@@ -51,14 +47,14 @@ async def separate(context: ApiContext, call: Call) -> Answer:
     """Undo a join."""
     wanted: Separation = call.document
     found = await context.client.accounts.separate(
-        values.account(wanted.account), move_credits=wanted.move_credits, timeout=limits.CALL_SECONDS
+        values.account(wanted.account), move_credits=wanted.move_credits
     )
     return Answer(200, await _document(context, call, found))
 
 
 async def list_joins(context: ApiContext, call: Call) -> Answer:
     """List the joins."""
-    found = await context.client.accounts.joins(timeout=limits.CALL_SECONDS)
+    found = await context.client.accounts.joins()
     return Answer(200, JoinsOut([await _document(context, call, one) for one in found]))
 
 

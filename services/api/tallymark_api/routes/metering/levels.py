@@ -8,7 +8,6 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import InvalidRequestError, NotFoundError
-from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route
 from tallymark_documents import values
 from tallymark_documents.usage import Account
@@ -45,7 +44,6 @@ async def set_level(context: ApiContext, call: Call) -> Answer:
         values.number_of(wanted.value, schema.places),
         timestamp=wanted.time,
         properties={key: values.property_of(key, given) for key, given in wanted.properties.items()},
-        timeout=limits.CALL_SECONDS,
     )
     return Answer(200, LevelSet(values.shown(change, schema.places)))
 

@@ -70,7 +70,7 @@ class RepeatsOut(msgspec.Struct, frozen=True):
 async def list_loads(context: ApiContext, call: Call) -> Answer:
     """Return the loads of a metric."""
     code = call.path["code"]
-    found = await context.client.loads.list(code, timeout=limits.CALL_SECONDS)
+    found = await context.client.loads.list(code)
     return Answer(200, LoadsOut([load_out(load) for load in found]))
 
 
@@ -78,11 +78,7 @@ async def create_load(context: ApiContext, call: Call) -> Answer:
     """Begin a load."""
     wanted: NewLoad = call.document
     made = await context.client.loads.create(
-        call.path["code"],
-        wanted.name,
-        replace=wanted.replace,
-        mark=call.seed.hex()[:MARK_DIGITS],
-        timeout=limits.CALL_SECONDS,
+        call.path["code"], wanted.name, replace=wanted.replace, mark=call.seed.hex()[:MARK_DIGITS]
     )
     return Answer(200, load_out(made))
 
@@ -92,8 +88,8 @@ async def apply_load(context: ApiContext, call: Call) -> Answer:
     code, name, loads = call.path["code"], call.path["name"], context.client.loads
     wanted: VersionToApply = call.document
     # All callers share the client, so the version that it has begun last is nobody's.
-    version = wanted.version or await loads.get(code, name, timeout=limits.CALL_SECONDS)
-    return Answer(200, load_out(await loads.apply(code, name, version, timeout=limits.CALL_SECONDS)))
+    version = wanted.version or await loads.get(code, name)
+    return Answer(200, load_out(await loads.apply(code, name, version)))
 
 
 async def apply_loads(context: ApiContext, call: Call) -> Answer:
@@ -112,9 +108,7 @@ async def repeats(context: ApiContext, call: Call) -> Answer:
     """Return the events of a load that would count twice."""
     code = call.path["code"]
     params: RepeatsParams = call.params
-    found = await context.client.loads.repeats(
-        code, call.path["name"], params.version or None, timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.loads.repeats(code, call.path["name"], params.version or None)
     first = [
         RepeatedEvent(
             event.account,
@@ -128,18 +122,16 @@ async def repeats(context: ApiContext, call: Call) -> Answer:
 
 async def revert_load(context: ApiContext, call: Call) -> Answer:
     """Have a load count no more."""
-    found = await context.client.loads.revert(
-        call.path["code"], call.path["name"], timeout=limits.CALL_SECONDS
-    )
+    found = await context.client.loads.revert(call.path["code"], call.path["name"])
     return Answer(200, load_out(found))
 
 
 async def discard_load(context: ApiContext, call: Call) -> Answer:
     """Forget a load that doesn't count."""
     code, name, loads = call.path["code"], call.path["name"], context.client.loads
-    found = await loads.get(code, name, timeout=limits.CALL_SECONDS)
+    found = await loads.get(code, name)
     last = found.versions[-1].code if found.versions else found  # as for `apply_load`
-    await loads.discard(code, name, last, timeout=limits.CALL_SECONDS)
+    await loads.discard(code, name, last)
     return Answer(204)
 
 

@@ -39,7 +39,7 @@ async def created(context: ApiContext, call: Call, schema: MetricSchema) -> tupl
     if covered is not None and await context.metrics.lookup(schema.code) is None:
         check_source(covered, schema.source, None)
     try:
-        made = await context.client.metrics.create(schema, timeout=limits.CALL_SECONDS)
+        made = await context.client.metrics.create(schema)
     except AlreadyExistsError as error:
         if not error.identical:
             raise
@@ -51,7 +51,7 @@ async def created(context: ApiContext, call: Call, schema: MetricSchema) -> tupl
 async def list_metrics(context: ApiContext, call: Call) -> Answer:
     """Return the metrics that the caller's key covers."""
     covered = call.permissions.metrics
-    found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
+    found = await context.client.metrics.list()
     return Answer(
         200, Metrics([document_of(schema) for schema in found if covered is None or schema.code in covered])
     )
@@ -59,9 +59,7 @@ async def list_metrics(context: ApiContext, call: Call) -> Answer:
 
 async def get_metric(context: ApiContext, call: Call) -> Answer:
     """Return a metric."""
-    return Answer(
-        200, document_of(await context.client.metrics.get(call.path["code"], timeout=limits.CALL_SECONDS))
-    )
+    return Answer(200, document_of(await context.client.metrics.get(call.path["code"])))
 
 
 async def update_metric(context: ApiContext, call: Call) -> Answer:
@@ -71,16 +69,16 @@ async def update_metric(context: ApiContext, call: Call) -> Answer:
         raise InvalidRequestError("the code in the body differs from the code in the path")
     covered = call.permissions.metrics
     if covered is not None:
-        known = await context.client.metrics.get(schema.code, timeout=limits.CALL_SECONDS)
+        known = await context.client.metrics.get(schema.code)
         check_source(covered, schema.source, known.source)
     with with_right_to_read():  # new decimals are refused if they would change the meaning of stored usage
-        updated = await context.client.metrics.update(schema, timeout=limits.CALL_SECONDS)
+        updated = await context.client.metrics.update(schema)
     return Answer(200, document_of(updated))
 
 
 async def delete_metric(context: ApiContext, call: Call) -> Answer:
     """Delete a metric."""
-    await context.client.metrics.delete(call.path["code"], timeout=limits.CALL_SECONDS)
+    await context.client.metrics.delete(call.path["code"])
     return Answer(204)
 
 
