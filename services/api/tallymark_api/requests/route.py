@@ -224,3 +224,23 @@ class Route(NamedTuple):
     def is_long(self, call: Call) -> bool:
         """Return whether the answer may have many rows: then the request waits until its turn comes."""
         return self.permit.rights == (Right.READ,) if self.is_short is None else not self.is_short(call)
+
+
+class Routes(list[Route]):
+    """A module's routes, in the order of their handlers."""
+
+    def add(
+        self, method: str, path: str, answers: dict[int, Any], permit: Permit, **fields: Any
+    ) -> Callable[[Handler], Handler]:
+        """Return a decorator that adds a handler's route. The arguments are fields of `Route`.
+
+        The handler's docstring is published: its first line is the summary, and the rest is the description.
+        """
+
+        def decorate(handler: Handler) -> Handler:
+            summary, _, rest = (handler.__doc__ or "").partition("\n")
+            others: dict[str, Any] = {"description": " ".join(rest.split()), **fields}
+            self.append(Route(method, path, summary.removesuffix("."), handler, answers, permit, **others))
+            return handler
+
+        return decorate

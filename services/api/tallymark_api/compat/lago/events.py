@@ -13,7 +13,7 @@ import msgspec
 
 from tallymark import InvalidRequestError
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Reading, Repeats, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Reading, Repeats, Routes
 from tallymark_api.routes.metering.events import SENDERS
 from tallymark_api.routes.metering.events import read as read_events
 from tallymark_api.routes.metering.events import store as store_events
@@ -95,6 +95,21 @@ async def store(context: ApiContext, call: Call) -> Answer:
     return Answer(200, _encoder.encode({"event": stored}))
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "POST",
+    "/api/v1/events/batch",
+    {200: None},
+    Permit(SENDERS, reads=read_batch),
+    body=bytes,
+    bytes_max=limits.BODY_BYTES_MAX,
+    values_max=limits.LAGO_VALUES_MAX,
+    takes_bytes=True,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+)
 async def store_batch(context: ApiContext, call: Call) -> Answer:
     """Store several events."""
     return Answer(200, _encoder.encode({"events": await _store(context, call)}))
@@ -170,21 +185,3 @@ def _instant(seconds: Any) -> str:
             "milliseconds by 1000"
         ) from None
     return rfc3339(int(found * 10**9))
-
-
-ROUTES: Final = [
-    Route(
-        "POST",
-        "/api/v1/events/batch",
-        "Store events",
-        store_batch,
-        {200: None},
-        Permit(SENDERS, reads=read_batch),
-        body=bytes,
-        bytes_max=limits.BODY_BYTES_MAX,
-        values_max=limits.LAGO_VALUES_MAX,
-        takes_bytes=True,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-    ),
-]

@@ -25,7 +25,7 @@ from tallymark_api.requests.route import (
     ApiContext,
     Call,
     Permit,
-    Route,
+    Routes,
     covered_metrics,
     metric_in_path,
     nothing,
@@ -167,30 +167,6 @@ def _wanted(call: Call) -> LagoMetric:
         raise InvalidRequestError(f"the billable_metric is invalid: {error!s:.300}") from None
 
 
-async def create(context: ApiContext, call: Call) -> Answer:
-    """Create a billable metric; the same one again is no error."""
-    schema = schema_of(_wanted(call))
-    is_new = await context.metrics.lookup(schema.code) is None
-    with with_right_to_read():
-        lacks_events = is_new and call.permissions.metrics is None and await with_events(context, schema)
-    if lacks_events:
-        # Lago would count them.
-        raise InvalidRequestError(
-            f"another metric already has events with the code {schema.code!r}, and this metric would lack "
-            "them: to count only "
-            "new events, create it with POST /v1/metrics and a `source`"
-        )
-    schema, _ = await created(context, call, schema)
-    return Answer(200, {"billable_metric": document_of(schema)})
-
-
-async def covered(context: ApiContext, call: Call) -> list[MetricSchema]:
-    """Return the metrics that the caller's key covers, without those that features keep their grants in."""
-    codes = call.permissions.metrics
-    found = await context.client.metrics.list()
-    return [schema for schema in found if (codes is None or schema.code in codes) and not schema.is_internal]
-
-
 class _Paging(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Which billable metrics are listed. Without `per_page` all are on the first page."""
 
@@ -198,6 +174,12 @@ class _Paging(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     per_page: int | None = None
 
 
+_METRICS: Final = "/api/v1/billable_metrics"
+_USERS: Final = (Right.READ, Right.MANAGE, Right.ADMIN)
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", _METRICS, {200: None}, Permit(_USERS, nothing, covered_metrics), takes_query=True)
 async def listed(context: ApiContext, call: Call) -> Answer:
     """Return a page of billable metrics."""
     try:
@@ -217,6 +199,38 @@ async def listed(context: ApiContext, call: Call) -> Answer:
     return Answer(200, {"billable_metrics": found[(page - 1) * size : page * size], "meta": meta})
 
 
+async def covered(context: ApiContext, call: Call) -> list[MetricSchema]:
+    """Return the metrics that the caller's key covers, without those that features keep their grants in."""
+    codes = call.permissions.metrics
+    found = await context.client.metrics.list()
+    return [schema for schema in found if (codes is None or schema.code in codes) and not schema.is_internal]
+
+
+@ROUTES.add(
+    "POST",
+    _METRICS,
+    {200: None},
+    Permit((Right.MANAGE,), metrics=lambda call: [_wanted(call).code]),
+    body=dict[str, Any],
+)
+async def create(context: ApiContext, call: Call) -> Answer:
+    """Create a billable metric; the same one again is no error."""
+    schema = schema_of(_wanted(call))
+    is_new = await context.metrics.lookup(schema.code) is None
+    with with_right_to_read():
+        lacks_events = is_new and call.permissions.metrics is None and await with_events(context, schema)
+    if lacks_events:
+        # Lago would count them.
+        raise InvalidRequestError(
+            f"another metric already has events with the code {schema.code!r}, and this metric would lack "
+            "them: to count only "
+            "new events, create it with POST /v1/metrics and a `source`"
+        )
+    schema, _ = await created(context, call, schema)
+    return Answer(200, {"billable_metric": document_of(schema)})
+
+
+@ROUTES.add("GET", f"{_METRICS}/{{code}}", {200: None}, Permit(_USERS, nothing, metric_in_path))
 async def get(context: ApiContext, call: Call) -> Answer:
     """Return a billable metric."""
     code = call.path["code"]
@@ -224,49 +238,10 @@ async def get(context: ApiContext, call: Call) -> Answer:
     return Answer(200, {"billable_metric": document_of(schema)})
 
 
+@ROUTES.add("DELETE", f"{_METRICS}/{{code}}", {200: None}, Permit((Right.MANAGE,), metrics=metric_in_path))
 async def delete(context: ApiContext, call: Call) -> Answer:
     """Delete a billable metric, and return it."""
     code = call.path["code"]
     schema = await context.client.metrics.get(code)
     await delete_metric(context, call)
     return Answer(200, {"billable_metric": document_of(schema)})
-
-
-_METRICS: Final = "/api/v1/billable_metrics"
-_USERS: Final = (Right.READ, Right.MANAGE, Right.ADMIN)
-ROUTES: Final = [
-    Route(
-        "GET",
-        _METRICS,
-        "List billable metrics",
-        listed,
-        {200: None},
-        Permit(_USERS, nothing, covered_metrics),
-        takes_query=True,
-    ),
-    Route(
-        "POST",
-        _METRICS,
-        "Create a billable metric",
-        create,
-        {200: None},
-        Permit((Right.MANAGE,), metrics=lambda call: [_wanted(call).code]),
-        body=dict[str, Any],
-    ),
-    Route(
-        "GET",
-        f"{_METRICS}/{{code}}",
-        "Read a billable metric",
-        get,
-        {200: None},
-        Permit(_USERS, nothing, metric_in_path),
-    ),
-    Route(
-        "DELETE",
-        f"{_METRICS}/{{code}}",
-        "Delete a billable metric",
-        delete,
-        {200: None},
-        Permit((Right.MANAGE,), metrics=metric_in_path),
-    ),
-]

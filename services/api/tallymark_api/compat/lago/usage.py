@@ -24,7 +24,7 @@ from tallymark import (
     current_billing_period,
 )
 from tallymark_api.compat.lago.metrics import covered, document_of
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
 from tallymark_documents import values
 from tallymark_protocol.arithmetic.quotients import quotient
 from tallymark_protocol.periods.boundaries import ALL_TIME, month_of
@@ -109,6 +109,20 @@ def _chosen(schemas: list[MetricSchema], asked: Question) -> list[MetricSchema]:
     return chosen
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/api/v1/customers/{customer}/current_usage",
+    {200: None},
+    Permit(
+        (Right.READ,),
+        lambda call: [values.account(question_of(call.params).subscription)],
+        covered_metrics,
+    ),
+    takes_query=True,
+)
 async def current_usage(context: ApiContext, call: Call) -> Answer:
     """Return the units of a subscription's current billing period."""
     asked = question_of(call.params)
@@ -179,20 +193,3 @@ def _charge(schema: MetricSchema, usage: Usage) -> dict[str, Any]:
         "filters": [],
         "grouped_usage": [],
     }
-
-
-ROUTES: Final = [
-    Route(
-        "GET",
-        "/api/v1/customers/{customer}/current_usage",
-        "Read the current usage",
-        current_usage,
-        {200: None},
-        Permit(
-            (Right.READ,),
-            lambda call: [values.account(question_of(call.params).subscription)],
-            covered_metrics,
-        ),
-        takes_query=True,
-    ),
-]

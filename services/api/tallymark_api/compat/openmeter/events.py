@@ -5,7 +5,7 @@ Lago's clients post their events to the same path.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -14,7 +14,7 @@ from tallymark_api.compat.lago.events import LagoRequest, is_of_lago
 from tallymark_api.compat.lago.events import read as read_of_lago
 from tallymark_api.compat.lago.events import store as store_of_lago
 from tallymark_api.requests.event_bodies import LINES
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Reading, Repeats, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Reading, Repeats, Routes
 from tallymark_api.routes.metering.events import SENDERS, store
 from tallymark_api.routes.metering.events import read as read_events
 from tallymark_documents.cloud_events import BATCH, ONE
@@ -35,6 +35,19 @@ async def read(context: ApiContext, call: Call) -> Reading:
     return await read_events(context, msgspec.structs.replace(call, headers=headers))
 
 
+_SENDING: Final = Permit(SENDERS, reads=read)
+_INGESTION: Final[dict[str, Any]] = {
+    "body": bytes,
+    "bytes_max": limits.BODY_BYTES_MAX,
+    "values_max": limits.BODY_VALUES_MAX,
+    "takes_bytes": True,
+    "finishes": True,
+    "repeats": Repeats.BY_IDS,
+}
+ROUTES = Routes()
+
+
+@ROUTES.add("POST", "/api/v1/events", {204: None}, _SENDING, **_INGESTION)
 async def ingest(context: ApiContext, call: Call) -> Answer:
     """Store events. A repeat is no error, whatever its content: OpenMeter drops it."""
     if isinstance(call.document, LagoRequest):
@@ -48,40 +61,8 @@ async def ingest(context: ApiContext, call: Call) -> Answer:
     return Answer(204)
 
 
+@ROUTES.add("POST", "/api/v3/openmeter/events", {202: None}, _SENDING, **_INGESTION)
 async def ingest_v3(context: ApiContext, call: Call) -> Answer:
     """Store events, as the API's third version answers."""
     await ingest(context, call)
     return Answer(202)
-
-
-_SENDING: Final = Permit(SENDERS, reads=read)
-ROUTES: Final = [
-    Route(
-        "POST",
-        "/api/v1/events",
-        "Store events",
-        ingest,
-        {204: None},
-        _SENDING,
-        body=bytes,
-        bytes_max=limits.BODY_BYTES_MAX,
-        values_max=limits.BODY_VALUES_MAX,
-        takes_bytes=True,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-    ),
-    Route(
-        "POST",
-        "/api/v3/openmeter/events",
-        "Store events",
-        ingest_v3,
-        {202: None},
-        _SENDING,
-        body=bytes,
-        bytes_max=limits.BODY_BYTES_MAX,
-        values_max=limits.BODY_VALUES_MAX,
-        takes_bytes=True,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-    ),
-]

@@ -8,7 +8,7 @@ descriptive text and isn't stored.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -23,7 +23,7 @@ from tallymark import (
     UniqueType,
 )
 from tallymark_api.compat.backfills import DECIMALS, fill, source_of, with_history
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics, nothing
 from tallymark_api.routes.metering.metrics import created, delete_metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.permissions import Right
@@ -160,6 +160,48 @@ async def found_meter(context: ApiContext, code: str) -> tuple[MetricSchema, Met
     return schema, meter
 
 
+class _Listing(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
+    """Which meters are listed. Without `pageSize` all are on the first page."""
+
+    page: int = 1
+    page_size: int | None = None
+    order: Literal["ASC"] = "ASC"
+    order_by: Literal["key"] = "key"
+    include_deleted: Literal["false"] = "false"
+
+
+_ONE: Final = "/api/v1/meters/{meter}"
+_USERS: Final = (Right.READ, Right.MANAGE, Right.ADMIN)
+_CHANGING: Final = Permit((Right.MANAGE,), metrics=lambda call: [call.path["meter"]])
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/api/v1/meters", {200: None}, Permit(_USERS, nothing, covered_metrics), takes_query=True)
+async def listed(context: ApiContext, call: Call) -> Answer:
+    """Return the meters that the caller's key covers."""
+    try:
+        listing = msgspec.convert(dict(call.params), _Listing, strict=False)
+    except msgspec.ValidationError as error:
+        raise InvalidRequestError(
+            "meters are always ordered by slug, and deleted meters aren't listed: leave the parameter out "
+            f"({error!s:.200})"
+        ) from None
+    covered = call.permissions.metrics
+    found = await context.client.metrics.list()
+    meters = _meters([schema for schema in found if covered is None or schema.code in covered], found)
+    size = max(1, len(meters) if listing.page_size is None else listing.page_size)
+    first = (max(1, listing.page) - 1) * size
+    return Answer(200, meters[first : first + size])
+
+
+@ROUTES.add(
+    "POST",
+    "/api/v1/meters",
+    {201: None},
+    Permit((Right.MANAGE,), metrics=lambda call: [call.document.slug]),
+    body=NewMeter,
+    finishes=True,
+)
 async def create(context: ApiContext, call: Call) -> Answer:
     """Create a meter, which also counts earlier events; the same one again is no error."""
     schema = schema_of(call.document)
@@ -181,33 +223,6 @@ async def create(context: ApiContext, call: Call) -> Answer:
     return Answer(201, wanted)
 
 
-class _Listing(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
-    """Which meters are listed. Without `pageSize` all are on the first page."""
-
-    page: int = 1
-    page_size: int | None = None
-    order: Literal["ASC"] = "ASC"
-    order_by: Literal["key"] = "key"
-    include_deleted: Literal["false"] = "false"
-
-
-async def listed(context: ApiContext, call: Call) -> Answer:
-    """Return the meters that the caller's key covers."""
-    try:
-        listing = msgspec.convert(dict(call.params), _Listing, strict=False)
-    except msgspec.ValidationError as error:
-        raise InvalidRequestError(
-            "meters are always ordered by slug, and deleted meters aren't listed: leave the parameter out "
-            f"({error!s:.200})"
-        ) from None
-    covered = call.permissions.metrics
-    found = await context.client.metrics.list()
-    meters = _meters([schema for schema in found if covered is None or schema.code in covered], found)
-    size = max(1, len(meters) if listing.page_size is None else listing.page_size)
-    first = (max(1, listing.page) - 1) * size
-    return Answer(200, meters[first : first + size])
-
-
 def _meters(schemas: list[MetricSchema], every: list[MetricSchema]) -> list[Meter]:
     by_code: Mapping[str, MetricSchema] = {schema.code: schema for schema in every}
     meters = [
@@ -216,11 +231,13 @@ def _meters(schemas: list[MetricSchema], every: list[MetricSchema]) -> list[Mete
     return [meter for meter in meters if meter is not None]
 
 
+@ROUTES.add("GET", _ONE, {200: None}, Permit(_USERS, nothing, lambda call: [call.path["meter"]]))
 async def get(context: ApiContext, call: Call) -> Answer:
     """Return a meter."""
     return Answer(200, (await found_meter(context, call.path["meter"]))[1])
 
 
+@ROUTES.add("PUT", _ONE, {200: None}, _CHANGING, body=MeterChange)
 async def change(context: ApiContext, call: Call) -> Answer:
     """Change a meter's description."""
     wanted: MeterChange = call.document
@@ -237,43 +254,7 @@ async def change(context: ApiContext, call: Call) -> Answer:
     return Answer(200, (await found_meter(context, code))[1])
 
 
+@ROUTES.add("DELETE", _ONE, {204: None}, _CHANGING)
 async def delete(context: ApiContext, call: Call) -> Answer:
     """Delete a meter."""
     return await delete_metric(context, msgspec.structs.replace(call, path={"code": call.path["meter"]}))
-
-
-_ONE: Final = "/api/v1/meters/{meter}"
-_USERS: Final = (Right.READ, Right.MANAGE, Right.ADMIN)
-_CHANGING: Final = Permit((Right.MANAGE,), metrics=lambda call: [call.path["meter"]])
-_ANY: Final[dict[int, Any]] = {200: None}
-ROUTES: Final = [
-    Route(
-        "GET",
-        "/api/v1/meters",
-        "List meters",
-        listed,
-        _ANY,
-        Permit(_USERS, nothing, covered_metrics),
-        takes_query=True,
-    ),
-    Route(
-        "POST",
-        "/api/v1/meters",
-        "Create a meter",
-        create,
-        {201: None},
-        Permit((Right.MANAGE,), metrics=lambda call: [call.document.slug]),
-        body=NewMeter,
-        finishes=True,
-    ),
-    Route(
-        "GET",
-        _ONE,
-        "Read a meter",
-        get,
-        _ANY,
-        Permit(_USERS, nothing, lambda call: [call.path["meter"]]),
-    ),
-    Route("PUT", _ONE, "Change a meter", change, _ANY, _CHANGING, body=MeterChange),
-    Route("DELETE", _ONE, "Delete a meter", delete, {204: None}, _CHANGING),
-]

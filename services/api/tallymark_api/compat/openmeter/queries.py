@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ import msgspec
 from tallymark import OTHER, AggType, InvalidRequestError, MetricSchema, Period, Totals
 from tallymark_api.compat.openmeter.meters import found_meter
 from tallymark_api.requests.large_responses import with_rows
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
 from tallymark_documents import values
 from tallymark_protocol.limits import QUERY_ROWS_MAX
 from tallymark_protocol.periods.boundaries import MINUTE_NS, day_of, hour_of, month_of
@@ -231,6 +231,18 @@ def _named(call: Call) -> list[int | str]:
     return [values.account(name) for name in _asked(call).subject]
 
 
+def _meter(call: Call) -> list[str]:
+    return [call.path["meter"]]
+
+
+_ASKING: Final = Permit((Right.READ,), lambda call: _named(call) or None, _meter, for_customers=True)
+_LISTING: Final = Permit((Right.READ,), metrics=_meter)
+_QUERY: Final = "/api/v1/meters/{meter}/query"
+ROUTES = Routes()
+
+
+@ROUTES.add("POST", _QUERY, {200: None}, _ASKING, body=dict[str, Any], repeats=Repeats.HARMLESS)
+@ROUTES.add("GET", _QUERY, {200: None}, _ASKING, takes_query=True)
 async def query(context: ApiContext, call: Call) -> Answer:
     """Answer a question for a meter's usage."""
     asked, code, named = _asked(call), call.path["meter"], _named(call)
@@ -315,6 +327,7 @@ def _field(text: str) -> str:
     return '"' + text.replace('"', '""') + '"' if set(text) & set('",\r\n') else text
 
 
+@ROUTES.add("GET", "/api/v1/meters/{meter}/subjects", {200: None}, _LISTING, takes_query=True)
 async def subjects(context: ApiContext, call: Call) -> Answer:
     """Return the names of the accounts with usage of a meter."""
     period, code = _bounds(call), call.path["meter"]
@@ -322,49 +335,9 @@ async def subjects(context: ApiContext, call: Call) -> Answer:
     return Answer(200, sorted([row.account async for row in listed]))
 
 
+@ROUTES.add("GET", "/api/v1/meters/{meter}/group-by/{group}/values", {200: None}, _LISTING, takes_query=True)
 async def group_values(context: ApiContext, call: Call) -> Answer:
     """Return the values of a meter's group."""
     period, code, key = _bounds(call), call.path["meter"], call.path["group"]
     rows = await context.client.breakdown(None, code, period, group_by=key)
     return Answer(200, [row.group[key] for row in rows if isinstance(row.group[key], str)])
-
-
-def _meter(call: Call) -> list[str]:
-    return [call.path["meter"]]
-
-
-_ASKING: Final = Permit((Right.READ,), lambda call: _named(call) or None, _meter, for_customers=True)
-_LISTING: Final = Permit((Right.READ,), metrics=_meter)
-_QUERY: Final = "/api/v1/meters/{meter}/query"
-_ANY: Final[Mapping[int, Any]] = {200: None}
-ROUTES: Final = [
-    Route("GET", _QUERY, "Read usage", query, dict(_ANY), _ASKING, takes_query=True),
-    Route(
-        "POST",
-        _QUERY,
-        "Read usage",
-        query,
-        dict(_ANY),
-        _ASKING,
-        body=dict[str, Any],
-        repeats=Repeats.HARMLESS,
-    ),
-    Route(
-        "GET",
-        "/api/v1/meters/{meter}/subjects",
-        "List a meter's accounts",
-        subjects,
-        dict(_ANY),
-        _LISTING,
-        takes_query=True,
-    ),
-    Route(
-        "GET",
-        "/api/v1/meters/{meter}/group-by/{group}/values",
-        "List a group's values",
-        group_values,
-        dict(_ANY),
-        _LISTING,
-        takes_query=True,
-    ),
-]

@@ -5,13 +5,13 @@ Accounts don't have to be created. A subject's display name and metadata aren't 
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from tallymark import InvalidRequestError
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_documents import values
 from tallymark_protocol.permissions import Right
 
@@ -57,6 +57,10 @@ async def _subject(context: ApiContext, key: str) -> Subject:
     return Subject(id=str(number), key=key, display_name=key)
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/api/v1/subjects", {200: None}, Permit((Right.READ,)))
 async def listed(context: ApiContext, _: Call) -> Answer:
     """Return the accounts with names."""
     found: list[Subject] = []
@@ -71,6 +75,13 @@ async def listed(context: ApiContext, _: Call) -> Answer:
         after = page[-1].account
 
 
+@ROUTES.add(
+    "POST",
+    "/api/v1/subjects",
+    {200: None},
+    Permit((Right.INGEST, Right.MANAGE), lambda call: [values.account(one.key) for one in call.document]),
+    body=list[SubjectChange],
+)
 async def upsert(context: ApiContext, call: Call) -> Answer:
     """Answer as if subjects were created: accounts exist without that."""
     wanted: list[SubjectChange] = call.document
@@ -79,29 +90,12 @@ async def upsert(context: ApiContext, call: Call) -> Answer:
     return Answer(200, [await _subject(context, one.key) for one in wanted])
 
 
+@ROUTES.add(
+    "GET",
+    "/api/v1/subjects/{subject}",
+    {200: None},
+    Permit((Right.READ,), lambda call: [values.account(call.path["subject"])]),
+)
 async def get(context: ApiContext, call: Call) -> Answer:
     """Return an account."""
     return Answer(200, await _subject(context, call.path["subject"]))
-
-
-_ANY: Final[dict[int, Any]] = {200: None}
-ROUTES: Final = [
-    Route("GET", "/api/v1/subjects", "List accounts", listed, _ANY, Permit((Right.READ,))),
-    Route(
-        "POST",
-        "/api/v1/subjects",
-        "Name accounts",
-        upsert,
-        _ANY,
-        Permit((Right.INGEST, Right.MANAGE), lambda call: [values.account(one.key) for one in call.document]),
-        body=list[SubjectChange],
-    ),
-    Route(
-        "GET",
-        "/api/v1/subjects/{subject}",
-        "Read an account",
-        get,
-        _ANY,
-        Permit((Right.READ,), lambda call: [values.account(call.path["subject"])]),
-    ),
-]

@@ -7,7 +7,7 @@ import msgspec
 from tallymark import internal
 from tallymark.cluster.clock import advance_call
 from tallymark_api import limits
-from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Route
+from tallymark_api.requests.route import ADMINISTERING, Answer, ApiContext, Call, Routes
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import CallOrder
 from tallymark_protocol.periods.instants import rfc3339, to_ns
@@ -30,8 +30,25 @@ class ClockOut(msgspec.Struct, frozen=True):
     now: str  # Its time: RFC 3339.
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/clock/advance",
+    {200: ClockOut},
+    ADMINISTERING,
+    body=Advance,
+    may_lack_body=True,
+    finishes=True,
+)
 async def advance(context: ApiContext, call: Call) -> Answer:
-    """Move the clock. All attempts at a request have one seed, and so move it once."""
+    """Move the test clock forward.
+
+    Responds when everything that was due has happened. Only a server that was started with `tallymark dev
+    --test-clock` has a test clock.
+    """
+    # All attempts at a request have one seed, and so move the clock once.
     order = CallOrder(int.from_bytes(call.seed[:7]) + 1) if call.seed else internal.next_order(context.client)
     try:
         now = await internal.advance_clock(
@@ -45,20 +62,3 @@ async def advance(context: ApiContext, call: Call) -> Answer:
             code=ErrorCode.TIMEOUT,
         ) from error
     return Answer(200, ClockOut(rfc3339(to_ns(now))))
-
-
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/clock/advance",
-        "Move the test clock forward",
-        advance,
-        {200: ClockOut},
-        ADMINISTERING,
-        body=Advance,
-        may_lack_body=True,
-        finishes=True,
-        description="Responds when everything that was due has happened. Only a server that was started with "
-        "`tallymark dev --test-clock` has a test clock.",
-    )
-]

@@ -15,7 +15,7 @@ from tallymark_api.requests.route import (
     Call,
     Permit,
     Repeats,
-    Route,
+    Routes,
     always,
     covered_metrics,
     nothing,
@@ -56,12 +56,17 @@ class RightsOut(msgspec.Struct, frozen=True, kw_only=True):
     sets_caps: bool  # Whether it may set caps; a customer token sets only the customer's own.
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/keys", {200: KeysOut}, ADMINISTERING)
 async def list_keys(context: ApiContext, _: Call) -> Answer:
-    """Return all keys."""
+    """List keys."""
     found = await context.client.keys.list()
     return Answer(200, KeysOut([key_out(key) for key in found], found.required))
 
 
+@ROUTES.add("POST", "/v1/keys", {201: KeyOut}, ADMINISTERING, body=NewKey)
 async def create_key(context: ApiContext, call: Call) -> Answer:
     """Create a key."""
     wanted: NewKey = call.document
@@ -77,14 +82,27 @@ async def create_key(context: ApiContext, call: Call) -> Answer:
     return Answer(201, key_out(made))
 
 
+@ROUTES.add("DELETE", "/v1/keys/{name}", {204: None}, ADMINISTERING)
 async def revoke_key(context: ApiContext, call: Call) -> Answer:
     """Revoke a key."""
     await context.client.keys.revoke(call.path["name"])
     return Answer(204)
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/tokens",
+    {201: TokenOut},
+    Permit((Right.READ,), lambda call: [values.account(call.document.account)], covered_metrics),
+    is_short=always,
+    repeats=Repeats.HARMLESS,
+    body=NewToken,
+)
 async def issue_token(context: ApiContext, call: Call) -> Answer:
-    """Issue a customer token."""
+    """Issue a customer token.
+
+    For code that runs on the customer's side, such as a usage page in a browser.
+    """
     wanted: NewToken = call.document
     account = values.account(wanted.account)
     if not call.key_digest:
@@ -98,8 +116,12 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
     return Answer(201, TokenOut(token))
 
 
+@ROUTES.add("GET", "/v1/rights", {200: RightsOut}, Permit(tuple(Right), nothing, nothing, for_customers=True))
 async def show_rights(_: ApiContext, call: Call) -> Answer:
-    """Return what the caller may do."""
+    """Show the caller's rights.
+
+    Open to every valid key and customer token.
+    """
     permissions = call.permissions
     return Answer(
         200,
@@ -115,31 +137,3 @@ async def show_rights(_: ApiContext, call: Call) -> Answer:
             else Right.CREDIT in permissions.rights,
         ),
     )
-
-
-ROUTES = [
-    Route("GET", "/v1/keys", "List keys", list_keys, {200: KeysOut}, ADMINISTERING),
-    Route("POST", "/v1/keys", "Create a key", create_key, {201: KeyOut}, ADMINISTERING, body=NewKey),
-    Route("DELETE", "/v1/keys/{name}", "Revoke a key", revoke_key, {204: None}, ADMINISTERING),
-    Route(
-        "POST",
-        "/v1/tokens",
-        "Issue a customer token",
-        issue_token,
-        {201: TokenOut},
-        Permit((Right.READ,), lambda call: [values.account(call.document.account)], covered_metrics),
-        is_short=always,
-        repeats=Repeats.HARMLESS,
-        body=NewToken,
-        description="For code that runs on the customer's side, such as a usage page in a browser.",
-    ),
-    Route(
-        "GET",
-        "/v1/rights",
-        "Show the caller's rights",
-        show_rights,
-        {200: RightsOut},
-        Permit(tuple(Right), nothing, nothing, for_customers=True),
-        description="Open to every valid key and customer token.",
-    ),
-]

@@ -11,7 +11,7 @@ from tallymark import InvalidRequestError, internal
 from tallymark.cluster.operations import operation_of
 from tallymark_api import limits
 from tallymark_api.requests import cursors
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always, nothing
 from tallymark_documents import values
 from tallymark_documents.operations import OperationOut, operation_out
 from tallymark_protocol.limits import AUDIT_PAGE_MAX
@@ -36,8 +36,27 @@ class OperationsOut(msgspec.Struct, frozen=True):
     next: str | None  # The cursor of the next page. A page may be empty even if more pages follow.
 
 
+def _accounts(call: Call) -> list[int | str]:
+    return [] if call.params.account is None else [values.account(call.params.account)]
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/operations",
+    {200: OperationsOut},
+    Permit((Right.MANAGE, Right.ADMIN), _accounts, nothing),
+    params=OperationParams,
+    is_short=always,
+)
 async def list_operations(context: ApiContext, call: Call) -> Answer:
-    """Return a page of the entries that the caller's key covers."""
+    """List operations and the audit log.
+
+    Shows who changed what, when and why. A key sees only changes within its scope; seeing changes to keys
+    needs `admin`.
+    """
     params: OperationParams = call.params
     account = (
         None
@@ -57,23 +76,3 @@ def _position(cursor: str) -> tuple[int, str] | None:
         return msgspec.msgpack.decode(cursors.decoded(cursor), type=tuple[int, str]) if cursor else None
     except (ValueError, RecursionError):
         raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
-
-
-def _accounts(call: Call) -> list[int | str]:
-    return [] if call.params.account is None else [values.account(call.params.account)]
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/operations",
-        "List operations and the audit log",
-        list_operations,
-        {200: OperationsOut},
-        Permit((Right.MANAGE, Right.ADMIN), _accounts, nothing),
-        params=OperationParams,
-        is_short=always,
-        description="Shows who changed what, when and why. A key sees only changes within its scope; "
-        "seeing changes to keys needs `admin`.",
-    )
-]

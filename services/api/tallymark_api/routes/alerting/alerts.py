@@ -9,7 +9,7 @@ from msgspec import Meta
 from tallymark_api import limits
 from tallymark_api.requests.cursors import positions_of, text_of_positions
 from tallymark_api.requests.periods import listed_range
-from tallymark_api.requests.route import Answer, ApiContext, Call, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Routes
 from tallymark_api.routes.metering.event_lists import CURSOR, READING, is_short_page, shown_decimals
 from tallymark_documents import values
 from tallymark_documents.alerts import alert_out
@@ -28,8 +28,16 @@ class AlertParams(PeriodParams, frozen=True, kw_only=True):
     whole: values.Whole = "false"
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/alerts", {200: Alerts}, READING, params=AlertParams, is_short=is_short_page)
 async def list_alerts(context: ApiContext, call: Call) -> Answer:
-    """Return a page of alerts."""
+    """Read alerts.
+
+    Returns the alerts raised in the period (default: all time). Each account's alerts are in the order they
+    were raised. A page may be empty and still have `more`.
+    """
     params: AlertParams = call.params
     account = None if params.account is None else values.account(params.account)
     period = await listed_range(context.client, params, params.metric, account)
@@ -45,19 +53,3 @@ async def list_alerts(context: ApiContext, call: Call) -> Answer:
     return Answer(
         200, Alerts([alert_out(alert, decimals) for alert in page], text_of_positions(page.next), page.more)
     )
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/alerts",
-        "Read alerts",
-        list_alerts,
-        {200: Alerts},
-        READING,
-        params=AlertParams,
-        is_short=is_short_page,
-        description="Returns the alerts raised in the period (default: all time). Each account's alerts "
-        "are in the order they were raised. A page may be empty and still have `more`.",
-    ),
-]

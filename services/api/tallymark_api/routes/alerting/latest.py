@@ -10,7 +10,7 @@ from msgspec import Meta
 from tallymark import Reason
 from tallymark_api.otlp.warnings import TelemetryNote
 from tallymark_api.requests.rejections import RefusedRequest
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_api.routes.metering.event_lists import READING, decimals_of
 from tallymark_api.routes.metering.events import code_of
 from tallymark_documents import values
@@ -51,8 +51,34 @@ class Latest(msgspec.Struct, frozen=True):
     telemetry: list[TelemetryNote]
 
 
+class LatestAlertParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `/v1/alerts/latest`."""
+
+    limit: Annotated[int, Meta(ge=1, le=LATEST_EVENTS_MAX)] = 50
+
+
+class LatestAlerts(msgspec.Struct, frozen=True):
+    """The latest alerts, the newest first."""
+
+    alerts: list[AlertOut]
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/events/latest",
+    {200: Latest},
+    READING,
+    params=LatestParams,
+    description=(
+        f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each "
+        "partition are searched."
+    ),
+)
 async def latest(context: ApiContext, call: Call) -> Answer:
-    """Return the newest events."""
+    """Read the latest events."""
     params: LatestParams = call.params
     found = await context.client.latest_events(
         None if params.account is None else values.account(params.account),
@@ -74,45 +100,12 @@ async def latest(context: ApiContext, call: Call) -> Answer:
     return Answer(200, Latest(events, requests, context.otlp.notes.latest(now_ns)))
 
 
-class LatestAlertParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query parameters of `/v1/alerts/latest`."""
-
-    limit: Annotated[int, Meta(ge=1, le=LATEST_EVENTS_MAX)] = 50
-
-
-class LatestAlerts(msgspec.Struct, frozen=True):
-    """The latest alerts, the newest first."""
-
-    alerts: list[AlertOut]
-
-
+@ROUTES.add("GET", "/v1/alerts/latest", {200: LatestAlerts}, Permit((Right.READ,)), params=LatestAlertParams)
 async def latest_alerts(context: ApiContext, call: Call) -> Answer:
-    """Return the newest alerts of all accounts."""
+    """Read the latest alerts."""
     found = await context.client.latest_alerts(limit=call.params.limit)
     decimals = await decimals_of(context, {alert.metric_code for alert in found})
     return Answer(200, LatestAlerts([alert_out(alert, decimals) for alert in found]))
 
 
 _WITHOUT_METRIC = frozenset({Reason.UNKNOWN_METRIC, Reason.INVALID_METRIC_CODE})
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/events/latest",
-        "Read the latest events",
-        latest,
-        {200: Latest},
-        READING,
-        params=LatestParams,
-        description=f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each "
-        "partition are searched.",
-    ),
-    Route(
-        "GET",
-        "/v1/alerts/latest",
-        "Read the latest alerts",
-        latest_alerts,
-        {200: LatestAlerts},
-        Permit((Right.READ,)),
-        params=LatestAlertParams,
-    ),
-]

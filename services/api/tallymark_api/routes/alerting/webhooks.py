@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tallymark.cluster.webhooks import secret_of
-from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Route
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Routes
 from tallymark_api.routes.metering.event_lists import decimals_of
 from tallymark_documents.alerts import DeadLetterOut, WebhookOut, dead_letter_out, webhook_out
 from tallymark_protocol.limits import WEBHOOK_DEAD_LETTERS_MAX
@@ -35,14 +35,22 @@ class DeadLettersOut(msgspec.Struct, frozen=True):
     total: int
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/webhooks", {200: WebhooksOut}, MANAGING)
 async def list_webhooks(context: ApiContext, _: Call) -> Answer:
-    """Return all webhooks."""
+    """List webhooks."""
     found = await context.client.webhooks.list()
     return Answer(200, WebhooksOut([webhook_out(webhook) for webhook in found]))
 
 
+@ROUTES.add("POST", "/v1/webhooks", {201: WebhookOut}, MANAGING, body=NewWebhook)
 async def create_webhook(context: ApiContext, call: Call) -> Answer:
-    """Create a webhook."""
+    """Create a webhook.
+
+    Each alert is posted to the URL at least once, signed according to Standard Webhooks.
+    """
     wanted: NewWebhook = call.document
     made = await context.client.webhooks.create(
         wanted.url,
@@ -55,59 +63,32 @@ async def create_webhook(context: ApiContext, call: Call) -> Answer:
     return Answer(201, webhook_out(made))
 
 
+@ROUTES.add("GET", "/v1/webhooks/{id}", {200: WebhookOut}, MANAGING)
 async def get_webhook(context: ApiContext, call: Call) -> Answer:
-    """Return a webhook."""
+    """Read a webhook."""
     return Answer(200, webhook_out(await context.client.webhooks.get(call.path["id"])))
 
 
+@ROUTES.add("DELETE", "/v1/webhooks/{id}", {204: None}, MANAGING)
 async def delete_webhook(context: ApiContext, call: Call) -> Answer:
     """Delete a webhook."""
     await context.client.webhooks.delete(call.path["id"])
     return Answer(204)
 
 
+@ROUTES.add("GET", "/v1/webhooks/{id}/dead-letters", {200: DeadLettersOut}, MANAGING)
 async def list_dead_letters(context: ApiContext, call: Call) -> Answer:
-    """Return the alerts that could not be delivered to a webhook."""
+    """List dead letters."""
     found = await context.client.webhooks.dead_letters(call.path["id"], limit=WEBHOOK_DEAD_LETTERS_MAX)
     places = await decimals_of(context, {letter.alert.metric_code for letter in found})
     return Answer(200, DeadLettersOut([dead_letter_out(letter, places) for letter in found], found.total))
 
 
+@ROUTES.add("POST", "/v1/webhooks/{id}/redeliver", {200: WebhookOut}, MANAGING)
 async def redeliver(context: ApiContext, call: Call) -> Answer:
-    """Try the dead letters of a webhook again."""
+    """Redeliver dead letters.
+
+    Also resumes a paused webhook.
+    """
     found = await context.client.webhooks.redeliver(call.path["id"])
     return Answer(200, webhook_out(found))
-
-
-ROUTES = [
-    Route("GET", "/v1/webhooks", "List webhooks", list_webhooks, {200: WebhooksOut}, MANAGING),
-    Route(
-        "POST",
-        "/v1/webhooks",
-        "Create a webhook",
-        create_webhook,
-        {201: WebhookOut},
-        MANAGING,
-        body=NewWebhook,
-        description="Each alert is posted to the URL at least once, signed according to Standard Webhooks.",
-    ),
-    Route("GET", "/v1/webhooks/{id}", "Read a webhook", get_webhook, {200: WebhookOut}, MANAGING),
-    Route("DELETE", "/v1/webhooks/{id}", "Delete a webhook", delete_webhook, {204: None}, MANAGING),
-    Route(
-        "GET",
-        "/v1/webhooks/{id}/dead-letters",
-        "List dead letters",
-        list_dead_letters,
-        {200: DeadLettersOut},
-        MANAGING,
-    ),
-    Route(
-        "POST",
-        "/v1/webhooks/{id}/redeliver",
-        "Redeliver dead letters",
-        redeliver,
-        {200: WebhookOut},
-        MANAGING,
-        description="Also resumes a paused webhook.",
-    ),
-]

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import CapState
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
 from tallymark_api.routes.allowances.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.allowances.subscriptions import AccountParams
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
@@ -73,8 +73,34 @@ async def _answer(context: ApiContext, call: Call, found: Sequence[CapState]) ->
     )
 
 
+_CHANGING = Permit(
+    (Right.CREDIT, Right.READ),  # a customer token has only `read`
+    lambda call: [values.account(call.document.account)],
+    lambda call: [grants_metric(call.document.feature)],
+    for_customers=True,
+    also=check_sets_caps,
+)
+_WHO = (
+    "Needs the right `credit`, or a customer token that may set caps. Without the right `read`, the "
+    "response lists no caps."
+)
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/caps",
+    {200: CapStateDocuments},
+    Permit(
+        (Right.READ,),
+        asked_accounts,
+        lambda call: [grants_metric(call.params.feature)] if call.params.feature else covered_metrics(call),
+        for_customers=True,
+    ),
+    params=CapParams,
+)
 async def list_caps(context: ApiContext, call: Call) -> Answer:
-    """Return an account's caps."""
+    """List an account's caps with their usage."""
     params: CapParams = call.params
     found = await context.client.caps.list(
         named_account(call), params.feature, value=params.value, limit=params.limit
@@ -82,6 +108,7 @@ async def list_caps(context: ApiContext, call: Call) -> Answer:
     return await _answer(context, call, found)
 
 
+@ROUTES.add("PUT", "/v1/caps", {200: CapStateDocuments}, _CHANGING, body=NewCap, description=(_WHO))
 async def set_cap(context: ApiContext, call: Call) -> Answer:
     """Give an account a cap."""
     wanted: NewCap = call.document
@@ -95,6 +122,9 @@ async def set_cap(context: ApiContext, call: Call) -> Answer:
     return await _answer(context, call, found)
 
 
+@ROUTES.add(
+    "POST", "/v1/caps/remove", {200: CapStateDocuments}, _CHANGING, body=RemovedCap, description=(_WHO)
+)
 async def remove_cap(context: ApiContext, call: Call) -> Answer:
     """Remove one of an account's own caps."""
     wanted: RemovedCap = call.document
@@ -106,54 +136,3 @@ async def remove_cap(context: ApiContext, call: Call) -> Answer:
         temporary=wanted.temporary,
     )
     return await _answer(context, call, found)
-
-
-_CHANGING = Permit(
-    (Right.CREDIT, Right.READ),  # a customer token has only `read`
-    lambda call: [values.account(call.document.account)],
-    lambda call: [grants_metric(call.document.feature)],
-    for_customers=True,
-    also=check_sets_caps,
-)
-_WHO = (
-    "Needs the right `credit`, or a customer token that may set caps. Without the right `read`, the "
-    "response lists no caps."
-)
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/caps",
-        "List an account's caps with their usage",
-        list_caps,
-        {200: CapStateDocuments},
-        Permit(
-            (Right.READ,),
-            asked_accounts,
-            lambda call: (
-                [grants_metric(call.params.feature)] if call.params.feature else covered_metrics(call)
-            ),
-            for_customers=True,
-        ),
-        CapParams,
-    ),
-    Route(
-        "PUT",
-        "/v1/caps",
-        "Give an account a cap",
-        set_cap,
-        {200: CapStateDocuments},
-        _CHANGING,
-        body=NewCap,
-        description=_WHO,
-    ),
-    Route(
-        "POST",
-        "/v1/caps/remove",
-        "Remove one of an account's own caps",
-        remove_cap,
-        {200: CapStateDocuments},
-        _CHANGING,
-        body=RemovedCap,
-        description=_WHO,
-    ),
-]

@@ -16,7 +16,7 @@ from tallymark.answers.bills import bills_of
 from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
 from tallymark_api.routes.allowances.entitlements import own_name
 from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_api.routes.allowances.subscriptions import AccountParams
@@ -358,21 +358,19 @@ class _ViewReader:
         )
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/customer-view",
+    {200: CustomerView},
+    Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
+    params=ViewParams,
+)
 async def get_view(context: ApiContext, call: Call) -> Answer:
-    """Return what the usage component shows."""
+    """Read what a customer sees of an account.
+
+    For the usage component. It leaves out the features that the account doesn't have, unless they are named.
+    """
     return Answer(200, await _ViewReader(context, call).view())
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/customer-view",
-        "Read what a customer sees of an account",
-        get_view,
-        {200: CustomerView},
-        Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
-        ViewParams,
-        description="For the usage component. It leaves out the features that the account doesn't have, "
-        "unless they are named.",
-    )
-]

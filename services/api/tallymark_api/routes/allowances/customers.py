@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from tallymark import Customer
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_api.routes.metering.changes import Search
 from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
@@ -85,8 +85,16 @@ class LeastLeft(msgspec.Struct, frozen=True):
     refused: int  # The number of accounts that would be refused now.
 
 
+_READING: Final = Permit((Right.READ,), metrics=lambda call: [grants_metric(call.params.feature)])
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/customers", {200: CustomerDocuments}, _READING, params=CustomerParams)
 async def list_customers(context: ApiContext, call: Call) -> Answer:
-    """Return a page of a feature's customers."""
+    """List the customers of a feature.
+
+    Lists each account that has, or has used, the feature.
+    """
     params: CustomerParams = call.params
     decimals = await decimals_of(context, params.feature)
     page = await context.client.customers(
@@ -116,8 +124,12 @@ def _customer_document(
     return convert(CustomerDocument, found, **msgspec.structs.asdict(entitlement))
 
 
+@ROUTES.add("GET", "/v1/entitlements/least", {200: LeastLeft}, _READING, params=LeastParams)
 async def least_left(context: ApiContext, call: Call) -> Answer:
-    """Return the accounts that have used a feature lately, by what is left to them."""
+    """List the accounts that have the least left of a feature.
+
+    Considers only accounts that used the feature in their current or previous billing month.
+    """
     params: LeastParams = call.params
     decimals = await decimals_of(context, params.feature)
     recent = partial(
@@ -133,29 +145,3 @@ async def least_left(context: ApiContext, call: Call) -> Answer:
         for one in page.rows
     ]
     return Answer(200, LeastLeft(rows, page.total, refused.total))
-
-
-_READING: Final = Permit((Right.READ,), metrics=lambda call: [grants_metric(call.params.feature)])
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/customers",
-        "List the customers of a feature",
-        list_customers,
-        {200: CustomerDocuments},
-        _READING,
-        params=CustomerParams,
-        description="Lists each account that has, or has used, the feature.",
-    ),
-    Route(
-        "GET",
-        "/v1/entitlements/least",
-        "List the accounts that have the least left of a feature",
-        least_left,
-        {200: LeastLeft},
-        _READING,
-        params=LeastParams,
-        description="Considers only accounts that used the feature in their current or previous billing "
-        "month.",
-    ),
-]

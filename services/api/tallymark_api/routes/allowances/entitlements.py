@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always, covered_metrics
 from tallymark_api.routes.allowances.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.allowances.grants import grants_of_call
 from tallymark_api.routes.allowances.subscriptions import AccountParams
@@ -26,8 +26,20 @@ class OwnEntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
     feature: str
 
 
+CUSTOMERS_READING = Permit((Right.READ,), asked_accounts, grants_of_call, for_customers=True)
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/entitlements",
+    {200: EntitlementDocument},
+    CUSTOMERS_READING,
+    params=OwnEntitlementParams,
+    is_short=always,
+)
 async def get_entitlement(context: ApiContext, call: Call) -> Answer:
-    """Return what an account may use of a feature."""
+    """Read an account's entitlement."""
     params: OwnEntitlementParams = call.params
     account, decimals = named_account(call), await decimals_of(context, params.feature)
     found = await context.client.entitlement(account, params.feature)
@@ -36,8 +48,15 @@ async def get_entitlement(context: ApiContext, call: Call) -> Answer:
     return Answer(200, entitlement_document(name, params.feature, found, decimals, unit))
 
 
+@ROUTES.add(
+    "GET",
+    "/v1/entitlements/all",
+    {200: EntitlementDocuments},
+    Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
+    params=AccountParams,
+)
 async def list_entitlements(context: ApiContext, call: Call) -> Answer:
-    """Return what an account may use of every feature."""
+    """Read an account's entitlements for all features."""
     found = await context.client.entitlements(named_account(call))
     name = call.params.account or own_name(call)
     decimals = await decimals_by_feature(
@@ -58,27 +77,3 @@ def own_name(call: Call) -> str:
     """Return the account of a customer token, as its holder knows it."""
     [(number, name)] = (call.permissions.accounts or {}).items()
     return name or str(number)
-
-
-CUSTOMERS_READING = Permit((Right.READ,), asked_accounts, grants_of_call, for_customers=True)
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/entitlements",
-        "Read an account's entitlement",
-        get_entitlement,
-        {200: EntitlementDocument},
-        CUSTOMERS_READING,
-        OwnEntitlementParams,
-        is_short=always,
-    ),
-    Route(
-        "GET",
-        "/v1/entitlements/all",
-        "Read an account's entitlements for all features",
-        list_entitlements,
-        {200: EntitlementDocuments},
-        Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
-        AccountParams,
-    ),
-]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tallymark import Refusals
-from tallymark_api.requests.route import Answer, ApiContext, Call, Route, always
+from tallymark_api.requests.route import Answer, ApiContext, Call, Routes, always
 from tallymark_api.routes.allowances.entitlements import CUSTOMERS_READING
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_api.routes.allowances.grants import READING, EntitlementParams
@@ -35,16 +35,23 @@ class MonthDocuments(msgspec.Struct, frozen=True):
     months: list[MonthDocument]
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/feature-usage", {200: MonthDocuments}, CUSTOMERS_READING, params=MonthsParams)
 async def list_months(context: ApiContext, call: Call) -> Answer:
-    """Return what an account has used of a feature in some months."""
+    """Read an account's monthly usage of a feature."""
     params: MonthsParams = call.params
     period, decimals = period_of(params), await decimals_of(context, params.feature)
     found = await context.client.feature_usage(values.account(params.account), params.feature, period)
     return Answer(200, MonthDocuments([month_document(month, decimals) for month in found]))
 
 
+@ROUTES.add(
+    "GET", "/v1/refusals", {200: RefusalDocuments}, READING, params=EntitlementParams, is_short=always
+)
 async def list_refusals(context: ApiContext, call: Call) -> Answer:
-    """Return an account's refusals of a feature."""
+    """List an account's refusals."""
     params: EntitlementParams = call.params
     found = await context.client.refusals(values.account(params.account), params.feature)
     return Answer(200, await refusal_documents(context, found))
@@ -53,26 +60,3 @@ async def list_refusals(context: ApiContext, call: Call) -> Answer:
 async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocuments:
     """Return refusals as documents have them."""
     return refusals_document(found, await decimals_of(context, found.feature) if found.last else None)
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/feature-usage",
-        "Read an account's monthly usage of a feature",
-        list_months,
-        {200: MonthDocuments},
-        CUSTOMERS_READING,
-        MonthsParams,
-    ),
-    Route(
-        "GET",
-        "/v1/refusals",
-        "List an account's refusals",
-        list_refusals,
-        {200: RefusalDocuments},
-        READING,
-        EntitlementParams,
-        is_short=always,
-    ),
-]

@@ -8,7 +8,7 @@ from itertools import islice
 import msgspec
 
 from tallymark import AlreadyExistsError, Feature, InvalidRequestError, MetricSchema
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics, nothing
 from tallymark_documents.features import FeatureDocument, feature_document, feature_of, unit_of
 from tallymark_documents.plans import Decimals
 from tallymark_protocol.definitions.features import amount_decimals, grants_metric
@@ -23,23 +23,21 @@ class FeatureDocuments(msgspec.Struct, frozen=True):
     features: list[FeatureDocument]
 
 
-# ---------------------------------------------------------------- features
+def _feature(call: Call) -> list[str]:
+    """Return the metrics that a feature concerns: those that draw on it, and that of its grants."""
+    named: FeatureDocument | None = call.document
+    codes = [] if named is None else [grants_metric(named.code), *(draw.metric for draw in named.draws)]
+    return [grants_metric(call.path["code"]), *codes] if "code" in call.path else codes
 
 
-async def create_feature(context: ApiContext, call: Call) -> Answer:
-    """Create a feature; the same one again is no error."""
-    feature = await _feature_of(context, call.document)
-    try:
-        made = await context.client.features.create(feature)
-    except AlreadyExistsError as error:
-        if not error.identical:
-            raise
-        return Answer(200, await _document_of(context, feature))
-    return Answer(201, await _document_of(context, made))
+_USERS = (Right.INGEST, Right.READ, Right.MANAGE)
+_DEFINING = Permit((Right.MANAGE,), metrics=_feature)
+ROUTES = Routes()
 
 
+@ROUTES.add("GET", "/v1/features", {200: FeatureDocuments}, Permit(_USERS, nothing, covered_metrics))
 async def list_features(context: ApiContext, call: Call) -> Answer:
-    """Return the features that the caller's key covers."""
+    """List features."""
     found = await context.client.features.list()
     return Answer(
         200,
@@ -53,8 +51,27 @@ async def list_features(context: ApiContext, call: Call) -> Answer:
     )
 
 
+@ROUTES.add(
+    "POST", "/v1/features", {201: FeatureDocument, 200: FeatureDocument}, _DEFINING, body=FeatureDocument
+)
+async def create_feature(context: ApiContext, call: Call) -> Answer:
+    """Create a feature.
+
+    201: the feature was created. 200: an identical feature already exists.
+    """
+    feature = await _feature_of(context, call.document)
+    try:
+        made = await context.client.features.create(feature)
+    except AlreadyExistsError as error:
+        if not error.identical:
+            raise
+        return Answer(200, await _document_of(context, feature))
+    return Answer(201, await _document_of(context, made))
+
+
+@ROUTES.add("GET", "/v1/features/{code}", {200: FeatureDocument}, Permit(_USERS, nothing, _feature))
 async def get_feature(context: ApiContext, call: Call) -> Answer:
-    """Return a feature."""
+    """Read a feature."""
     code = call.path["code"]
     return Answer(
         200,
@@ -62,8 +79,12 @@ async def get_feature(context: ApiContext, call: Call) -> Answer:
     )
 
 
+@ROUTES.add("PUT", "/v1/features/{code}", {200: FeatureDocument}, _DEFINING, body=FeatureDocument)
 async def update_feature(context: ApiContext, call: Call) -> Answer:
-    """Change a feature."""
+    """Change a feature.
+
+    Everything except the code and the time zone can change. Changes apply to later events.
+    """
     feature = await _feature_of(context, call.document)
     if feature.code != call.path["code"]:
         raise InvalidRequestError("the code in the body differs from the code in the path")
@@ -71,8 +92,9 @@ async def update_feature(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await _document_of(context, changed))
 
 
+@ROUTES.add("DELETE", "/v1/features/{code}", {204: None}, _DEFINING)
 async def delete_feature(context: ApiContext, call: Call) -> Answer:
-    """Delete a feature."""
+    """Delete a feature and its grants."""
     await context.client.features.delete(call.path["code"])
     return Answer(204)
 
@@ -91,9 +113,6 @@ async def _drawing(context: ApiContext, feature: FeatureDocument | Feature) -> l
     return [schema for draw in draws if (schema := await context.metrics.lookup(draw.metric))]
 
 
-# ---------------------------------------------------------------- grants
-
-
 async def decimals_of(context: ApiContext, feature: str) -> int | None:
     """Return the decimals of a feature's amounts. Raises NotFoundError."""
     schema = await context.metrics.lookup(grants_metric(feature))
@@ -108,60 +127,3 @@ async def decimals_by_feature(context: ApiContext, features: Iterable[str]) -> D
         code: await context.metrics.lookup(grants_metric(code)) for code in islice(features, FEATURES_MAX)
     }
     return {code: schema.decimals for code, schema in schemas.items() if schema is not None}
-
-
-def _feature(call: Call) -> list[str]:
-    """Return the metrics that a feature concerns: those that draw on it, and that of its grants."""
-    named: FeatureDocument | None = call.document
-    codes = [] if named is None else [grants_metric(named.code), *(draw.metric for draw in named.draws)]
-    return [grants_metric(call.path["code"]), *codes] if "code" in call.path else codes
-
-
-_USERS = (Right.INGEST, Right.READ, Right.MANAGE)
-_DEFINING = Permit((Right.MANAGE,), metrics=_feature)
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/features",
-        "List features",
-        list_features,
-        {200: FeatureDocuments},
-        Permit(_USERS, nothing, covered_metrics),
-    ),
-    Route(
-        "POST",
-        "/v1/features",
-        "Create a feature",
-        create_feature,
-        {201: FeatureDocument, 200: FeatureDocument},
-        _DEFINING,
-        body=FeatureDocument,
-        description="201: the feature was created. 200: an identical feature already exists.",
-    ),
-    Route(
-        "GET",
-        "/v1/features/{code}",
-        "Read a feature",
-        get_feature,
-        {200: FeatureDocument},
-        Permit(_USERS, nothing, _feature),
-    ),
-    Route(
-        "PUT",
-        "/v1/features/{code}",
-        "Change a feature",
-        update_feature,
-        {200: FeatureDocument},
-        _DEFINING,
-        body=FeatureDocument,
-        description="Everything except the code and the time zone can change. Changes apply to later events.",
-    ),
-    Route(
-        "DELETE",
-        "/v1/features/{code}",
-        "Delete a feature and its grants",
-        delete_feature,
-        {204: None},
-        _DEFINING,
-    ),
-]

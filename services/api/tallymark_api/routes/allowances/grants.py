@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from tallymark import NotFoundError
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_documents import values
 from tallymark_documents.amounts import AMOUNT, amount_of
@@ -68,8 +68,39 @@ class EntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     feature: str
 
 
+def account_of_call(call: Call) -> list[int | str]:
+    """Return the account that a request names."""
+    given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
+    return [values.account(given.account)]
+
+
+def grants_of_call(call: Call) -> list[str]:
+    """Return the internal metric that holds the grants of the request's feature."""
+    given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
+    return [grants_metric(given.feature)]
+
+
+READING = Permit((Right.READ,), account_of_call, grants_of_call)
+_CREDITING = Permit((Right.CREDIT,), account_of_call, grants_of_call)
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/grants", {200: GrantDocuments}, READING, params=EntitlementParams, is_short=always)
+async def list_grants(context: ApiContext, call: Call) -> Answer:
+    """List an account's grants."""
+    params: EntitlementParams = call.params
+    account = values.account(params.account)
+    decimals = await decimals_of(context, params.feature)
+    found = await context.client.grants(account, params.feature)
+    return Answer(200, GrantDocuments([grant_document(grant, decimals) for grant in found]))
+
+
+@ROUTES.add("POST", "/v1/grants", {201: GrantMade, 200: GrantMade}, _CREDITING, body=NewGrant, finishes=True)
 async def create_grant(context: ApiContext, call: Call) -> Answer:
-    """Make a grant; the same one again is no error."""
+    """Create a grant.
+
+    201: the grant was created. 200: an earlier request created the same grant.
+    """
     wanted: NewGrant = call.document
     account = values.account(wanted.account)
     decimals = await decimals_of(context, wanted.feature)
@@ -87,8 +118,12 @@ async def create_grant(context: ApiContext, call: Call) -> Answer:
     return Answer(201 if is_new else 200, GrantMade(is_new))
 
 
+@ROUTES.add("PUT", "/v1/grants", {204: None}, _CREDITING, body=ChangedGrant, finishes=True)
 async def change_grant(context: ApiContext, call: Call) -> Answer:
-    """Change a grant."""
+    """Change a grant.
+
+    Usage so far in the current window stays covered.
+    """
     wanted: ChangedGrant = call.document
     account = values.account(wanted.account)
     decimals = await decimals_of(context, wanted.feature)
@@ -110,62 +145,3 @@ async def change_grant(context: ApiContext, call: Call) -> Answer:
             return Answer(204)
     await change(last)
     return Answer(204)
-
-
-async def list_grants(context: ApiContext, call: Call) -> Answer:
-    """Return an account's grants of a feature."""
-    params: EntitlementParams = call.params
-    account = values.account(params.account)
-    decimals = await decimals_of(context, params.feature)
-    found = await context.client.grants(account, params.feature)
-    return Answer(200, GrantDocuments([grant_document(grant, decimals) for grant in found]))
-
-
-def account_of_call(call: Call) -> list[int | str]:
-    """Return the account that a request names."""
-    given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
-    return [values.account(given.account)]
-
-
-def grants_of_call(call: Call) -> list[str]:
-    """Return the internal metric that holds the grants of the request's feature."""
-    given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
-    return [grants_metric(given.feature)]
-
-
-READING = Permit((Right.READ,), account_of_call, grants_of_call)
-_CREDITING = Permit((Right.CREDIT,), account_of_call, grants_of_call)
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/grants",
-        "List an account's grants",
-        list_grants,
-        {200: GrantDocuments},
-        READING,
-        EntitlementParams,
-        is_short=always,
-    ),
-    Route(
-        "POST",
-        "/v1/grants",
-        "Create a grant",
-        create_grant,
-        {201: GrantMade, 200: GrantMade},
-        _CREDITING,
-        body=NewGrant,
-        finishes=True,
-        description="201: the grant was created. 200: an earlier request created the same grant.",
-    ),
-    Route(
-        "PUT",
-        "/v1/grants",
-        "Change a grant",
-        change_grant,
-        {204: None},
-        _CREDITING,
-        body=ChangedGrant,
-        finishes=True,
-        description="Usage so far in the current window stays covered.",
-    ),
-]

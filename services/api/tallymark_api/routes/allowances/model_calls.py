@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from tallymark import internal
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes, nothing
 from tallymark_documents import values
 from tallymark_documents.amounts import UnitName
 from tallymark_protocol.definitions.features import grants_metric
@@ -52,8 +52,22 @@ class Quote(msgspec.Struct, frozen=True, kw_only=True):
     variants: list[Variant]  # A call is of the last variant that fits it.
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/model-calls/quote",
+    {200: Quote},
+    Permit((Right.INGEST,), nothing, lambda call: [grants_metric(call.document.feature)]),
+    body=ModelCall,
+    repeats=Repeats.HARMLESS,
+)
 async def quote(context: ApiContext, call: Call) -> Answer:
-    """Return what a model call can cost."""
+    """Ask what a call of a language model can cost.
+
+    Reserve the amount with `/v1/reservations`, call the model, and settle its count.
+    """
     asked = ModelQuoteGet(**msgspec.structs.asdict(call.document))
     found = await internal.quote(context.client, asked, limits.CALL_SECONDS)
     check_metrics(call.permissions, found.metrics.values())
@@ -62,18 +76,3 @@ async def quote(context: ApiContext, call: Call) -> Answer:
     return Answer(
         200, Quote(amount=amount, unit=found.unit or None, metrics=found.metrics, variants=variants)
     )
-
-
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/model-calls/quote",
-        "Ask what a call of a language model can cost",
-        quote,
-        {200: Quote},
-        Permit((Right.INGEST,), nothing, lambda call: [grants_metric(call.document.feature)]),
-        body=ModelCall,
-        repeats=Repeats.HARMLESS,
-        description="Reserve the amount with `/v1/reservations`, call the model, and settle its count.",
-    )
-]

@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from tallymark import AlreadyExistsError, InvalidRequestError, Plan
 from tallymark_api import limits
-from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Repeats, Route, nothing
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Repeats, Routes, nothing
 from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_documents.plans import (
     MigrationDocument,
@@ -70,8 +70,23 @@ async def _document_of(context: ApiContext, plan: Plan) -> PlanDocument:
     return plan_document(plan, await decimals_by_feature(context, plan.features))
 
 
+_READING = Permit((Right.READ, Right.MANAGE, Right.CREDIT), nothing)
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/plans", {200: PlanDocuments}, _READING)
+async def list_plans(context: ApiContext, _: Call) -> Answer:
+    """List plans."""
+    found = await context.client.plans.list()
+    return Answer(200, PlanDocuments([await _document_of(context, plan) for plan in found]))
+
+
+@ROUTES.add("POST", "/v1/plans", {201: PlanDocument, 200: PlanDocument}, MANAGING, body=PlanDocument)
 async def create_plan(context: ApiContext, call: Call) -> Answer:
-    """Create a plan; the same one again is no error."""
+    """Create a plan.
+
+    201: the plan was created. 200: an identical plan already exists.
+    """
     plan, plans = await _plan_in(context, call), context.client.plans
     try:
         return Answer(201, await _document_of(context, await plans.create(plan)))
@@ -81,20 +96,73 @@ async def create_plan(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await _document_of(context, await plans.get(plan.code)))
 
 
+@ROUTES.add("GET", "/v1/plans/{code}", {200: PlanDocument}, _READING)
+async def get_plan(context: ApiContext, call: Call) -> Answer:
+    """Read a plan."""
+    found = await context.client.plans.get(call.path["code"])
+    return Answer(200, await _document_of(context, found))
+
+
+@ROUTES.add("PUT", "/v1/plans/{code}", {200: PlanDocument}, MANAGING, body=PlanDocument)
 async def update_plan(context: ApiContext, call: Call) -> Answer:
-    """Store a new version of a plan."""
+    """Change a plan.
+
+    Stores a new version. Subscribers keep their version until they are migrated.
+    """
     found = await context.client.plans.update(await _plan_in(context, call))
     return Answer(200, await _document_of(context, found))
 
 
+@ROUTES.add("DELETE", "/v1/plans/{code}", {204: None}, MANAGING)
+async def delete_plan(context: ApiContext, call: Call) -> Answer:
+    """Delete a plan that has no subscribers."""
+    await context.client.plans.delete(call.path["code"])
+    return Answer(204)
+
+
+@ROUTES.add("GET", "/v1/plans/{code}/versions", {200: PlanDocuments}, _READING)
+async def list_versions(context: ApiContext, call: Call) -> Answer:
+    """List a plan's versions."""
+    found = await context.client.plans.versions(call.path["code"])
+    return Answer(200, PlanDocuments([await _document_of(context, plan) for plan in found]))
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/plans/{code}/preview",
+    {200: PlanDocument},
+    MANAGING,
+    body=PlanDocument,
+    repeats=Repeats.HARMLESS,
+)
 async def preview_plan(context: ApiContext, call: Call) -> Answer:
-    """Check a new or changed plan."""
+    """Check a new or changed plan without storing it."""
     found = await context.client.plans.preview(await _plan_in(context, call))
     return Answer(200, await _document_of(context, found))
 
 
+@ROUTES.add("POST", "/v1/plans/{code}/migrate", {200: MigrationDocument}, MANAGING, body=MigrationRequest)
+async def migrate(context: ApiContext, call: Call) -> Answer:
+    """Move a plan's subscribers to another version.
+
+    Also needs the right `credit`, except for a preview.
+    """
+    options = msgspec.structs.asdict(call.document)
+    found = await context.client.plans.migrate(call.path["code"], **options)
+    decimals = await decimals_by_feature(context, [one.feature for one in found.changes])
+    return Answer(200, migration_document(found, decimals))
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/what-if",
+    {200: WhatIfDocument},
+    Permit((Right.READ,)),
+    body=WhatIfRequest,
+    repeats=Repeats.HARMLESS,
+)
 async def what_if(context: ApiContext, call: Call) -> Answer:
-    """Replay a plan's accounts under another plan."""
+    """Replay a plan's accounts under another plan, without storing anything."""
     asked: WhatIfRequest = call.document
     plan = plan_of(asked.plan, await decimals_by_feature(context, asked.plan.features))
     found = await context.client.plans.what_if(
@@ -104,119 +172,7 @@ async def what_if(context: ApiContext, call: Call) -> Answer:
     return Answer(200, what_if_document(found, decimals, asked.limit))
 
 
-async def list_plans(context: ApiContext, _: Call) -> Answer:
-    """Return the current version of every plan."""
-    found = await context.client.plans.list()
-    return Answer(200, PlanDocuments([await _document_of(context, plan) for plan in found]))
-
-
-async def get_plan(context: ApiContext, call: Call) -> Answer:
-    """Return a plan."""
-    found = await context.client.plans.get(call.path["code"])
-    return Answer(200, await _document_of(context, found))
-
-
-async def list_versions(context: ApiContext, call: Call) -> Answer:
-    """Return all versions of a plan."""
-    found = await context.client.plans.versions(call.path["code"])
-    return Answer(200, PlanDocuments([await _document_of(context, plan) for plan in found]))
-
-
-async def delete_plan(context: ApiContext, call: Call) -> Answer:
-    """Delete a plan."""
-    await context.client.plans.delete(call.path["code"])
-    return Answer(204)
-
-
+@ROUTES.add("GET", "/v1/subscriber-counts", {200: SubscriberCounts}, Permit((Right.READ, Right.MANAGE)))
 async def count_subscribers(context: ApiContext, _: Call) -> Answer:
-    """Return how many accounts each version has."""
+    """Count the subscribers of each plan."""
     return Answer(200, SubscriberCounts(await context.client.plans.subscriber_counts()))
-
-
-async def migrate(context: ApiContext, call: Call) -> Answer:
-    """Migrate a plan's subscribers, or preview that."""
-    options = msgspec.structs.asdict(call.document)
-    found = await context.client.plans.migrate(call.path["code"], **options)
-    decimals = await decimals_by_feature(context, [one.feature for one in found.changes])
-    return Answer(200, migration_document(found, decimals))
-
-
-_READING = Permit((Right.READ, Right.MANAGE, Right.CREDIT), nothing)
-ROUTES = [
-    Route("GET", "/v1/plans", "List plans", list_plans, {200: PlanDocuments}, _READING),
-    Route(
-        "POST",
-        "/v1/plans",
-        "Create a plan",
-        create_plan,
-        {201: PlanDocument, 200: PlanDocument},
-        MANAGING,
-        body=PlanDocument,
-        description="201: the plan was created. 200: an identical plan already exists.",
-    ),
-    Route("GET", "/v1/plans/{code}", "Read a plan", get_plan, {200: PlanDocument}, _READING),
-    Route(
-        "PUT",
-        "/v1/plans/{code}",
-        "Change a plan",
-        update_plan,
-        {200: PlanDocument},
-        MANAGING,
-        body=PlanDocument,
-        description="Stores a new version. Subscribers keep their version until they are migrated.",
-    ),
-    Route(
-        "DELETE",
-        "/v1/plans/{code}",
-        "Delete a plan that has no subscribers",
-        delete_plan,
-        {204: None},
-        MANAGING,
-    ),
-    Route(
-        "GET",
-        "/v1/plans/{code}/versions",
-        "List a plan's versions",
-        list_versions,
-        {200: PlanDocuments},
-        _READING,
-    ),
-    Route(
-        "POST",
-        "/v1/plans/{code}/preview",
-        "Check a new or changed plan without storing it",
-        preview_plan,
-        {200: PlanDocument},
-        MANAGING,
-        body=PlanDocument,
-        repeats=Repeats.HARMLESS,
-    ),
-    Route(
-        "POST",
-        "/v1/plans/{code}/migrate",
-        "Move a plan's subscribers to another version",
-        migrate,
-        {200: MigrationDocument},
-        MANAGING,
-        body=MigrationRequest,
-        description="Also needs the right `credit`, except for a preview.",
-    ),
-    Route(
-        "POST",
-        "/v1/what-if",
-        "Replay a plan's accounts under another plan, without storing anything",
-        what_if,
-        {200: WhatIfDocument},
-        Permit((Right.READ,)),
-        body=WhatIfRequest,
-        repeats=Repeats.HARMLESS,
-    ),
-    Route(
-        "GET",
-        "/v1/subscriber-counts",
-        "Count the subscribers of each plan",
-        count_subscribers,
-        {200: SubscriberCounts},
-        Permit((Right.READ, Right.MANAGE)),
-    ),
-]

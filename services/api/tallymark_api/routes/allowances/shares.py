@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from tallymark import internal
 from tallymark.limits.shares import InUse
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
 from tallymark_api.routes.allowances.takes import account_of, rate_decimals, stored_value
 from tallymark_documents import values
 from tallymark_documents.usage import Account
@@ -64,15 +64,24 @@ class EndedShares(msgspec.Struct, frozen=True):
     ended: list[int]  # Their positions in the request, from 0.
 
 
-async def check_shares(context: ApiContext, call: Call) -> Answer:
-    """Say which shares have ended."""
-    asked: SharesToCheck = call.document
-    shares = [InUse(values.account(one.account), one.metric, one.feature, one.rate) for one in asked.shares]
-    return Answer(200, EndedShares(await internal.ended_shares(context.client, shares)))
+ROUTES = Routes()
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/shares",
+    {200: ShareAnswer},
+    Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+    body=NewShare,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+)
 async def share(context: ApiContext, call: Call) -> Answer:
-    """Reserve a share."""
+    """Reserve a share for local takes.
+
+    The server chooses the size. Store the events that you take from the share with `/v1/events`, then release
+    the share with `/v1/reservations/settle`.
+    """
     asked: NewShare = call.document
     wanted, decimals = await stored_value(context, asked.metric, asked.wanted)
     covered = call.permissions.metrics
@@ -102,33 +111,23 @@ async def share(context: ApiContext, call: Call) -> Answer:
     )
 
 
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/shares",
-        "Reserve a share for local takes",
-        share,
-        {200: ShareAnswer},
-        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
-        body=NewShare,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-        description="The server chooses the size. Store the events that you take from the share with "
-        "`/v1/events`, then release the share with `/v1/reservations/settle`.",
+@ROUTES.add(
+    "POST",
+    "/v1/shares/check",
+    {200: EndedShares},
+    Permit(
+        (Right.INGEST,),
+        lambda call: [values.account(one.account) for one in call.document.shares],
+        lambda call: [one.metric for one in call.document.shares],
     ),
-    Route(
-        "POST",
-        "/v1/shares/check",
-        "Ask which shares have ended",
-        check_shares,
-        {200: EndedShares},
-        Permit(
-            (Right.INGEST,),
-            lambda call: [values.account(one.account) for one in call.document.shares],
-            lambda call: [one.metric for one in call.document.shares],
-        ),
-        body=SharesToCheck,
-        repeats=Repeats.HARMLESS,
-        description="A share ends when its account's terms no longer cover it. Ask twice a second.",
-    ),
-]
+    body=SharesToCheck,
+    repeats=Repeats.HARMLESS,
+)
+async def check_shares(context: ApiContext, call: Call) -> Answer:
+    """Ask which shares have ended.
+
+    A share ends when its account's terms no longer cover it. Ask twice a second.
+    """
+    asked: SharesToCheck = call.document
+    shares = [InUse(values.account(one.account), one.metric, one.feature, one.rate) for one in asked.shares]
+    return Answer(200, EndedShares(await internal.ended_shares(context.client, shares)))

@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from tallymark import InvalidRequestError, Subscription, internal
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always
 from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
@@ -155,50 +155,83 @@ async def _listed(context: ApiContext, found: Sequence[Subscription]) -> Answer:
     return Answer(200, SubscriptionDocuments(await _documents(context, found)))
 
 
+_CHANGING = Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)])
+ROUTES = Routes()
+
+
+@ROUTES.add("POST", "/v1/subscriptions", {200: SubscriptionDocument}, _CHANGING, body=SubscribeRequest)
 async def subscribe(context: ApiContext, call: Call) -> Answer:
-    """Put an account on a plan."""
+    """Subscribe an account to a plan.
+
+    The plan replaces other plans of its group. An upgrade takes effect immediately, and a downgrade at the
+    term's end.
+    """
     found = await context.client.subscribe(**await _arguments(context, call))
     return Answer(200, (await _documents(context, [found]))[0])
 
 
+@ROUTES.add(
+    "POST", "/v1/subscriptions/change", {200: ChangedSubscription}, _CHANGING, body=ChangeSubscriptionRequest
+)
 async def change_subscription(context: ApiContext, call: Call) -> Answer:
-    """Change seats or overrides."""
+    """Change a subscription's seats or overrides.
+
+    A trial, and all else that is scheduled, stay.
+    """
     found = await context.client.change_subscription(**await _arguments(context, call))
     return Answer(
         200, ChangedSubscription(None if found is None else (await _documents(context, [found]))[0])
     )
 
 
-async def cancel(context: ApiContext, call: Call) -> Answer:
-    """End subscriptions."""
-    return await _listed(context, await context.client.cancel(**await _arguments(context, call)))
-
-
+@ROUTES.add("POST", "/v1/subscriptions/pause", {200: SubscriptionDocuments}, _CHANGING, body=PauseRequest)
 async def pause(context: ApiContext, call: Call) -> Answer:
-    """Pause subscriptions."""
+    """Pause subscriptions.
+
+    The default plan holds meanwhile. The response includes paused subscriptions.
+    """
     return await _listed(context, await context.client.pause(**await _arguments(context, call)))
 
 
+@ROUTES.add("POST", "/v1/subscriptions/resume", {200: SubscriptionDocuments}, _CHANGING, body=PauseRequest)
 async def resume(context: ApiContext, call: Call) -> Answer:
-    """End pauses."""
+    """Resume paused subscriptions."""
     return await _listed(context, await context.client.resume(**await _arguments(context, call)))
 
 
+@ROUTES.add("POST", "/v1/subscriptions/cancel", {200: SubscriptionDocuments}, _CHANGING, body=CancelRequest)
+async def cancel(context: ApiContext, call: Call) -> Answer:
+    """Cancel subscriptions."""
+    return await _listed(context, await context.client.cancel(**await _arguments(context, call)))
+
+
+@ROUTES.add(
+    "POST", "/v1/subscriptions/withdraw", {200: SubscriptionDocuments}, _CHANGING, body=WithdrawRequest
+)
 async def withdraw_change(context: ApiContext, call: Call) -> Answer:
     """Withdraw scheduled changes."""
     return await _listed(context, await context.client.withdraw_change(**await _arguments(context, call)))
 
 
+@ROUTES.add(
+    "GET",
+    "/v1/subscriptions",
+    {200: SubscriptionDocuments},
+    Permit((Right.READ, Right.CREDIT), asked_accounts, for_customers=True),
+    params=SubscriptionParams,
+    is_short=always,
+)
 async def list_subscriptions(context: ApiContext, call: Call) -> Answer:
-    """Return an account's subscriptions."""
+    """List an account's subscriptions."""
     found = await context.client.subscriptions(
         named_account(call), include_paused=call.params.include_paused == "true"
     )
     return await _listed(context, found)
 
 
+@ROUTES.add("GET", "/v1/subscribers", {200: SubscriberPage}, Permit((Right.READ,)), params=SubscriberParams)
 async def list_subscribers(context: ApiContext, call: Call) -> Answer:
-    """Return a page of all accounts' subscriptions."""
+    """List the subscriptions of all accounts."""
     params: SubscriberParams = call.params
     if params.plan == "":
         raise InvalidRequestError("the plan code is empty: omit it to mean all plans")
@@ -206,85 +239,3 @@ async def list_subscribers(context: ApiContext, call: Call) -> Answer:
         context.client.plans, params.plan, params.cursor, limits.CALL_SECONDS
     )
     return Answer(200, SubscriberPage(await _documents(context, found), cursor or None))
-
-
-_CHANGING = Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)])
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/subscriptions",
-        "Subscribe an account to a plan",
-        subscribe,
-        {200: SubscriptionDocument},
-        _CHANGING,
-        body=SubscribeRequest,
-        description="The plan replaces other plans of its group. An upgrade takes effect immediately, and "
-        "a downgrade at the term's end.",
-    ),
-    Route(
-        "POST",
-        "/v1/subscriptions/change",
-        "Change a subscription's seats or overrides",
-        change_subscription,
-        {200: ChangedSubscription},
-        _CHANGING,
-        body=ChangeSubscriptionRequest,
-        description="A trial, and all else that is scheduled, stay.",
-    ),
-    Route(
-        "POST",
-        "/v1/subscriptions/pause",
-        "Pause subscriptions",
-        pause,
-        {200: SubscriptionDocuments},
-        _CHANGING,
-        body=PauseRequest,
-        description="The default plan holds meanwhile. The response includes paused subscriptions.",
-    ),
-    Route(
-        "POST",
-        "/v1/subscriptions/resume",
-        "Resume paused subscriptions",
-        resume,
-        {200: SubscriptionDocuments},
-        _CHANGING,
-        body=PauseRequest,
-    ),
-    Route(
-        "POST",
-        "/v1/subscriptions/cancel",
-        "Cancel subscriptions",
-        cancel,
-        {200: SubscriptionDocuments},
-        _CHANGING,
-        body=CancelRequest,
-    ),
-    Route(
-        "POST",
-        "/v1/subscriptions/withdraw",
-        "Withdraw scheduled changes",
-        withdraw_change,
-        {200: SubscriptionDocuments},
-        _CHANGING,
-        body=WithdrawRequest,
-    ),
-    Route(
-        "GET",
-        "/v1/subscriptions",
-        "List an account's subscriptions",
-        list_subscriptions,
-        {200: SubscriptionDocuments},
-        Permit((Right.READ, Right.CREDIT), asked_accounts, for_customers=True),
-        SubscriptionParams,
-        is_short=always,
-    ),
-    Route(
-        "GET",
-        "/v1/subscribers",
-        "List the subscriptions of all accounts",
-        list_subscribers,
-        {200: SubscriberPage},
-        Permit((Right.READ,)),
-        SubscriberParams,
-    ),
-]

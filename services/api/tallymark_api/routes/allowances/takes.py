@@ -11,7 +11,7 @@ from tallymark import InvalidRequestError, LimitReachedError, Reason, internal
 from tallymark.limits.reservations import with_estimates
 from tallymark_api import limits
 from tallymark_api.requests.event_bodies import keyed_digest
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_documents import values
 from tallymark_documents.entitlements import ReservationAnswer, TakeAnswer, take_answer
@@ -74,8 +74,28 @@ class RefundAnswer(msgspec.Struct, frozen=True):
     found: bool  # Whether the take was stored before its first refund.
 
 
+def account_of(call: Call) -> list[int | str]:
+    """Return the account that a request's document names."""
+    return [values.account(call.document.account)]
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/take",
+    {200: TakeAnswer},
+    Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+    body=TakingEvent,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+)
 async def take(context: ApiContext, call: Call) -> Answer:
-    """Store an event if enough is left for it."""
+    """Store an event if enough is left.
+
+    Concurrent requests never take more than the account has left.
+    """
     wanted: TakingEvent = call.document
     account = values.account(wanted.account)
     value, decimals = await stored_value(context, wanted.metric, wanted.value)
@@ -99,8 +119,41 @@ def _id_of(call: Call) -> str | None:
     return f"take {keyed_digest(call.repeat_key, call.document).hex()}"
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/take/refund",
+    {200: RefundAnswer},
+    Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+    body=Refund,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+)
+async def refund(context: ApiContext, call: Call) -> Answer:
+    """Refund a take.
+
+    Voids one event, whose id its client has made of a secret. If the event arrives later, it doesn't count
+    either.
+    """
+    wanted: Refund = call.document
+    account = values.account(wanted.account)
+    found = await internal.refund(context.client, account, wanted.metric, wanted.secret)
+    return Answer(200, RefundAnswer(found))
+
+
+@ROUTES.add(
+    "POST",
+    "/v1/reservations",
+    {200: ReservationAnswer},
+    Permit((Right.INGEST,), account_of, lambda call: [grants_metric(call.document.feature)]),
+    body=NewReservation,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+)
 async def reserve(context: ApiContext, call: Call) -> Answer:
-    """Reserve an amount."""
+    """Reserve an amount.
+
+    The reservation ends when it is settled, or expires after `seconds`.
+    """
     wanted: NewReservation = call.document
     account = values.account(wanted.account)
     decimals = await decimals_of(context, wanted.feature)
@@ -139,8 +192,25 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
     )
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/reservations/settle",
+    {204: None},
+    Permit(
+        (Right.INGEST,),
+        account_of,
+        lambda call: [grants_metric(call.document.feature), *call.document.used],
+    ),
+    body=Settlement,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+)
 async def settle(context: ApiContext, call: Call) -> Answer:
-    """Store what was used under a reservation, and end it."""
+    """Settle a reservation.
+
+    Stores the usage and ends the reservation. The usage counts even if it exceeds the reserved amount, or the
+    reservation was released. A retry stores nothing more.
+    """
     wanted: Settlement = call.document
     account = values.account(wanted.account)
     if not wanted.used:  # a settlement with nothing would refuse usage that is reported later
@@ -155,14 +225,6 @@ async def settle(context: ApiContext, call: Call) -> Answer:
     settlement = internal.settlement_of(context.client, account, wanted.feature, wanted.id, usage, time_ns)
     await internal.queue_errand(context.client, settlement, limits.CALL_SECONDS)
     return Answer(204)
-
-
-async def refund(context: ApiContext, call: Call) -> Answer:
-    """Void the take that a secret stands for."""
-    wanted: Refund = call.document
-    account = values.account(wanted.account)
-    found = await internal.refund(context.client, account, wanted.metric, wanted.secret)
-    return Answer(200, RefundAnswer(found))
 
 
 async def stored_value(context: ApiContext, metric: str, given: Any) -> tuple[int, int | None]:
@@ -183,66 +245,3 @@ def _number(given: Any, decimals: int | None) -> int:
     if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
         raise InvalidRequestError("an amount must be a number")
     return values.number_of(given, decimals)
-
-
-def account_of(call: Call) -> list[int | str]:
-    """Return the account that a request's document names."""
-    return [values.account(call.document.account)]
-
-
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/take",
-        "Store an event if enough is left",
-        take,
-        {200: TakeAnswer},
-        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
-        body=TakingEvent,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-        description="Concurrent requests never take more than the account has left.",
-    ),
-    Route(
-        "POST",
-        "/v1/take/refund",
-        "Refund a take",
-        refund,
-        {200: RefundAnswer},
-        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
-        body=Refund,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-        description="Voids one event, whose id its client has made of a secret. If the event arrives "
-        "later, it doesn't count either.",
-    ),
-    Route(
-        "POST",
-        "/v1/reservations",
-        "Reserve an amount",
-        reserve,
-        {200: ReservationAnswer},
-        Permit((Right.INGEST,), account_of, lambda call: [grants_metric(call.document.feature)]),
-        body=NewReservation,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-        description="The reservation ends when it is settled, or expires after `seconds`.",
-    ),
-    Route(
-        "POST",
-        "/v1/reservations/settle",
-        "Settle a reservation",
-        settle,
-        {204: None},
-        Permit(
-            (Right.INGEST,),
-            account_of,
-            lambda call: [grants_metric(call.document.feature), *call.document.used],
-        ),
-        body=Settlement,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-        description="Stores the usage and ends the reservation. The usage counts even if it exceeds the "
-        "reserved amount, or the reservation was released. A retry stores nothing more.",
-    ),
-]

@@ -13,7 +13,7 @@ from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
 from tallymark_api.routes.metering.usage import asked_account, asked_accounts
 from tallymark_documents import values
 from tallymark_documents.bills import BillDocument, bill_document
@@ -63,8 +63,25 @@ class ClosedDocument(msgspec.Struct, frozen=True, kw_only=True):
     unanswered: dict[str, str]  # For each account whose bill can't be computed and stays open, the reason.
 
 
+def _closed_accounts(call: Call) -> list[int | str] | None:
+    return None if call.document.account is None else [values.account(call.document.account)]
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/bills",
+    {200: BillDocuments},
+    Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
+    params=BillParams,
+)
 async def list_bills(context: ApiContext, call: Call) -> Answer:
-    """Return the bills of an account, or a page of all."""
+    """Read bills.
+
+    A key that is restricted to metrics gets only the lines of those metrics.
+    """
     params: BillParams = call.params
     client, account, covered = context.client, asked_account(call), call.permissions.metrics
     asked = QueryBills(
@@ -84,39 +101,20 @@ async def list_bills(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await with_rows(document, "bills", bills))
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/bills/close",
+    {200: ClosedDocument},
+    Permit((Right.MANAGE,), _closed_accounts),
+    body=MonthToClose,
+    finishes=True,
+)
 async def close_bills(context: ApiContext, call: Call) -> Answer:
-    """Close the bills of a month."""
+    """Close the bills of a month.
+
+    A closed bill never changes: later changes become adjustments on a later bill. Running bills stay open.
+    """
     wanted: MonthToClose = call.document
     account = None if wanted.account is None else values.account(wanted.account)
     found = await context.client.close_bills(wanted.month, account=account)
     return Answer(200, ClosedDocument(**msgspec.structs.asdict(found)))
-
-
-def _closed_accounts(call: Call) -> list[int | str] | None:
-    return None if call.document.account is None else [values.account(call.document.account)]
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/bills",
-        "Read bills",
-        list_bills,
-        {200: BillDocuments},
-        Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
-        BillParams,
-        description="A key that is restricted to metrics gets only the lines of those metrics.",
-    ),
-    Route(
-        "POST",
-        "/v1/bills/close",
-        "Close the bills of a month",
-        close_bills,
-        {200: ClosedDocument},
-        Permit((Right.MANAGE,), _closed_accounts),
-        body=MonthToClose,
-        finishes=True,
-        description="A closed bill never changes: later changes become adjustments on a later bill. "
-        "Running bills stay open.",
-    ),
-]

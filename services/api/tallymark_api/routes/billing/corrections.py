@@ -11,7 +11,7 @@ from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalCh
 from tallymark.history.named_corrections import terms_of
 from tallymark_api import limits
 from tallymark_api.requests.periods import billed_period
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route, metric_in_path
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes, metric_in_path
 from tallymark_documents import values
 from tallymark_documents.adjustments import AdjustmentOut, adjustment_document
 from tallymark_documents.corrections import (
@@ -112,8 +112,31 @@ async def _terms(context: ApiContext, code: str, choice: EventChoice) -> Correct
     return terms_of(code, chosen, choice.where, value, choice.factor, choice.properties)
 
 
+def _corrected_accounts(call: Call) -> list[int | str] | None:
+    """Return the accounts whose totals a new correction changes. A load may have events of any account."""
+    return None if call.document.with_load else _accounts(call.document)
+
+
+_BY_DOCUMENT: Final = Permit((Right.MANAGE,), lambda call: _accounts(call.document), metric_in_path)
+_LISTING: Final = Permit((Right.READ, Right.MANAGE), lambda call: _accounts(call.params), metric_in_path)
+_CORRECTIONS: Final = "/v1/metrics/{code}/corrections"
+_ADJUSTMENTS: Final = "/v1/metrics/{code}/adjustments"
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "POST",
+    f"{_CORRECTIONS}/preview",
+    {200: EffectOut},
+    _BY_DOCUMENT,
+    body=EventChoice,
+    repeats=Repeats.HARMLESS,
+)
 async def preview(context: ApiContext, call: Call) -> Answer:
-    """Say what a correction would change."""
+    """Preview a correction.
+
+    Returns the events that the correction would cover and the totals that would change. Changes nothing.
+    """
     terms = await _terms(context, call.path["code"], call.document)
     return Answer(
         200,
@@ -123,8 +146,20 @@ async def preview(context: ApiContext, call: Call) -> Answer:
     )
 
 
+@ROUTES.add(
+    "POST",
+    _CORRECTIONS,
+    {200: EffectOut},
+    _BY_DOCUMENT._replace(accounts=_corrected_accounts),
+    body=NewCorrection,
+    finishes=True,
+)
 async def apply(context: ApiContext, call: Call) -> Answer:
-    """Put a correction in force."""
+    """Correct many events.
+
+    Voids or amends the selected events. This is an operation: it continues after a timeout, and a retry waits
+    for it to finish.
+    """
     new: NewCorrection = call.document
     terms, corrections = await _terms(context, call.path["code"], new), context.client.corrections
     if new.previewed not in {None, selected_range(terms)}:
@@ -147,8 +182,26 @@ async def apply(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await _effect(context, call, effect))
 
 
+@ROUTES.add("GET", _CORRECTIONS, {200: CorrectionsOut}, _LISTING, params=OfAccount)
+async def list_corrections(context: ApiContext, call: Call) -> Answer:
+    """List corrections."""
+    found = await context.client.corrections.list(call.path["code"], account=_account(call.params))
+    return Answer(200, CorrectionsOut([*map(correction_out, found)]))
+
+
+@ROUTES.add(
+    "POST",
+    f"{_CORRECTIONS}/{{name}}/revert",
+    {200: EffectOut},
+    _LISTING._replace(rights=(Right.MANAGE,)),
+    params=OfAccount,
+    finishes=True,
+)
 async def revert(context: ApiContext, call: Call) -> Answer:
-    """End a correction."""
+    """Revert a correction.
+
+    The correction's events count again, unless other corrections cover them.
+    """
     code, name, account = call.path["code"], call.path["name"], _account(call.params)
     found = await context.client.corrections.get(code, name, account=account)
     check_subject(call.permissions, code, found.terms.choice.account_id)
@@ -156,14 +209,12 @@ async def revert(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await _effect(context, call, effect))
 
 
-async def list_corrections(context: ApiContext, call: Call) -> Answer:
-    """List a metric's corrections."""
-    found = await context.client.corrections.list(call.path["code"], account=_account(call.params))
-    return Answer(200, CorrectionsOut([*map(correction_out, found)]))
-
-
+@ROUTES.add("GET", _ADJUSTMENTS, {200: AdjustmentsOut}, _LISTING, params=AdjustmentParams)
 async def list_adjustments(context: ApiContext, call: Call) -> Answer:
-    """List a metric's adjustments."""
+    """List adjustments.
+
+    Returns the changes to closed lines that aren't on a closed bill, credit note or invoice yet.
+    """
     params: AdjustmentParams = call.params
     found = await context.client.adjustments.list(
         call.path["code"], account=_account(params), settled=params.settled == "true"
@@ -171,8 +222,14 @@ async def list_adjustments(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await _adjustments(context, found))
 
 
+@ROUTES.add(
+    "POST", f"{_ADJUSTMENTS}/settle", {200: AdjustmentsOut}, _BY_DOCUMENT, body=Settling, finishes=True
+)
 async def settle_adjustments(context: ApiContext, call: Call) -> Answer:
-    """Settle adjustments."""
+    """Settle adjustments.
+
+    An adjustment is settled only once: settling it with another credit note or invoice is refused.
+    """
     wanted: Settling = call.document
     found = await context.client.adjustments.settle(
         call.path["code"],
@@ -208,83 +265,3 @@ async def _adjustments(context: ApiContext, found: Sequence[Adjustment]) -> Adju
 def _accounts(named: EventChoice | OfAccount | Settling) -> list[int | str] | None:
     account = _account(named)
     return None if account is None else [account]
-
-
-def _corrected_accounts(call: Call) -> list[int | str] | None:
-    """Return the accounts whose totals a new correction changes. A load may have events of any account."""
-    return None if call.document.with_load else _accounts(call.document)
-
-
-_BY_DOCUMENT: Final = Permit((Right.MANAGE,), lambda call: _accounts(call.document), metric_in_path)
-_LISTING: Final = Permit((Right.READ, Right.MANAGE), lambda call: _accounts(call.params), metric_in_path)
-_CORRECTIONS: Final = "/v1/metrics/{code}/corrections"
-_ADJUSTMENTS: Final = "/v1/metrics/{code}/adjustments"
-ROUTES = [
-    Route(
-        "POST",
-        f"{_CORRECTIONS}/preview",
-        "Preview a correction",
-        preview,
-        {200: EffectOut},
-        _BY_DOCUMENT,
-        body=EventChoice,
-        repeats=Repeats.HARMLESS,
-        description="Returns the events that the correction would cover and the totals that would change. "
-        "Changes nothing.",
-    ),
-    Route(
-        "POST",
-        _CORRECTIONS,
-        "Correct many events",
-        apply,
-        {200: EffectOut},
-        _BY_DOCUMENT._replace(accounts=_corrected_accounts),
-        body=NewCorrection,
-        finishes=True,
-        description="Voids or amends the selected events. This is an operation: it continues after a "
-        "timeout, and a retry waits for it to finish.",
-    ),
-    Route(
-        "GET",
-        _CORRECTIONS,
-        "List corrections",
-        list_corrections,
-        {200: CorrectionsOut},
-        _LISTING,
-        params=OfAccount,
-    ),
-    Route(
-        "POST",
-        f"{_CORRECTIONS}/{{name}}/revert",
-        "Revert a correction",
-        revert,
-        {200: EffectOut},
-        _LISTING._replace(rights=(Right.MANAGE,)),
-        params=OfAccount,
-        finishes=True,
-        description="The correction's events count again, unless other corrections cover them.",
-    ),
-    Route(
-        "GET",
-        _ADJUSTMENTS,
-        "List adjustments",
-        list_adjustments,
-        {200: AdjustmentsOut},
-        _LISTING,
-        params=AdjustmentParams,
-        description="Returns the changes to closed lines that aren't on a closed bill, credit note or "
-        "invoice yet.",
-    ),
-    Route(
-        "POST",
-        f"{_ADJUSTMENTS}/settle",
-        "Settle adjustments",
-        settle_adjustments,
-        {200: AdjustmentsOut},
-        _BY_DOCUMENT,
-        body=Settling,
-        finishes=True,
-        description="An adjustment is settled only once: settling it with another credit note or invoice "
-        "is refused.",
-    ),
-]

@@ -12,7 +12,7 @@ import msgspec
 
 from tallymark import InvalidRequestError
 from tallymark_api.requests.large_responses import check_size
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_documents import exports
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_documents.plan_exports import PlanRows
@@ -37,8 +37,32 @@ class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     hard_limit: Literal["true", "false"] = "false"
 
 
+def _metrics(call: Call) -> list[str] | None:
+    params: ExportParams = call.params
+    if params.plans == "true":
+        return None
+    if params.feature is not None:
+        return [grants_metric(params.feature)]
+    return None if params.metric is None else [params.metric]
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/export",
+    {200: bytes},
+    Permit((Right.READ,), metrics=_metrics),
+    params=ExportParams,
+    answer_media="text/csv",
+)
 async def export(context: ApiContext, call: Call) -> Answer:
-    """Return the file that `tallymark bills export` writes."""
+    """Export every account's totals for a period.
+
+    Returns the same CSV file as `tallymark bills export`: one row for each line of the period's bills, and
+    one for each adjustment on a closed bill.
+    """
     params: ExportParams = call.params
     client, period = context.client, period_of(RangeParams(period=params.period))
     has_plans, has_hard = params.plans == "true", params.hard_limit == "true"
@@ -84,28 +108,3 @@ def _writer(columns: Sequence[str], files: list[bytes]) -> Iterator[Callable[[li
 
     yield write
     files.append(content.getvalue())
-
-
-def _metrics(call: Call) -> list[str] | None:
-    params: ExportParams = call.params
-    if params.plans == "true":
-        return None
-    if params.feature is not None:
-        return [grants_metric(params.feature)]
-    return None if params.metric is None else [params.metric]
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/export",
-        "Export every account's totals for a period",
-        export,
-        {200: bytes},
-        Permit((Right.READ,), metrics=_metrics),
-        params=ExportParams,
-        answer_media="text/csv",
-        description="Returns the same CSV file as `tallymark bills export`: one row for each line of the "
-        "period's bills, and one for each adjustment on a closed bill.",
-    )
-]

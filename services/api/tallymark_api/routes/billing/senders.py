@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from tallymark_api import limits
-from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Route
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Routes
 from tallymark_documents.senders import SenderOut, sender_out
 from tallymark_protocol.definitions.senders import STRIPE_URL, ReportTime, SenderKind
 from tallymark_protocol.errors import InvalidRequestError
@@ -56,14 +56,22 @@ class CustomersOut(msgspec.Struct, frozen=True):
     count: int
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/senders", {200: SendersOut}, MANAGING)
 async def list_senders(context: ApiContext, _: Call) -> Answer:
-    """Return all senders."""
+    """List senders."""
     found = await context.client.senders.list()
     return Answer(200, SendersOut([sender_out(sender) for sender in found]))
 
 
+@ROUTES.add("POST", "/v1/senders", {201: SenderOut}, MANAGING, body=NewSender)
 async def create_sender(context: ApiContext, call: Call) -> Answer:
-    """Create a sender."""
+    """Create a sender.
+
+    The sender reports the metric's usage to the URL hour by hour, each unit once.
+    """
     wanted: NewSender = call.document
     made = await context.client.senders.create(
         wanted.metric,
@@ -87,23 +95,30 @@ def _url(url: str) -> str:
     return url
 
 
+@ROUTES.add("GET", "/v1/senders/{id}", {200: SenderOut}, MANAGING)
 async def get_sender(context: ApiContext, call: Call) -> Answer:
-    """Return a sender."""
+    """Read a sender."""
     return Answer(200, sender_out(await context.client.senders.get(call.path["id"])))
 
 
+@ROUTES.add("DELETE", "/v1/senders/{id}", {204: None}, MANAGING)
 async def delete_sender(context: ApiContext, call: Call) -> Answer:
-    """Delete a sender."""
+    """Delete a sender.
+
+    The sender's report log is kept.
+    """
     await context.client.senders.delete(call.path["id"])
     return Answer(204)
 
 
+@ROUTES.add("POST", "/v1/senders/{id}/pause", {200: SenderOut}, MANAGING)
 async def pause_sender(context: ApiContext, call: Call) -> Answer:
-    """Have a sender send nothing."""
+    """Pause a sender."""
     found = await context.client.senders.pause(call.path["id"])
     return Answer(200, sender_out(found))
 
 
+@ROUTES.add("POST", "/v1/senders/{id}/resume", {200: SenderOut}, MANAGING, body=Resumption)
 async def resume_sender(context: ApiContext, call: Call) -> Answer:
     """Resume a sender."""
     wanted: Resumption = call.document
@@ -111,74 +126,33 @@ async def resume_sender(context: ApiContext, call: Call) -> Answer:
     return Answer(200, sender_out(found))
 
 
+@ROUTES.add("POST", "/v1/senders/{id}/settle", {200: SenderOut}, MANAGING, body=ReportSettlement)
 async def settle_report(context: ApiContext, call: Call) -> Answer:
-    """Say whether the address has a report."""
+    """Settle an unclear report.
+
+    A report marked as missing is sent again, even if the destination had accepted it. It counts twice if the
+    destination does have it.
+    """
     wanted: ReportSettlement = call.document
     found = await context.client.senders.settle(call.path["id"], wanted.identifier, taken=wanted.taken)
     return Answer(200, sender_out(found))
 
 
+@ROUTES.add(
+    "PUT",
+    "/v1/customers",
+    {200: CustomersOut},
+    MANAGING,
+    body=dict[str, str],
+    bytes_max=limits.BODY_BYTES_MAX,
+    values_max=SENDER_CUSTOMERS_MAX + 1,
+    finishes=True,
+)
 async def set_customers(context: ApiContext, call: Call) -> Answer:
-    """Store which Stripe customers accounts are."""
+    """Map accounts to Stripe customers.
+
+    Sets each account's Stripe customer, for all senders; "" removes the mapping.
+    """
     async with context.customers:  # calls that run side by side would make each other start again
         count = await context.client.senders.set_customers(call.document)
     return Answer(200, CustomersOut(count))
-
-
-ROUTES = [
-    Route("GET", "/v1/senders", "List senders", list_senders, {200: SendersOut}, MANAGING),
-    Route(
-        "POST",
-        "/v1/senders",
-        "Create a sender",
-        create_sender,
-        {201: SenderOut},
-        MANAGING,
-        body=NewSender,
-        description="The sender reports the metric's usage to the URL hour by hour, each unit once.",
-    ),
-    Route("GET", "/v1/senders/{id}", "Read a sender", get_sender, {200: SenderOut}, MANAGING),
-    Route(
-        "DELETE",
-        "/v1/senders/{id}",
-        "Delete a sender",
-        delete_sender,
-        {204: None},
-        MANAGING,
-        description="The sender's report log is kept.",
-    ),
-    Route("POST", "/v1/senders/{id}/pause", "Pause a sender", pause_sender, {200: SenderOut}, MANAGING),
-    Route(
-        "POST",
-        "/v1/senders/{id}/resume",
-        "Resume a sender",
-        resume_sender,
-        {200: SenderOut},
-        MANAGING,
-        body=Resumption,
-    ),
-    Route(
-        "POST",
-        "/v1/senders/{id}/settle",
-        "Settle an unclear report",
-        settle_report,
-        {200: SenderOut},
-        MANAGING,
-        body=ReportSettlement,
-        description="A report marked as missing is sent again, even if the destination had accepted it. It "
-        "counts twice if the destination does have it.",
-    ),
-    Route(
-        "PUT",
-        "/v1/customers",
-        "Map accounts to Stripe customers",
-        set_customers,
-        {200: CustomersOut},
-        MANAGING,
-        body=dict[str, str],
-        bytes_max=limits.BODY_BYTES_MAX,
-        values_max=SENDER_CUSTOMERS_MAX + 1,
-        finishes=True,
-        description='Sets each account\'s Stripe customer, for all senders; "" removes the mapping.',
-    ),
-]

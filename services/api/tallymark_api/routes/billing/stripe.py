@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from tallymark import InvalidRequestError
 from tallymark_api import limits
-from tallymark_api.requests.route import MANAGING, SIGNED, Answer, ApiContext, Call, Repeats, Route
+from tallymark_api.requests.route import MANAGING, SIGNED, Answer, ApiContext, Call, Repeats, Route, Routes
 from tallymark_api.stripe.records import Cause
 from tallymark_protocol.periods.instants import rfc3339
 
@@ -40,8 +40,12 @@ class StripeOut(msgspec.Struct, frozen=True):
     ] = []
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/stripe", {200: StripeOut}, MANAGING)
 async def get_stripe_status(context: ApiContext, _: Call) -> Answer:
-    """Return the status."""
+    """Show what differs from Stripe."""
     if context.stripe is None:
         return Answer(200, StripeOut())
     report, waiting, is_comparing = await context.stripe.status()
@@ -63,8 +67,12 @@ async def get_stripe_status(context: ApiContext, _: Call) -> Answer:
     )
 
 
+@ROUTES.add("POST", "/v1/stripe/compare", {202: None}, MANAGING, repeats=Repeats.HARMLESS)
 async def compare_with_stripe(context: ApiContext, _: Call) -> Answer:
-    """Ask for a comparison."""
+    """Compare all customers with Stripe now.
+
+    The comparison is finished when `GET /v1/stripe` has `comparing: false`.
+    """
     await _follower(context).ask_for_comparison()
     return Answer(202)
 
@@ -83,21 +91,6 @@ def _follower(context: ApiContext) -> StripeFollower:
     return context.stripe
 
 
-ROUTES: Final = [
-    Route(
-        "GET", "/v1/stripe", "Show what differs from Stripe", get_stripe_status, {200: StripeOut}, MANAGING
-    ),
-    Route(
-        "POST",
-        "/v1/stripe/compare",
-        "Compare all customers with Stripe now",
-        compare_with_stripe,
-        {202: None},
-        MANAGING,
-        repeats=Repeats.HARMLESS,
-        description="The comparison is finished when `GET /v1/stripe` has `comparing: false`.",
-    ),
-]
 WEBHOOK: Final = Route(
     "POST",
     "/v1/stripe/webhook",

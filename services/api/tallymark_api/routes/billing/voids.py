@@ -8,7 +8,7 @@ import msgspec
 
 from tallymark import InvalidRequestError, MetricSchema
 from tallymark_api.requests.periods import billed_period
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_api.routes.allowances.feature_usage import refusal_documents
 from tallymark_documents import values
 from tallymark_documents.corrections import ExplanationOut, VoidedOut, explanation_out, voided_out
@@ -42,8 +42,25 @@ class ExplainParams(PeriodParams, frozen=True, kw_only=True):
     metric: str
 
 
+_CORRECTING = Permit(
+    (Right.MANAGE,),
+    lambda call: [values.account(call.document.account)],
+    lambda call: [call.document.metric],
+)
+_PROVING = Permit(
+    (Right.READ, Right.MANAGE),
+    lambda call: [values.account(call.params.account)],
+    lambda call: [call.params.metric],
+)
+ROUTES = Routes()
+
+
+@ROUTES.add("POST", "/v1/events/void", {200: VoidedOut}, _CORRECTING, body=EventToVoid, finishes=True)
 async def void_event(context: ApiContext, call: Call) -> Answer:
-    """Void an event."""
+    """Void an event.
+
+    Removes the event from all totals. Retries are safe: the event is voided only once.
+    """
     wanted: EventToVoid = call.document
     account, schema = await _named(context, wanted)
     found = await context.client.void(
@@ -52,8 +69,12 @@ async def void_event(context: ApiContext, call: Call) -> Answer:
     return Answer(200, voided_out(found, schema))
 
 
+@ROUTES.add("POST", "/v1/events/amend", {200: VoidedOut}, _CORRECTING, body=EventToAmend, finishes=True)
 async def amend_event(context: ApiContext, call: Call) -> Answer:
-    """Void an event, and store another one in its place."""
+    """Amend an event.
+
+    Voids the event and stores a corrected event in its place.
+    """
     wanted: EventToAmend = call.document
     account, schema = await _named(context, wanted)
     found = await context.client.amend(
@@ -69,8 +90,12 @@ async def amend_event(context: ApiContext, call: Call) -> Answer:
     return Answer(200, voided_out(found, schema))
 
 
+@ROUTES.add("GET", "/v1/explain", {200: ExplanationOut}, _PROVING, params=ExplainParams)
 async def explain(context: ApiContext, call: Call) -> Answer:
-    """Say what a total is made of."""
+    """Explain a total.
+
+    The lines add up to the total, with the line of voided events subtracted.
+    """
     params: ExplainParams = call.params
     account = values.account(params.account)
     period = await billed_period(context.client, params, params.metric, account)
@@ -83,8 +108,12 @@ async def explain(context: ApiContext, call: Call) -> Answer:
     return Answer(200, document)
 
 
+@ROUTES.add("GET", "/v1/statement", {200: dict[str, Any]}, _PROVING, params=ExplainParams)
 async def statement(context: ApiContext, call: Call) -> Answer:
-    """Return the statement of a sealed period, as it is kept."""
+    """Read a statement.
+
+    Returns the totals of a sealed period as text that never changes. Store it unmodified.
+    """
     params: ExplainParams = call.params
     account = values.account(params.account)
     period = await billed_period(context.client, params, params.metric, account)
@@ -109,59 +138,3 @@ def _place(text: str | None) -> tuple[int, int] | None:
             f"{text!r:.40} isn't a place: write a partition and an offset, such as 3:17"
         )
     return int(partition), int(offset)
-
-
-_CORRECTING = Permit(
-    (Right.MANAGE,),
-    lambda call: [values.account(call.document.account)],
-    lambda call: [call.document.metric],
-)
-_PROVING = Permit(
-    (Right.READ, Right.MANAGE),
-    lambda call: [values.account(call.params.account)],
-    lambda call: [call.params.metric],
-)
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/events/void",
-        "Void an event",
-        void_event,
-        {200: VoidedOut},
-        _CORRECTING,
-        body=EventToVoid,
-        finishes=True,
-        description="Removes the event from all totals. Retries are safe: the event is voided only once.",
-    ),
-    Route(
-        "POST",
-        "/v1/events/amend",
-        "Amend an event",
-        amend_event,
-        {200: VoidedOut},
-        _CORRECTING,
-        body=EventToAmend,
-        finishes=True,
-        description="Voids the event and stores a corrected event in its place.",
-    ),
-    Route(
-        "GET",
-        "/v1/explain",
-        "Explain a total",
-        explain,
-        {200: ExplanationOut},
-        _PROVING,
-        params=ExplainParams,
-        description="The lines add up to the total, with the line of voided events subtracted.",
-    ),
-    Route(
-        "GET",
-        "/v1/statement",
-        "Read a statement",
-        statement,
-        {200: dict[str, Any]},
-        _PROVING,
-        params=ExplainParams,
-        description="Returns the totals of a sealed period as text that never changes. Store it unmodified.",
-    ),
-]

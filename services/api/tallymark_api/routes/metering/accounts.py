@@ -10,7 +10,7 @@ from msgspec import Meta
 from tallymark import InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.requests.cursors import decoded, encoded
-from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Route, always, nothing
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Routes, always, nothing
 from tallymark_api.routes.metering.changes import ACCOUNTS_MAX, Search
 from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
@@ -29,12 +29,37 @@ class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
 
 
-async def list_accounts(context: ApiContext, call: Call) -> Answer:
-    """Return a page of named accounts.
+class NewBilling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The day on which an account's billing months start, and its time zone."""
 
-    The page of a search may be short, or empty, though more pages follow.
-    """
+    account: Account
+    day: int  # 1 to 31. A shorter month uses its last day.
+    time_zone: str
+    since: str | None = None  # The date from which the first billing day applies. Default: now.
+
+
+class BillingParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `/v1/billing`."""
+
+    account: str | None = None  # Optional with a customer token.
+    at: str | None = None  # An instant within the billing month to return (RFC 3339). Default: now.
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/accounts",
+    {200: Accounts},
+    Permit((Right.READ,)),
+    params=AccountParams,
+    is_short=lambda call: call.params.limit <= limits.SHORT_PAGE,
+)
+async def list_accounts(context: ApiContext, call: Call) -> Answer:
+    """List accounts with names."""
     params: AccountParams = call.params
+    # The page of a search may be short, or empty, though more pages follow.
     is_wanted, size = name_test(params.search), limits.SHORT_PAGE if params.search else params.limit
     accounts: list[NamedAccount] = []
     after = _name_of(params.cursor)
@@ -52,8 +77,12 @@ async def list_accounts(context: ApiContext, call: Call) -> Answer:
     return Answer(200, Accounts(accounts[: params.limit], encoded(after.encode())))
 
 
+@ROUTES.add("DELETE", "/v1/accounts/{account}", {200: NamedAccount}, MANAGING)
 async def forget_account(context: ApiContext, call: Call) -> Answer:
-    """Forget an account's name."""
+    """Forget an account's name.
+
+    The account's usage remains under its number.
+    """
     found = await context.client.accounts.forget(call.path["account"])
     return Answer(200, NamedAccount(found.account, str(found.account_id)))
 
@@ -65,24 +94,19 @@ def _name_of(cursor: str) -> str:
         raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
 
 
-class NewBilling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The day on which an account's billing months start, and its time zone."""
-
-    account: Account
-    day: int  # 1 to 31. A shorter month uses its last day.
-    time_zone: str
-    since: str | None = None  # The date from which the first billing day applies. Default: now.
-
-
-class BillingParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query parameters of `/v1/billing`."""
-
-    account: str | None = None  # Optional with a customer token.
-    at: str | None = None  # An instant within the billing month to return (RFC 3339). Default: now.
-
-
+@ROUTES.add(
+    "PUT",
+    "/v1/billing",
+    {200: BillingDocument},
+    Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)], lambda _: None),
+    body=NewBilling,
+    finishes=True,
+)
 async def set_billing(context: ApiContext, call: Call) -> Answer:
-    """Give an account a billing day and a time zone."""
+    """Set an account's billing day.
+
+    The first billing day takes effect immediately. A change takes effect when the current billing month ends.
+    """
     wanted: NewBilling = call.document
     found = await context.client.accounts.set_billing(
         values.account(wanted.account), day=wanted.day, time_zone=wanted.time_zone, since=wanted.since
@@ -90,52 +114,15 @@ async def set_billing(context: ApiContext, call: Call) -> Answer:
     return Answer(200, billing_document(found))
 
 
+@ROUTES.add(
+    "GET",
+    "/v1/billing",
+    {200: BillingDocument},
+    Permit((Right.READ, Right.CREDIT), asked_accounts, nothing, for_customers=True),
+    params=BillingParams,
+    is_short=always,
+)
 async def get_billing(context: ApiContext, call: Call) -> Answer:
-    """Return an account's own month."""
+    """Read an account's billing month."""
     found = await context.client.accounts.billing(named_account(call), at=call.params.at)
     return Answer(200, billing_document(found))
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/accounts",
-        "List accounts with names",
-        list_accounts,
-        {200: Accounts},
-        Permit((Right.READ,)),
-        params=AccountParams,
-        is_short=lambda call: call.params.limit <= limits.SHORT_PAGE,
-    ),
-    Route(
-        "DELETE",
-        "/v1/accounts/{account}",
-        "Forget an account's name",
-        forget_account,
-        {200: NamedAccount},
-        MANAGING,
-        description="The account's usage remains under its number.",
-    ),
-    Route(
-        "PUT",
-        "/v1/billing",
-        "Set an account's billing day",
-        set_billing,
-        {200: BillingDocument},
-        Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)], lambda _: None),
-        body=NewBilling,
-        finishes=True,
-        description="The first billing day takes effect immediately. A change takes effect when the "
-        "current billing month ends.",
-    ),
-    Route(
-        "GET",
-        "/v1/billing",
-        "Read an account's billing month",
-        get_billing,
-        {200: BillingDocument},
-        Permit((Right.READ, Right.CREDIT), asked_accounts, nothing, for_customers=True),
-        BillingParams,
-        is_short=always,
-    ),
-]

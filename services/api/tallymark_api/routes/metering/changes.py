@@ -13,7 +13,7 @@ from msgspec import Meta
 from tallymark import AccountTotal, InvalidRequestError
 from tallymark.answers.results import PeriodLike
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_documents import values
 from tallymark_documents.periods import BOUND, RangeParams, period_of
 from tallymark_protocol.permissions import Right
@@ -65,8 +65,22 @@ class Changes(msgspec.Struct, frozen=True):
     stopped: int  # The number of accounts with usage only in the earlier range.
 
 
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/changes",
+    {200: Changes},
+    Permit((Right.READ,), metrics=lambda call: [call.params.metric]),
+    params=ChangeParams,
+    description=(
+        f"The comparison is exact and covers all accounts. At most {ACCOUNTS_MAX:,} accounts "
+        "may have usage in a range."
+    ),
+)
 async def changes(context: ApiContext, call: Call) -> Answer:
-    """Compare all accounts in two ranges."""
+    """Compare the accounts' usage in two ranges."""
     params: ChangeParams = call.params
     now = await _totals(context, params, period_of(RangeParams(start=params.start, end=params.end)))
     before = await _totals(
@@ -104,18 +118,3 @@ async def bounded(rows: AsyncIterator[AccountTotal]) -> AsyncIterator[AccountTot
                 "export`"
             )
         yield row
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/changes",
-        "Compare the accounts' usage in two ranges",
-        changes,
-        {200: Changes},
-        Permit((Right.READ,), metrics=lambda call: [call.params.metric]),
-        params=ChangeParams,
-        description=f"The comparison is exact and covers all accounts. At most {ACCOUNTS_MAX:,} accounts "
-        "may have usage in a range.",
-    )
-]

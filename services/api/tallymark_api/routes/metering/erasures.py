@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Repeats, Route
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Repeats, Routes
 from tallymark_documents import values
 from tallymark_documents.accounts import Erasure, erasure_document
 
@@ -21,47 +21,32 @@ class Erasures(msgspec.Struct, frozen=True):
     erasures: list[Erasure]
 
 
+ROUTES = Routes()
+
+
+# No answer is kept: a second erasure changes nothing, and a kept answer would be out of date.
+@ROUTES.add(
+    "POST", "/v1/erasures", {202: Erasure, 200: Erasure}, MANAGING, body=NewErasure, repeats=Repeats.HARMLESS
+)
 async def erase(context: ApiContext, call: Call) -> Answer:
-    """Begin to erase an account."""
+    """Erase an account.
+
+    Permanently removes the account's name, and the ids and properties of its events. Its totals are kept
+    under its number. 202: the cluster is still clearing its files. 200: no data remains.
+    """
     found = await context.client.accounts.erase(values.account(call.document.account))
     return Answer(200 if found.is_finished else 202, erasure_document(found))
 
 
-async def get_erasure(context: ApiContext, call: Call) -> Answer:
-    """Return what is left of an erased account."""
-    found = await context.client.accounts.erasure(call.path["account"])
-    return Answer(200, erasure_document(found))
-
-
+@ROUTES.add("GET", "/v1/erasures", {200: Erasures}, MANAGING)
 async def list_erasures(context: ApiContext, _: Call) -> Answer:
-    """Return all erasures."""
+    """List erasures."""
     found = await context.client.accounts.erasures()
     return Answer(200, Erasures([erasure_document(one) for one in found]))
 
 
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/erasures",
-        "Erase an account",
-        erase,
-        {202: Erasure, 200: Erasure},
-        MANAGING,
-        body=NewErasure,
-        repeats=Repeats.HARMLESS,  # a second erasure changes nothing, and a kept answer would be out of date
-        description=(
-            "Permanently removes the account's name, and the ids and properties of its events. Its totals "
-            "are kept under its "
-            "number. 202: the cluster is still clearing its files. 200: no data remains."
-        ),
-    ),
-    Route("GET", "/v1/erasures", "List erasures", list_erasures, {200: Erasures}, MANAGING),
-    Route(
-        "GET",
-        "/v1/erasures/{account}",
-        "Read the status of an erasure",
-        get_erasure,
-        {200: Erasure},
-        MANAGING,
-    ),
-]
+@ROUTES.add("GET", "/v1/erasures/{account}", {200: Erasure}, MANAGING)
+async def get_erasure(context: ApiContext, call: Call) -> Answer:
+    """Read the status of an erasure."""
+    found = await context.client.accounts.erasure(call.path["account"])
+    return Answer(200, erasure_document(found))

@@ -13,7 +13,7 @@ from tallymark.history.corrections import voided_among
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import listed_range
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_documents import values
 from tallymark_documents.copied_events import copies_among
 from tallymark_documents.events import event_out
@@ -37,8 +37,34 @@ class EventParams(PeriodParams, frozen=True, kw_only=True):
     whole: values.Whole = "false"
 
 
+def account_in_query(call: Call) -> list[int | str] | None:
+    """Return the account that the query names; None for all accounts."""
+    return None if call.params.account is None else [values.account(call.params.account)]
+
+
+def metric_in_query(call: Call) -> list[str] | None:
+    """Return the metric that the query names; None for all metrics."""
+    return None if call.params.metric is None else [call.params.metric]
+
+
+def is_short_page(call: Call) -> bool:
+    """Return whether the requested page is small enough to skip the queue for large responses."""
+    return bool(call.params.limit <= limits.SHORT_PAGE)
+
+
+_FINDING = Permit(
+    (Right.READ, Right.MANAGE), account_in_query, metric_in_query
+)  # whoever corrects an event has to find it
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/events", {200: Events}, _FINDING, params=EventParams, is_short=is_short_page)
 async def list_events(context: ApiContext, call: Call) -> Answer:
-    """Return a page of an account's events, in the order of storing."""
+    """Read an account's events.
+
+    Returns the events whose time lies in the period (default: all time), in the order they were stored. For
+    the next page, pass the page's `cursor` with the same other parameters.
+    """
     params: EventParams = call.params
     account = values.account(params.account)
     period = await listed_range(context.client, params, params.metric, account) or Period(0, TIME_END_NS)
@@ -77,36 +103,4 @@ async def decimals_of(context: ApiContext, codes: set[str]) -> dict[str, int | N
     return found
 
 
-def account_in_query(call: Call) -> list[int | str] | None:
-    """Return the account that the query names; None for all accounts."""
-    return None if call.params.account is None else [values.account(call.params.account)]
-
-
-def metric_in_query(call: Call) -> list[str] | None:
-    """Return the metric that the query names; None for all metrics."""
-    return None if call.params.metric is None else [call.params.metric]
-
-
-def is_short_page(call: Call) -> bool:
-    """Return whether the requested page is small enough to skip the queue for large responses."""
-    return bool(call.params.limit <= limits.SHORT_PAGE)
-
-
 READING = Permit((Right.READ,), account_in_query, metric_in_query)
-_FINDING = Permit(
-    (Right.READ, Right.MANAGE), account_in_query, metric_in_query
-)  # whoever corrects an event has to find it
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/events",
-        "Read an account's events",
-        list_events,
-        {200: Events},
-        _FINDING,
-        params=EventParams,
-        is_short=is_short_page,
-        description="Returns the events whose time lies in the period (default: all time), in the order "
-        "they were stored. For the next page, pass the page's `cursor` with the same other parameters.",
-    ),
-]

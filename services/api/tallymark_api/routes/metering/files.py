@@ -7,13 +7,13 @@ changes stop when the request ends.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from tallymark import InvalidRequestError
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Repeats, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Repeats, Routes
 from tallymark_api.routes.metering.events import SENDERS
 from tallymark_api.uploads.documents import FileLoaded, FileLook, FileParams
 from tallymark_api.uploads.messages import FileRead, FileStored, FileToLoad, FileToRead
@@ -72,13 +72,39 @@ def _needs(call: Call, found: FileRead) -> list[Need]:
     return needs
 
 
-async def preview_file(_: ApiContext, call: Call) -> Answer:
-    """Say what loading a file would do."""
-    return Answer(200, call.document.found.look)
+_FILE: Final = (
+    "The body is the file itself: CSV, JSON, an Excel workbook or Parquet, optionally compressed, at most 16 "
+    "MiB. "
+    "Its columns are detected automatically. 400 with the code `unclear`: the file is ambiguous; set the "
+    "named "
+    "`parameter` to one of the `choices`."
+)
+_LOADING: Final = Permit(SENDERS, reads=read_file)
+_UPLOAD: Final[dict[str, Any]] = {
+    "params": FileParams,
+    "body": bytes,
+    "bytes_max": limits.BODY_BYTES_MAX,
+    "values_max": None,
+    "media": "application/octet-stream",
+    "takes_bytes": True,
+}
+ROUTES = Routes()
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/files",
+    {200: FileLoaded},
+    _LOADING,
+    **_UPLOAD,
+    description=(
+        f"{_FILE} Missing metrics are created. 200: every event is in the log, and events that were "
+        "loaded before count "
+        "once. 422: the rows listed by line number are refused, and all others are in the log."
+    ),
+)
 async def load_file(context: ApiContext, call: Call) -> Answer:
-    """Load the file that `read_file` has found in a request."""
+    """Load a usage file."""
     read: ReadFile = call.document
     params, codes = call.params, None
     for schema in read.found.new:
@@ -113,6 +139,20 @@ async def load_file(context: ApiContext, call: Call) -> Answer:
     return Answer(200, done)
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/files/preview",
+    {200: FileLook},
+    _LOADING,
+    **_UPLOAD,
+    repeats=Repeats.HARMLESS,
+    description=f"{_FILE} Nothing is stored.",
+)
+async def preview_file(_: ApiContext, call: Call) -> Answer:
+    """Preview a usage file."""
+    return Answer(200, call.document.found.look)
+
+
 async def _store(reader: FileReader, order: FileToLoad) -> FileStored:
     """Have the reader store its file's events.
 
@@ -134,50 +174,3 @@ def _mark(call: Call) -> str:
     if not call.seed or call.params.replace != "true":
         return ""
     return (FILE_MARK + call.seed.hex())[:MARK_DIGITS]
-
-
-_FILE: Final = (
-    "The body is the file itself: CSV, JSON, an Excel workbook or Parquet, optionally compressed, at most 16 "
-    "MiB. "
-    "Its columns are detected automatically. 400 with the code `unclear`: the file is ambiguous; set the "
-    "named "
-    "`parameter` to one of the `choices`."
-)
-_LOADING: Final = Permit(SENDERS, reads=read_file)
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/files",
-        "Load a usage file",
-        load_file,
-        {200: FileLoaded},
-        _LOADING,
-        params=FileParams,
-        body=bytes,
-        bytes_max=limits.BODY_BYTES_MAX,
-        values_max=None,
-        media="application/octet-stream",
-        takes_bytes=True,
-        description=(
-            f"{_FILE} Missing metrics are created. 200: every event is in the log, and events that were "
-            "loaded before count "
-            "once. 422: the rows listed by line number are refused, and all others are in the log."
-        ),
-    ),
-    Route(
-        "POST",
-        "/v1/files/preview",
-        "Preview a usage file",
-        preview_file,
-        {200: FileLook},
-        _LOADING,
-        params=FileParams,
-        body=bytes,
-        bytes_max=limits.BODY_BYTES_MAX,
-        values_max=None,
-        media="application/octet-stream",
-        takes_bytes=True,
-        repeats=Repeats.HARMLESS,
-        description=f"{_FILE} Nothing is stored.",
-    ),
-]

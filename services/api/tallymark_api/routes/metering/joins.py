@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tallymark import Join
-from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Routes, nothing
 from tallymark_documents import values
 from tallymark_documents.accounts import JoinOut, join_out
 from tallymark_documents.usage import Account
@@ -34,8 +34,22 @@ class JoinsOut(msgspec.Struct, frozen=True):
     joins: list[JoinOut]
 
 
+async def _needs(_: ApiContext, call: Call) -> Reading:
+    """Return the rights to change what counts, to read what is left of credits, and to move them."""
+    return Reading(call.document, [Need((right,)) for right in (Right.MANAGE, Right.READ, Right.CREDIT)])
+
+
+_JOINING = Permit((Right.MANAGE,), reads=_needs)
+ROUTES = Routes()
+
+
+@ROUTES.add("POST", "/v1/joins", {200: JoinOut}, _JOINING, body=NewJoin, finishes=True)
 async def join(context: ApiContext, call: Call) -> Answer:
-    """Join two accounts."""
+    """Join an account into another account.
+
+    The account's usage counts for the other account in all periods that aren't sealed. The key needs the
+    rights `manage`, `read` and `credit`.
+    """
     wanted: NewJoin = call.document
     found = await context.client.accounts.join(
         values.account(wanted.account), into=values.account(wanted.into), move_credits=wanted.move_credits
@@ -43,8 +57,12 @@ async def join(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await _document(context, call, found))
 
 
+@ROUTES.add("POST", "/v1/joins/separate", {200: JoinOut}, _JOINING, body=Separation, finishes=True)
 async def separate(context: ApiContext, call: Call) -> Answer:
-    """Undo a join."""
+    """Undo the join of an account.
+
+    Sealed periods stay joined. The key needs the rights `manage`, `read` and `credit`.
+    """
     wanted: Separation = call.document
     found = await context.client.accounts.separate(
         values.account(wanted.account), move_credits=wanted.move_credits
@@ -52,8 +70,9 @@ async def separate(context: ApiContext, call: Call) -> Answer:
     return Answer(200, await _document(context, call, found))
 
 
+@ROUTES.add("GET", "/v1/joins", {200: JoinsOut}, Permit((Right.READ, Right.MANAGE), metrics=nothing))
 async def list_joins(context: ApiContext, call: Call) -> Answer:
-    """List the joins."""
+    """List joined accounts."""
     found = await context.client.accounts.joins()
     return Answer(200, JoinsOut([await _document(context, call, one) for one in found]))
 
@@ -65,45 +84,3 @@ async def _document(context: ApiContext, call: Call, found: Join) -> JoinOut:
             schema = await context.metrics.lookup(grants_metric(feature))
             decimals[feature] = None if schema is None else schema.decimals
     return join_out(found, decimals)
-
-
-async def _needs(_: ApiContext, call: Call) -> Reading:
-    """Return the rights to change what counts, to read what is left of credits, and to move them."""
-    return Reading(call.document, [Need((right,)) for right in (Right.MANAGE, Right.READ, Right.CREDIT)])
-
-
-_JOINING = Permit((Right.MANAGE,), reads=_needs)
-
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/joins",
-        "Join an account into another account",
-        join,
-        {200: JoinOut},
-        _JOINING,
-        body=NewJoin,
-        finishes=True,
-        description="The account's usage counts for the other account in all periods that aren't sealed. "
-        "The key needs the rights `manage`, `read` and `credit`.",
-    ),
-    Route(
-        "POST",
-        "/v1/joins/separate",
-        "Undo the join of an account",
-        separate,
-        {200: JoinOut},
-        _JOINING,
-        body=Separation,
-        finishes=True,
-        description="Sealed periods stay joined. The key needs the rights `manage`, `read` and `credit`.",
-    ),
-    Route(
-        "GET",
-        "/v1/joins",
-        "List joined accounts",
-        list_joins,
-        {200: JoinsOut},
-        Permit((Right.READ, Right.MANAGE), metrics=nothing),
-    ),
-]

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import InvalidRequestError, NotFoundError
-from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Routes
 from tallymark_documents import values
 from tallymark_documents.usage import Account
 from tallymark_protocol.permissions import Right
@@ -30,8 +30,26 @@ class LevelSet(msgspec.Struct, frozen=True):
     change: str  # The change of the amount at that instant, in units.
 
 
+async def _needs(_: ApiContext, call: Call) -> Reading:
+    """The change is worked out from the account's totals, and the answer tells it."""
+    account, metric = values.account(call.document.account), call.document.metric
+    return Reading(
+        call.document, [Need((right,), [account], [metric]) for right in (Right.INGEST, Right.READ)]
+    )
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "POST", "/v1/levels", {200: LevelSet}, Permit((Right.INGEST,), reads=_needs), body=Level, finishes=True
+)
 async def set_level(context: ApiContext, call: Call) -> Answer:
-    """Set a level."""
+    """Set a level.
+
+    The amount applies until the next level; other changes are added to it. The request is safe to retry. The
+    key also needs the right `read`.
+    """
     wanted: Level = call.document
     schema = await context.metrics.lookup(wanted.metric)
     if schema is None:
@@ -46,27 +64,3 @@ async def set_level(context: ApiContext, call: Call) -> Answer:
         properties={key: values.property_of(key, given) for key, given in wanted.properties.items()},
     )
     return Answer(200, LevelSet(values.shown(change, schema.places)))
-
-
-async def _needs(_: ApiContext, call: Call) -> Reading:
-    """The change is worked out from the account's totals, and the answer tells it."""
-    account, metric = values.account(call.document.account), call.document.metric
-    return Reading(
-        call.document, [Need((right,), [account], [metric]) for right in (Right.INGEST, Right.READ)]
-    )
-
-
-ROUTES = [
-    Route(
-        "POST",
-        "/v1/levels",
-        "Set a level",
-        set_level,
-        {200: LevelSet},
-        Permit((Right.INGEST,), reads=_needs),
-        body=Level,
-        finishes=True,
-        description="The amount applies until the next level; other changes are added to it. The request "
-        "is safe to retry. The key also needs the right `read`.",
-    ),
-]

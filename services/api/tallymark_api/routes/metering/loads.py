@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from tallymark import internal
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, metric_in_path
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, metric_in_path
 from tallymark_documents.loads import LoadOut, load_out
 from tallymark_protocol.definitions.loads import MARK_DIGITS
 from tallymark_protocol.messages import LoadsRequest
@@ -67,15 +67,27 @@ class RepeatsOut(msgspec.Struct, frozen=True):
     in_loads: int = 0  # further events that equal those of other loads which count
 
 
+_PATH = "/v1/metrics/{code}/loads"
+_READING = Permit((Right.READ, Right.MANAGE), metrics=metric_in_path)
+_MANAGING = Permit((Right.MANAGE,), metrics=metric_in_path)
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", _PATH, {200: LoadsOut}, _READING)
 async def list_loads(context: ApiContext, call: Call) -> Answer:
-    """Return the loads of a metric."""
+    """List a metric's loads."""
     code = call.path["code"]
     found = await context.client.loads.list(code)
     return Answer(200, LoadsOut([load_out(load) for load in found]))
 
 
+@ROUTES.add("POST", _PATH, {200: LoadOut}, _MANAGING, body=NewLoad)
 async def create_load(context: ApiContext, call: Call) -> Answer:
-    """Begin a load."""
+    """Begin a load.
+
+    Events sent with the load's `code` as their metric are stored, and count for the metric once the load is
+    applied. Repeating the request resumes a load that is still staged.
+    """
     wanted: NewLoad = call.document
     made = await context.client.loads.create(
         call.path["code"], wanted.name, replace=wanted.replace, mark=call.seed.hex()[:MARK_DIGITS]
@@ -83,8 +95,15 @@ async def create_load(context: ApiContext, call: Call) -> Answer:
     return Answer(200, load_out(made))
 
 
+@ROUTES.add(
+    "POST", f"{_PATH}/{{name}}/apply", {200: LoadOut}, _MANAGING, body=VersionToApply, may_lack_body=True
+)
 async def apply_load(context: ApiContext, call: Call) -> Answer:
-    """Have a load count."""
+    """Apply a load.
+
+    From then on all totals include the load, which replaces its earlier version. 404: the requested version
+    was replaced by a later version.
+    """
     code, name, loads = call.path["code"], call.path["name"], context.client.loads
     wanted: VersionToApply = call.document
     # All callers share the client, so the version that it has begun last is nobody's.
@@ -92,8 +111,19 @@ async def apply_load(context: ApiContext, call: Call) -> Answer:
     return Answer(200, load_out(await loads.apply(code, name, version)))
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/loads/apply",
+    {200: LoadsOut},
+    _MANAGING._replace(metrics=lambda call: call.document.versions),
+    body=LoadsToApply,
+    finishes=True,
+)
 async def apply_loads(context: ApiContext, call: Call) -> Answer:
-    """Have the loads of several metrics count."""
+    """Apply a file's loads to several metrics.
+
+    A single operation applies all the loads, so an export includes all of them or none.
+    """
     wanted: LoadsToApply = call.document
     await internal.run_operation(
         context.client.operations, LoadsRequest(wanted.name, wanted.versions), limits.CALL_SECONDS
@@ -104,8 +134,12 @@ async def apply_loads(context: ApiContext, call: Call) -> Answer:
     )
 
 
+@ROUTES.add("GET", f"{_PATH}/{{name}}/repeats", {200: RepeatsOut}, _READING, params=RepeatsParams)
 async def repeats(context: ApiContext, call: Call) -> Answer:
-    """Return the events of a load that would count twice."""
+    """Find events that a load would count twice.
+
+    Returns the load's events whose ids the metric also received outside the load, within 35 days.
+    """
     code = call.path["code"]
     params: RepeatsParams = call.params
     found = await context.client.loads.repeats(code, call.path["name"], params.version or None)
@@ -120,101 +154,24 @@ async def repeats(context: ApiContext, call: Call) -> Answer:
     return Answer(200, RepeatsOut(found.events, first, found.in_loads))
 
 
+@ROUTES.add("POST", f"{_PATH}/{{name}}/revert", {200: LoadOut}, _MANAGING)
 async def revert_load(context: ApiContext, call: Call) -> Answer:
-    """Have a load count no more."""
+    """Revert a load.
+
+    Removes the load from all totals except those of sealed periods. The load can be applied again.
+    """
     found = await context.client.loads.revert(call.path["code"], call.path["name"])
     return Answer(200, load_out(found))
 
 
+@ROUTES.add("DELETE", f"{_PATH}/{{name}}", {204: None}, _MANAGING)
 async def discard_load(context: ApiContext, call: Call) -> Answer:
-    """Forget a load that doesn't count."""
+    """Discard a load.
+
+    If the load is applied, only its staged versions are discarded.
+    """
     code, name, loads = call.path["code"], call.path["name"], context.client.loads
     found = await loads.get(code, name)
     last = found.versions[-1].code if found.versions else found  # as for `apply_load`
     await loads.discard(code, name, last)
     return Answer(204)
-
-
-_PATH = "/v1/metrics/{code}/loads"
-_READING = Permit((Right.READ, Right.MANAGE), metrics=metric_in_path)
-_MANAGING = Permit((Right.MANAGE,), metrics=metric_in_path)
-ROUTES = [
-    Route(
-        "GET",
-        _PATH,
-        "List a metric's loads",
-        list_loads,
-        {200: LoadsOut},
-        _READING,
-    ),
-    Route(
-        "POST",
-        _PATH,
-        "Begin a load",
-        create_load,
-        {200: LoadOut},
-        _MANAGING,
-        body=NewLoad,
-        description=(
-            "Events sent with the load's `code` as their metric are stored, and count for the metric once "
-            "the load is "
-            "applied. Repeating the request resumes a load that is still staged."
-        ),
-    ),
-    Route(
-        "POST",
-        f"{_PATH}/{{name}}/apply",
-        "Apply a load",
-        apply_load,
-        {200: LoadOut},
-        _MANAGING,
-        body=VersionToApply,
-        may_lack_body=True,
-        description=(
-            "From then on all totals include the load, which replaces its earlier version. 404: the "
-            "requested version was "
-            "replaced by a later version."
-        ),
-    ),
-    Route(
-        "POST",
-        "/v1/loads/apply",
-        "Apply a file's loads to several metrics",
-        apply_loads,
-        {200: LoadsOut},
-        _MANAGING._replace(metrics=lambda call: call.document.versions),
-        body=LoadsToApply,
-        finishes=True,
-        description="A single operation applies all the loads, so an export includes all of them or none.",
-    ),
-    Route(
-        "GET",
-        f"{_PATH}/{{name}}/repeats",
-        "Find events that a load would count twice",
-        repeats,
-        {200: RepeatsOut},
-        _READING,
-        params=RepeatsParams,
-        description="Returns the load's events whose ids the metric also received outside the load, within "
-        "35 days.",
-    ),
-    Route(
-        "POST",
-        f"{_PATH}/{{name}}/revert",
-        "Revert a load",
-        revert_load,
-        {200: LoadOut},
-        _MANAGING,
-        description="Removes the load from all totals except those of sealed periods. The load can be "
-        "applied again.",
-    ),
-    Route(
-        "DELETE",
-        f"{_PATH}/{{name}}",
-        "Discard a load",
-        discard_load,
-        {204: None},
-        _MANAGING,
-        description="If the load is applied, only its staged versions are discarded.",
-    ),
-]

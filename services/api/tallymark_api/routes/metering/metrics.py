@@ -11,7 +11,7 @@ from tallymark_api.requests.route import (
     ApiContext,
     Call,
     Permit,
-    Route,
+    Routes,
     covered_metrics,
     metric_in_path,
     nothing,
@@ -22,10 +22,27 @@ from tallymark_protocol.permissions import Right, check_source
 from tallymark_runtime.auth.delegation import with_right_to_read
 
 
-async def create_metric(context: ApiContext, call: Call) -> Answer:
-    """Create a metric; the same one again is no error."""
-    made, is_new = await created(context, call, schema_of(call.document))
-    return Answer(201 if is_new else 200, document_of(made))
+def _read_by(call: Call) -> list[str]:
+    """Return the metrics whose events a metric counts (itself, and any source), and the path's metric."""
+    metric: Metric = call.document
+    source = metric.source
+    codes = [metric.code] if source is None or not source.metric else [metric.code, source.metric]
+    return [call.path["code"], *codes] if "code" in call.path else codes
+
+
+_USERS: Final = (Right.INGEST, Right.READ, Right.MANAGE, Right.ADMIN)
+_DEFINING: Final = Permit((Right.MANAGE,), metrics=_read_by)
+ROUTES = Routes()
+
+
+@ROUTES.add("GET", "/v1/metrics", {200: Metrics}, Permit(_USERS, nothing, covered_metrics))
+async def list_metrics(context: ApiContext, call: Call) -> Answer:
+    """List metrics."""
+    covered = call.permissions.metrics
+    found = await context.client.metrics.list()
+    return Answer(
+        200, Metrics([document_of(schema) for schema in found if covered is None or schema.code in covered])
+    )
 
 
 async def created(context: ApiContext, call: Call, schema: MetricSchema) -> tuple[MetricSchema, bool]:
@@ -48,22 +65,33 @@ async def created(context: ApiContext, call: Call, schema: MetricSchema) -> tupl
     return made, True
 
 
-async def list_metrics(context: ApiContext, call: Call) -> Answer:
-    """Return the metrics that the caller's key covers."""
-    covered = call.permissions.metrics
-    found = await context.client.metrics.list()
-    return Answer(
-        200, Metrics([document_of(schema) for schema in found if covered is None or schema.code in covered])
-    )
+@ROUTES.add(
+    "POST", "/v1/metrics", {201: Metric, 200: Metric}, _DEFINING, body=Metric, bytes_max=limits.BODY_BYTES_MAX
+)
+async def create_metric(context: ApiContext, call: Call) -> Answer:
+    """Create a metric.
+
+    201: the metric was created. 200: an identical metric already exists.
+    """
+    made, is_new = await created(context, call, schema_of(call.document))
+    return Answer(201 if is_new else 200, document_of(made))
 
 
+@ROUTES.add("GET", "/v1/metrics/{code}", {200: Metric}, Permit(_USERS, nothing, metric_in_path))
 async def get_metric(context: ApiContext, call: Call) -> Answer:
-    """Return a metric."""
+    """Read a metric."""
     return Answer(200, document_of(await context.client.metrics.get(call.path["code"])))
 
 
+@ROUTES.add(
+    "PUT", "/v1/metrics/{code}", {200: Metric}, _DEFINING, body=Metric, bytes_max=limits.BODY_BYTES_MAX
+)
 async def update_metric(context: ApiContext, call: Call) -> Answer:
-    """Change a metric."""
+    """Change a metric.
+
+    You can append thresholds and dimension values to their lists, and set the description, `retain_raw_days`
+    and (only once) `decimals`. `decimals` also applies to earlier events: with 2, a total of 1400 becomes 14.
+    """
     schema = schema_of(call.document)
     if schema.code != call.path["code"]:
         raise InvalidRequestError("the code in the body differs from the code in the path")
@@ -76,72 +104,8 @@ async def update_metric(context: ApiContext, call: Call) -> Answer:
     return Answer(200, document_of(updated))
 
 
+@ROUTES.add("DELETE", "/v1/metrics/{code}", {204: None}, Permit((Right.MANAGE,), metrics=metric_in_path))
 async def delete_metric(context: ApiContext, call: Call) -> Answer:
     """Delete a metric."""
     await context.client.metrics.delete(call.path["code"])
     return Answer(204)
-
-
-def _read_by(call: Call) -> list[str]:
-    """Return the metrics whose events a metric counts (itself, and any source), and the path's metric."""
-    metric: Metric = call.document
-    source = metric.source
-    codes = [metric.code] if source is None or not source.metric else [metric.code, source.metric]
-    return [call.path["code"], *codes] if "code" in call.path else codes
-
-
-_USERS: Final = (Right.INGEST, Right.READ, Right.MANAGE, Right.ADMIN)
-_DEFINING: Final = Permit((Right.MANAGE,), metrics=_read_by)
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/metrics",
-        "List metrics",
-        list_metrics,
-        {200: Metrics},
-        Permit(_USERS, nothing, covered_metrics),
-    ),
-    Route(
-        "POST",
-        "/v1/metrics",
-        "Create a metric",
-        create_metric,
-        {201: Metric, 200: Metric},
-        _DEFINING,
-        body=Metric,
-        bytes_max=limits.BODY_BYTES_MAX,
-        description="201: the metric was created. 200: an identical metric already exists.",
-    ),
-    Route(
-        "GET",
-        "/v1/metrics/{code}",
-        "Read a metric",
-        get_metric,
-        {200: Metric},
-        Permit(_USERS, nothing, metric_in_path),
-    ),
-    Route(
-        "PUT",
-        "/v1/metrics/{code}",
-        "Change a metric",
-        update_metric,
-        {200: Metric},
-        _DEFINING,
-        body=Metric,
-        bytes_max=limits.BODY_BYTES_MAX,
-        description=(
-            "You can append thresholds and dimension values to their lists, and set the description, "
-            "`retain_raw_days` and "
-            "(only once) `decimals`. `decimals` also applies to earlier events: with 2, a total of 1400 "
-            "becomes 14."
-        ),
-    ),
-    Route(
-        "DELETE",
-        "/v1/metrics/{code}",
-        "Delete a metric",
-        delete_metric,
-        {204: None},
-        Permit((Right.MANAGE,), metrics=metric_in_path),
-    ),
-]

@@ -13,7 +13,7 @@ from tallymark import InvalidRequestError, NotFoundError
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import billed_period
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_documents import values
 from tallymark_documents.fields.kinds import interval
 from tallymark_documents.periods import PeriodParams, period_of
@@ -41,8 +41,30 @@ class UsageParams(PeriodParams, frozen=True, kw_only=True):
     alone: Literal["true", "false"] = "false"
 
 
+def asked_accounts(call: Call) -> list[int | str] | None:
+    """Return the accounts that a question needs the right for; None: all."""
+    account = asked_account(call)
+    return None if account is None else [account]
+
+
+ROUTES = Routes()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/usage",
+    {200: Usage},
+    Permit((Right.READ,), asked_accounts, lambda call: [call.params.metric], for_customers=True),
+    params=UsageParams,
+    is_short=lambda call: not call.params.by and not call.params.group_by,
+    has_filters=True,
+)
 async def usage(context: ApiContext, call: Call) -> Answer:
-    """Answer a question for usage."""
+    """Read usage.
+
+    Counts exactly the events whose time lies in the period (default: the current billing period).
+    `filter.KEY=VALUE` counts only events with this dimension value, and may be repeated.
+    """
     params: UsageParams = call.params
     is_open = params.period == "all" or (params.start is None) != (params.end is None)
     has_open_series = is_open and params.by is not None
@@ -130,32 +152,7 @@ def named_account(call: Call) -> int | str:
     return account
 
 
-def asked_accounts(call: Call) -> list[int | str] | None:
-    """Return the accounts that a question needs the right for; None: all."""
-    account = asked_account(call)
-    return None if account is None else [account]
-
-
 def _latest(now_ns: int, unit: str | None) -> dt.date:
     """Return a date after all events, on which a minute, hour, day or month ends in every time zone."""
     day = (from_ns(now_ns) + _AHEAD).date()
     return day if unit != "month" else (day.replace(day=1) + dt.timedelta(days=31)).replace(day=1)
-
-
-ROUTES = [
-    Route(
-        "GET",
-        "/v1/usage",
-        "Read usage",
-        usage,
-        {200: Usage},
-        Permit((Right.READ,), asked_accounts, lambda call: [call.params.metric], for_customers=True),
-        params=UsageParams,
-        is_short=lambda call: not call.params.by and not call.params.group_by,
-        has_filters=True,
-        description=(
-            "Counts exactly the events whose time lies in the period (default: the current billing period). "
-            "`filter.KEY=VALUE` counts only events with this dimension value, and may be repeated."
-        ),
-    )
-]
