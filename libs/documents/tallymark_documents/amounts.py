@@ -6,7 +6,6 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from tallymark import InvalidRequestError
 from tallymark_documents import values
 from tallymark_documents.fields.kinds import IN_UNITS
 
@@ -20,8 +19,5 @@ UnitName = Annotated[str | None, Meta(description="What the feature's amounts ar
 
 def amount_of(given: Any, decimals: int | None) -> int | None:
     """Return an amount in units as a scaled integer; None means no limit."""
-    if given is None:
-        return None
-    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
-        raise InvalidRequestError("an amount must be a number, or null")
-    return values.number_of(given, decimals)
+    complaint = "an amount must be a number, or null"
+    return None if given is None else values.checked_number(given, decimals, complaint)

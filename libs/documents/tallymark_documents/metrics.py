@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -11,7 +11,6 @@ from tallymark import (
     AlertThreshold,
     DimensionFilter,
     EventSource,
-    InvalidRequestError,
     MetricSchema,
     PeriodType,
     UniqueType,
@@ -43,7 +42,7 @@ def schema_of(metric: Metric) -> MetricSchema:
         thresholds=[
             AlertThreshold(
                 code=item.code,
-                value=_threshold(item.value, places),
+                value=values.checked_number(item.value, places, "a threshold's value must be a number"),
                 recurring=item.recurring,
                 retired=item.retired is True,
             )
@@ -71,12 +70,6 @@ def schema_of(metric: Metric) -> MetricSchema:
         ends_with_period=metric.ends_with_period is True,
         name=metric.name or "",
     )
-
-
-def _threshold(given: Any, decimals: int | None) -> int:
-    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
-        raise InvalidRequestError("a threshold's value must be a number")
-    return values.number_of(given, decimals)
 
 
 def document_of(schema: MetricSchema) -> Metric:

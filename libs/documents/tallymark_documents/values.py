@@ -30,7 +30,6 @@ Whole = Annotated[
 ]
 
 ABSENT: Final = msgspec.UNSET  # of a field that a document lacks
-NUMBERS: Final = (int, Decimal, str)
 EXACT_MAX: Final = 2**53  # every whole number up to it is a double
 _DIGITS: Final = 60  # of a number that is rounded; more than any value has
 _NOISE: Final = Decimal("1e-12")  # relative to a number
@@ -86,6 +85,13 @@ def number_of(given: int | Decimal | str, decimals: int | None) -> int:
     return scale(given, places)
 
 
+def checked_number(given: Any, decimals: int | None, complaint: str) -> int:
+    """Return `number_of` an untyped field. Raises InvalidRequestError with `complaint` if it is no number."""
+    if isinstance(given, bool) or not isinstance(given, int | Decimal | str):
+        raise InvalidRequestError(complaint)
+    return number_of(given, decimals)
+
+
 def _is_whole_but_for_noise(given: Decimal) -> bool:
     """Return whether a number is whole apart from floating-point error, as 0.1 added up thirty times is."""
     whole = given.to_integral_value()
@@ -138,6 +144,11 @@ def account(given: int | str) -> int | str:
     if given < 0:
         raise InvalidRequestError(f"account {given!s:.60} is below 0")
     return given
+
+
+def account_or_all(given: int | str | None) -> int | str | None:
+    """Return an optional account as `account` does; None, for all accounts, stays."""
+    return None if given is None else account(given)
 
 
 def property_of(key: str, given: Any) -> str:

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import base64
 import binascii
+from typing import TypeVar
 
 import msgspec
 
 from tallymark import InvalidRequestError
+
+T = TypeVar("T")
 
 
 def encoded(data: bytes) -> str:
@@ -26,16 +29,14 @@ def decoded(cursor: str) -> bytes:
         raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
 
 
-def text_of_positions(positions: dict[int, int]) -> str:
-    """Return the positions at which a page of alerts ended, as a cursor."""
-    return encoded(msgspec.msgpack.encode(positions))
+def packed(position: object) -> str:
+    """Return the position at which a page ended, as a cursor."""
+    return encoded(msgspec.msgpack.encode(position))
 
 
-def positions_of(cursor: str) -> dict[int, int]:
-    """Return the positions of a cursor; none for the first page. Raises InvalidRequestError."""
-    if not cursor:
-        return {}
+def unpacked(cursor: str, kind: type[T]) -> T | None:
+    """Return the position in a cursor of `packed`; None for the first page. Raises InvalidRequestError."""
     try:
-        return msgspec.msgpack.decode(decoded(cursor), type=dict[int, int])
+        return msgspec.msgpack.decode(decoded(cursor), type=kind) if cursor else None
     except (ValueError, RecursionError):
         raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None

@@ -5,13 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import re
 
-from tallymark import (
-    AsyncClient,
-    InvalidRequestError,
-    Period,
-    current_billing_period,
-    last_billing_period,
-)
+from tallymark import AsyncClient, InvalidRequestError, Period, current_billing_period, last_billing_period
 from tallymark.answers.results import PeriodLike, period_of_argument
 from tallymark.history.period_bounds import bounds_of
 from tallymark.reading.bill_pages import billed_range, line_page

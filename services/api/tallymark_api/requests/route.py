@@ -120,21 +120,6 @@ def everything(_: Call) -> None:
     """Return that a request concerns all accounts, or all metrics."""
 
 
-def nothing(_: Call) -> tuple[()]:
-    """Return that a request concerns no account, or no metric."""
-    return ()
-
-
-def covered_metrics(call: Call) -> frozenset[str] | None:
-    """Return the metrics that the caller's key covers: the answer names no others."""
-    return call.permissions.metrics
-
-
-def metric_in_path(call: Call) -> list[str]:
-    """Return the metric `{code}` of a path."""
-    return [call.path["code"]]
-
-
 class Permit(NamedTuple):
     """Who may make a route's requests.
 

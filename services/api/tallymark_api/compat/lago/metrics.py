@@ -20,16 +20,8 @@ from tallymark import (
     UniqueType,
 )
 from tallymark_api.compat.backfills import DECIMALS, with_events
-from tallymark_api.requests.route import (
-    Answer,
-    ApiContext,
-    Call,
-    Permit,
-    Routes,
-    covered_metrics,
-    metric_in_path,
-    nothing,
-)
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import covered_metrics, metric_in_path, nothing
 from tallymark_api.routes.metering.metrics import created, delete_metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.permissions import Right

@@ -24,7 +24,8 @@ from tallymark import (
     current_billing_period,
 )
 from tallymark_api.compat.lago.metrics import covered, document_of
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import covered_metrics
 from tallymark_documents import values
 from tallymark_protocol.arithmetic.quotients import quotient
 from tallymark_protocol.periods.boundaries import ALL_TIME, month_of

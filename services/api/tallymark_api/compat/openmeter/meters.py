@@ -23,7 +23,8 @@ from tallymark import (
     UniqueType,
 )
 from tallymark_api.compat.backfills import DECIMALS, fill, source_of, with_history
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import covered_metrics, nothing
 from tallymark_api.routes.metering.metrics import created, delete_metric
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.permissions import Right

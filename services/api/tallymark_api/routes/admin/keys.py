@@ -17,9 +17,8 @@ from tallymark_api.requests.route import (
     Repeats,
     Routes,
     always,
-    covered_metrics,
-    nothing,
 )
+from tallymark_api.requests.scopes import account_in_body, covered_metrics, nothing
 from tallymark_documents import values
 from tallymark_documents.keys import KeyOut, KeysOut, TokenOut, key_out
 from tallymark_protocol.limits import TOKEN_SECONDS_MAX
@@ -93,7 +92,7 @@ async def revoke_key(context: ApiContext, call: Call) -> Answer:
     "POST",
     "/v1/tokens",
     {201: TokenOut},
-    Permit((Right.READ,), lambda call: [values.account(call.document.account)], covered_metrics),
+    Permit((Right.READ,), account_in_body, covered_metrics),
     is_short=always,
     repeats=Repeats.HARMLESS,
     body=NewToken,

@@ -7,11 +7,12 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError, internal
+from tallymark import internal
 from tallymark.cluster.operations import operation_of
 from tallymark_api import limits
 from tallymark_api.requests import cursors
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always
+from tallymark_api.requests.scopes import nothing
 from tallymark_documents import values
 from tallymark_documents.operations import OperationOut, operation_out
 from tallymark_protocol.limits import AUDIT_PAGE_MAX
@@ -63,16 +64,10 @@ async def list_operations(context: ApiContext, call: Call) -> Answer:
         if params.account is None
         else await context.client.account_number(values.account(params.account))
     )
-    asked = AuditList(account, params.key, params.running == "true", _position(params.cursor), params.limit)
+    position = cursors.unpacked(params.cursor, tuple[int, str])
+    asked = AuditList(account, params.key, params.running == "true", position, params.limit)
     page: AuditPage = await internal.call_new(context.client, asked, AuditPage, limits.CALL_SECONDS)
-    following = page.following and cursors.encoded(msgspec.msgpack.encode(page.following))
+    following = page.following and cursors.packed(page.following)
     return Answer(
         200, OperationsOut([operation_out(operation_of(one, page.names)) for one in page.entries], following)
     )
-
-
-def _position(cursor: str) -> tuple[int, str] | None:
-    try:
-        return msgspec.msgpack.decode(cursors.decoded(cursor), type=tuple[int, str]) if cursor else None
-    except (ValueError, RecursionError):
-        raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None

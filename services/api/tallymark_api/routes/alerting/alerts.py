@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from tallymark_api import limits
-from tallymark_api.requests.cursors import positions_of, text_of_positions
+from tallymark_api.requests import cursors
 from tallymark_api.requests.periods import listed_range
 from tallymark_api.requests.route import Answer, ApiContext, Call, Routes
 from tallymark_api.routes.metering.event_lists import CURSOR, READING, is_short_page, shown_decimals
@@ -39,11 +39,11 @@ async def list_alerts(context: ApiContext, call: Call) -> Answer:
     were raised. A page may be empty and still have `more`.
     """
     params: AlertParams = call.params
-    account = None if params.account is None else values.account(params.account)
+    account = values.account_or_all(params.account)
     period = await listed_range(context.client, params, params.metric, account)
     page = await context.client.list_alerts(
         account,
-        since=positions_of(params.cursor),
+        since=cursors.unpacked(params.cursor, dict[int, int]) or {},
         metric_code=params.metric,
         start=None if period is None else rfc3339(period.start_ns),
         end=None if period is None else rfc3339(period.end_ns),
@@ -51,5 +51,5 @@ async def list_alerts(context: ApiContext, call: Call) -> Answer:
     )
     decimals = await shown_decimals(context, params.whole, {alert.metric_code for alert in page})
     return Answer(
-        200, Alerts([alert_out(alert, decimals) for alert in page], text_of_positions(page.next), page.more)
+        200, Alerts([alert_out(alert, decimals) for alert in page], cursors.packed(page.next), page.more)
     )

@@ -72,16 +72,14 @@ ROUTES = Routes()
     {200: Latest},
     READING,
     params=LatestParams,
-    description=(
-        f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each "
-        "partition are searched."
-    ),
+    description=f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each "
+    "partition are searched.",
 )
 async def latest(context: ApiContext, call: Call) -> Answer:
     """Read the latest events."""
     params: LatestParams = call.params
     found = await context.client.latest_events(
-        None if params.account is None else values.account(params.account),
+        values.account_or_all(params.account),
         metric_code=params.metric,
         only_refused=params.refused == "true",
         id=params.id,

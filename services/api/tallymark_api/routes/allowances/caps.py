@@ -9,10 +9,10 @@ import msgspec
 from msgspec import Meta
 
 from tallymark import CapState
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import account_in_body, asked_accounts, covered_metrics, named_account
 from tallymark_api.routes.allowances.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.allowances.subscriptions import AccountParams
-from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.caps import CapDocument, CapStateDocument, cap_of, cap_state_document
 from tallymark_documents.fields.kinds import Timestamp
@@ -75,7 +75,7 @@ async def _answer(context: ApiContext, call: Call, found: Sequence[CapState]) ->
 
 _CHANGING = Permit(
     (Right.CREDIT, Right.READ),  # a customer token has only `read`
-    lambda call: [values.account(call.document.account)],
+    account_in_body,
     lambda call: [grants_metric(call.document.feature)],
     for_customers=True,
     also=check_sets_caps,
@@ -108,7 +108,7 @@ async def list_caps(context: ApiContext, call: Call) -> Answer:
     return await _answer(context, call, found)
 
 
-@ROUTES.add("PUT", "/v1/caps", {200: CapStateDocuments}, _CHANGING, body=NewCap, description=(_WHO))
+@ROUTES.add("PUT", "/v1/caps", {200: CapStateDocuments}, _CHANGING, body=NewCap, description=_WHO)
 async def set_cap(context: ApiContext, call: Call) -> Answer:
     """Give an account a cap."""
     wanted: NewCap = call.document
@@ -122,9 +122,7 @@ async def set_cap(context: ApiContext, call: Call) -> Answer:
     return await _answer(context, call, found)
 
 
-@ROUTES.add(
-    "POST", "/v1/caps/remove", {200: CapStateDocuments}, _CHANGING, body=RemovedCap, description=(_WHO)
-)
+@ROUTES.add("POST", "/v1/caps/remove", {200: CapStateDocuments}, _CHANGING, body=RemovedCap, description=_WHO)
 async def remove_cap(context: ApiContext, call: Call) -> Answer:
     """Remove one of an account's own caps."""
     wanted: RemovedCap = call.document

@@ -16,11 +16,11 @@ from tallymark.answers.bills import bills_of
 from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import asked_accounts, covered_metrics, named_account
 from tallymark_api.routes.allowances.entitlements import own_name
 from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_api.routes.allowances.subscriptions import AccountParams
-from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.bills import BillDocument, bill_document
 from tallymark_documents.caps import CapStateDocument, cap_state_document

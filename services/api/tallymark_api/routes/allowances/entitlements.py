@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always, covered_metrics
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always
+from tallymark_api.requests.scopes import asked_accounts, covered_metrics, named_account
 from tallymark_api.routes.allowances.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.allowances.grants import grants_of_call
 from tallymark_api.routes.allowances.subscriptions import AccountParams
-from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
 from tallymark_protocol.permissions import Right, covers_feature
 

@@ -8,7 +8,8 @@ from itertools import islice
 import msgspec
 
 from tallymark import AlreadyExistsError, Feature, InvalidRequestError, MetricSchema
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import covered_metrics, nothing
 from tallymark_documents.features import FeatureDocument, feature_document, feature_of, unit_of
 from tallymark_documents.plans import Decimals
 from tallymark_protocol.definitions.features import amount_decimals, grants_metric

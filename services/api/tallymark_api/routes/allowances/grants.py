@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 
 from tallymark import NotFoundError
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always
+from tallymark_api.requests.scopes import account_in_body, account_in_query
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_documents import values
 from tallymark_documents.amounts import AMOUNT, amount_of
@@ -68,20 +69,14 @@ class EntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     feature: str
 
 
-def account_of_call(call: Call) -> list[int | str]:
-    """Return the account that a request names."""
-    given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
-    return [values.account(given.account)]
-
-
 def grants_of_call(call: Call) -> list[str]:
     """Return the internal metric that holds the grants of the request's feature."""
     given: EntitlementParams | NewGrant | ChangedGrant = call.document or call.params
     return [grants_metric(given.feature)]
 
 
-READING = Permit((Right.READ,), account_of_call, grants_of_call)
-_CREDITING = Permit((Right.CREDIT,), account_of_call, grants_of_call)
+READING = Permit((Right.READ,), account_in_query, grants_of_call)
+_CREDITING = Permit((Right.CREDIT,), account_in_body, grants_of_call)
 ROUTES = Routes()
 
 

@@ -9,7 +9,8 @@ from msgspec import Meta
 
 from tallymark import internal
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
+from tallymark_api.requests.scopes import nothing
 from tallymark_documents import values
 from tallymark_documents.amounts import UnitName
 from tallymark_protocol.definitions.features import grants_metric

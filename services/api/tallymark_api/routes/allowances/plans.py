@@ -9,7 +9,8 @@ from msgspec import Meta
 
 from tallymark import AlreadyExistsError, InvalidRequestError, Plan
 from tallymark_api import limits
-from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Repeats, Routes, nothing
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Repeats, Routes
+from tallymark_api.requests.scopes import nothing
 from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_documents.plans import (
     MigrationDocument,

@@ -10,7 +10,7 @@ from msgspec import Meta
 from tallymark import internal
 from tallymark.limits.shares import InUse
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
-from tallymark_api.routes.allowances.takes import account_of, rate_decimals, stored_value
+from tallymark_api.routes.allowances.takes import TAKING, rate_decimals, stored_value
 from tallymark_documents import values
 from tallymark_documents.usage import Account
 from tallymark_protocol.limits import SHARES_CHECKED_MAX, VALUE_MAX
@@ -68,13 +68,7 @@ ROUTES = Routes()
 
 
 @ROUTES.add(
-    "POST",
-    "/v1/shares",
-    {200: ShareAnswer},
-    Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
-    body=NewShare,
-    finishes=True,
-    repeats=Repeats.BY_IDS,
+    "POST", "/v1/shares", {200: ShareAnswer}, TAKING, body=NewShare, finishes=True, repeats=Repeats.BY_IDS
 )
 async def share(context: ApiContext, call: Call) -> Answer:
     """Reserve a share for local takes.

@@ -11,8 +11,8 @@ from msgspec import Meta
 from tallymark import InvalidRequestError, Subscription, internal
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always
+from tallymark_api.requests.scopes import account_in_body, asked_accounts, named_account
 from tallymark_api.routes.allowances.features import decimals_by_feature
-from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.fields.kinds import Timestamp
 from tallymark_documents.plans import (
@@ -155,7 +155,7 @@ async def _listed(context: ApiContext, found: Sequence[Subscription]) -> Answer:
     return Answer(200, SubscriptionDocuments(await _documents(context, found)))
 
 
-_CHANGING = Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)])
+_CHANGING = Permit((Right.CREDIT,), account_in_body)
 ROUTES = Routes()
 
 

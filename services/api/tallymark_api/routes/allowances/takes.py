@@ -12,6 +12,7 @@ from tallymark.limits.reservations import with_estimates
 from tallymark_api import limits
 from tallymark_api.requests.event_bodies import keyed_digest
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
+from tallymark_api.requests.scopes import account_in_body
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_documents import values
 from tallymark_documents.entitlements import ReservationAnswer, TakeAnswer, take_answer
@@ -74,22 +75,12 @@ class RefundAnswer(msgspec.Struct, frozen=True):
     found: bool  # Whether the take was stored before its first refund.
 
 
-def account_of(call: Call) -> list[int | str]:
-    """Return the account that a request's document names."""
-    return [values.account(call.document.account)]
-
-
+TAKING = Permit((Right.INGEST,), account_in_body, lambda call: [call.document.metric])
 ROUTES = Routes()
 
 
 @ROUTES.add(
-    "POST",
-    "/v1/take",
-    {200: TakeAnswer},
-    Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
-    body=TakingEvent,
-    finishes=True,
-    repeats=Repeats.BY_IDS,
+    "POST", "/v1/take", {200: TakeAnswer}, TAKING, body=TakingEvent, finishes=True, repeats=Repeats.BY_IDS
 )
 async def take(context: ApiContext, call: Call) -> Answer:
     """Store an event if enough is left.
@@ -120,13 +111,7 @@ def _id_of(call: Call) -> str | None:
 
 
 @ROUTES.add(
-    "POST",
-    "/v1/take/refund",
-    {200: RefundAnswer},
-    Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
-    body=Refund,
-    finishes=True,
-    repeats=Repeats.BY_IDS,
+    "POST", "/v1/take/refund", {200: RefundAnswer}, TAKING, body=Refund, finishes=True, repeats=Repeats.BY_IDS
 )
 async def refund(context: ApiContext, call: Call) -> Answer:
     """Refund a take.
@@ -144,7 +129,7 @@ async def refund(context: ApiContext, call: Call) -> Answer:
     "POST",
     "/v1/reservations",
     {200: ReservationAnswer},
-    Permit((Right.INGEST,), account_of, lambda call: [grants_metric(call.document.feature)]),
+    Permit((Right.INGEST,), account_in_body, lambda call: [grants_metric(call.document.feature)]),
     body=NewReservation,
     finishes=True,
     repeats=Repeats.BY_IDS,
@@ -198,7 +183,7 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
     {204: None},
     Permit(
         (Right.INGEST,),
-        account_of,
+        account_in_body,
         lambda call: [grants_metric(call.document.feature), *call.document.used],
     ),
     body=Settlement,
@@ -242,6 +227,4 @@ async def rate_decimals(context: ApiContext, metric: str) -> int:
 
 
 def _number(given: Any, decimals: int | None) -> int:
-    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
-        raise InvalidRequestError("an amount must be a number")
-    return values.number_of(given, decimals)
+    return values.checked_number(given, decimals, "an amount must be a number")

@@ -13,8 +13,8 @@ from tallymark.answers.results import period_of_argument
 from tallymark.reading.bill_pages import bill_page
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, covered_metrics
-from tallymark_api.routes.metering.usage import asked_account, asked_accounts
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import account_in_body, asked_account, asked_accounts, covered_metrics
 from tallymark_documents import values
 from tallymark_documents.bills import BillDocument, bill_document
 from tallymark_documents.periods import RangeParams, period_of
@@ -63,10 +63,6 @@ class ClosedDocument(msgspec.Struct, frozen=True, kw_only=True):
     unanswered: dict[str, str]  # For each account whose bill can't be computed and stays open, the reason.
 
 
-def _closed_accounts(call: Call) -> list[int | str] | None:
-    return None if call.document.account is None else [values.account(call.document.account)]
-
-
 ROUTES = Routes()
 
 
@@ -105,7 +101,7 @@ async def list_bills(context: ApiContext, call: Call) -> Answer:
     "POST",
     "/v1/bills/close",
     {200: ClosedDocument},
-    Permit((Right.MANAGE,), _closed_accounts),
+    Permit((Right.MANAGE,), account_in_body),
     body=MonthToClose,
     finishes=True,
 )
@@ -115,6 +111,6 @@ async def close_bills(context: ApiContext, call: Call) -> Answer:
     A closed bill never changes: later changes become adjustments on a later bill. Running bills stay open.
     """
     wanted: MonthToClose = call.document
-    account = None if wanted.account is None else values.account(wanted.account)
+    account = values.account_or_all(wanted.account)
     found = await context.client.close_bills(wanted.month, account=account)
     return Answer(200, ClosedDocument(**msgspec.structs.asdict(found)))

@@ -11,7 +11,8 @@ from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalCh
 from tallymark.history.named_corrections import terms_of
 from tallymark_api import limits
 from tallymark_api.requests.periods import billed_period
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes, metric_in_path
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Routes
+from tallymark_api.requests.scopes import account_in_body, account_in_query, metric_in_path
 from tallymark_documents import values
 from tallymark_documents.adjustments import AdjustmentOut, adjustment_document
 from tallymark_documents.corrections import (
@@ -93,14 +94,10 @@ class Settling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     invoice: str | None = None
 
 
-def _account(named: EventChoice | OfAccount | Settling) -> int | str | None:
-    return None if named.account is None else values.account(named.account)
-
-
 async def _terms(context: ApiContext, code: str, choice: EventChoice) -> CorrectionTerms:
     if not choice.has_period:
         raise InvalidRequestError("name a period, or from and to")
-    schema, account = await context.metrics.lookup(code), _account(choice)
+    schema, account = await context.metrics.lookup(code), values.account_or_all(choice.account)
     if schema is None:
         raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
     period = await billed_period(context.client, choice, code, account)
@@ -114,11 +111,11 @@ async def _terms(context: ApiContext, code: str, choice: EventChoice) -> Correct
 
 def _corrected_accounts(call: Call) -> list[int | str] | None:
     """Return the accounts whose totals a new correction changes. A load may have events of any account."""
-    return None if call.document.with_load else _accounts(call.document)
+    return None if call.document.with_load else account_in_body(call)
 
 
-_BY_DOCUMENT: Final = Permit((Right.MANAGE,), lambda call: _accounts(call.document), metric_in_path)
-_LISTING: Final = Permit((Right.READ, Right.MANAGE), lambda call: _accounts(call.params), metric_in_path)
+_BY_DOCUMENT: Final = Permit((Right.MANAGE,), account_in_body, metric_in_path)
+_LISTING: Final = Permit((Right.READ, Right.MANAGE), account_in_query, metric_in_path)
 _CORRECTIONS: Final = "/v1/metrics/{code}/corrections"
 _ADJUSTMENTS: Final = "/v1/metrics/{code}/adjustments"
 ROUTES = Routes()
@@ -138,12 +135,8 @@ async def preview(context: ApiContext, call: Call) -> Answer:
     Returns the events that the correction would cover and the totals that would change. Changes nothing.
     """
     terms = await _terms(context, call.path["code"], call.document)
-    return Answer(
-        200,
-        await _effect(
-            context, call, await internal.preview_correction(context.client.corrections, terms, _TIMEOUT)
-        ),
-    )
+    effect = await internal.preview_correction(context.client.corrections, terms, _TIMEOUT)
+    return Answer(200, await _effect(context, call, effect))
 
 
 @ROUTES.add(
@@ -173,9 +166,8 @@ async def apply(context: ApiContext, call: Call) -> Answer:
     elif not await internal.find_corrections(
         corrections, terms.metric_code, terms.choice.account_id, new.name, _TIMEOUT
     ):
-        terms = (
-            await internal.preview_correction(corrections, terms, _TIMEOUT)
-        ).terms  # a repeat would preview the amended events
+        # A repeat would preview the amended events.
+        terms = (await internal.preview_correction(corrections, terms, _TIMEOUT)).terms
     effect = await corrections.apply(
         terms, new.name, reason=new.reason, author=new.author, with_load=new.with_load
     )
@@ -185,7 +177,9 @@ async def apply(context: ApiContext, call: Call) -> Answer:
 @ROUTES.add("GET", _CORRECTIONS, {200: CorrectionsOut}, _LISTING, params=OfAccount)
 async def list_corrections(context: ApiContext, call: Call) -> Answer:
     """List corrections."""
-    found = await context.client.corrections.list(call.path["code"], account=_account(call.params))
+    found = await context.client.corrections.list(
+        call.path["code"], account=values.account_or_all(call.params.account)
+    )
     return Answer(200, CorrectionsOut([*map(correction_out, found)]))
 
 
@@ -202,7 +196,7 @@ async def revert(context: ApiContext, call: Call) -> Answer:
 
     The correction's events count again, unless other corrections cover them.
     """
-    code, name, account = call.path["code"], call.path["name"], _account(call.params)
+    code, name, account = call.path["code"], call.path["name"], values.account_or_all(call.params.account)
     found = await context.client.corrections.get(code, name, account=account)
     check_subject(call.permissions, code, found.terms.choice.account_id)
     effect = await context.client.corrections.revert(code, name, account=account)
@@ -217,7 +211,7 @@ async def list_adjustments(context: ApiContext, call: Call) -> Answer:
     """
     params: AdjustmentParams = call.params
     found = await context.client.adjustments.list(
-        call.path["code"], account=_account(params), settled=params.settled == "true"
+        call.path["code"], account=values.account_or_all(params.account), settled=params.settled == "true"
     )
     return Answer(200, await _adjustments(context, found))
 
@@ -236,7 +230,7 @@ async def settle_adjustments(context: ApiContext, call: Call) -> Answer:
         wanted.ids,
         credit_note=wanted.credit_note,
         invoice=wanted.invoice,
-        account=_account(wanted),
+        account=values.account_or_all(wanted.account),
     )
     return Answer(200, await _adjustments(context, found))
 
@@ -260,8 +254,3 @@ async def _adjustments(context: ApiContext, found: Sequence[Adjustment]) -> Adju
     return AdjustmentsOut(
         [adjustment_document(AdjustmentOut, one, await _decimals(context, one.change)) for one in found]
     )
-
-
-def _accounts(named: EventChoice | OfAccount | Settling) -> list[int | str] | None:
-    account = _account(named)
-    return None if account is None else [account]

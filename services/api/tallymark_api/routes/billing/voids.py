@@ -9,6 +9,7 @@ import msgspec
 from tallymark import InvalidRequestError, MetricSchema
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import account_in_body, account_in_query, metric_in_query
 from tallymark_api.routes.allowances.feature_usage import refusal_documents
 from tallymark_documents import values
 from tallymark_documents.corrections import ExplanationOut, VoidedOut, explanation_out, voided_out
@@ -42,16 +43,8 @@ class ExplainParams(PeriodParams, frozen=True, kw_only=True):
     metric: str
 
 
-_CORRECTING = Permit(
-    (Right.MANAGE,),
-    lambda call: [values.account(call.document.account)],
-    lambda call: [call.document.metric],
-)
-_PROVING = Permit(
-    (Right.READ, Right.MANAGE),
-    lambda call: [values.account(call.params.account)],
-    lambda call: [call.params.metric],
-)
+_CORRECTING = Permit((Right.MANAGE,), account_in_body, lambda call: [call.document.metric])
+_PROVING = Permit((Right.READ, Right.MANAGE), account_in_query, metric_in_query)
 ROUTES = Routes()
 
 

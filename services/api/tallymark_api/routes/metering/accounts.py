@@ -10,9 +10,9 @@ from msgspec import Meta
 from tallymark import InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.requests.cursors import decoded, encoded
-from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Routes, always, nothing
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Permit, Routes, always
+from tallymark_api.requests.scopes import account_in_body, asked_accounts, named_account, nothing
 from tallymark_api.routes.metering.changes import ACCOUNTS_MAX, Search
-from tallymark_api.routes.metering.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_documents.accounts import BillingDocument, billing_document
 from tallymark_documents.usage import Account, Accounts, NamedAccount
@@ -98,7 +98,7 @@ def _name_of(cursor: str) -> str:
     "PUT",
     "/v1/billing",
     {200: BillingDocument},
-    Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)], lambda _: None),
+    Permit((Right.CREDIT,), account_in_body),
     body=NewBilling,
     finishes=True,
 )

@@ -14,6 +14,7 @@ from tallymark import AccountTotal, InvalidRequestError
 from tallymark.answers.results import PeriodLike
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import metric_in_query
 from tallymark_documents import values
 from tallymark_documents.periods import BOUND, RangeParams, period_of
 from tallymark_protocol.permissions import Right
@@ -72,12 +73,10 @@ ROUTES = Routes()
     "GET",
     "/v1/changes",
     {200: Changes},
-    Permit((Right.READ,), metrics=lambda call: [call.params.metric]),
+    Permit((Right.READ,), metrics=metric_in_query),
     params=ChangeParams,
-    description=(
-        f"The comparison is exact and covers all accounts. At most {ACCOUNTS_MAX:,} accounts "
-        "may have usage in a range."
-    ),
+    description=f"The comparison is exact and covers all accounts. At most {ACCOUNTS_MAX:,} accounts "
+    "may have usage in a range.",
 )
 async def changes(context: ApiContext, call: Call) -> Answer:
     """Compare the accounts' usage in two ranges."""

@@ -14,6 +14,7 @@ from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import listed_range
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import account_in_query, metric_in_query
 from tallymark_documents import values
 from tallymark_documents.copied_events import copies_among
 from tallymark_documents.events import event_out
@@ -37,24 +38,13 @@ class EventParams(PeriodParams, frozen=True, kw_only=True):
     whole: values.Whole = "false"
 
 
-def account_in_query(call: Call) -> list[int | str] | None:
-    """Return the account that the query names; None for all accounts."""
-    return None if call.params.account is None else [values.account(call.params.account)]
-
-
-def metric_in_query(call: Call) -> list[str] | None:
-    """Return the metric that the query names; None for all metrics."""
-    return None if call.params.metric is None else [call.params.metric]
-
-
 def is_short_page(call: Call) -> bool:
     """Return whether the requested page is small enough to skip the queue for large responses."""
     return bool(call.params.limit <= limits.SHORT_PAGE)
 
 
-_FINDING = Permit(
-    (Right.READ, Right.MANAGE), account_in_query, metric_in_query
-)  # whoever corrects an event has to find it
+# Whoever corrects an event has to find it.
+_FINDING = Permit((Right.READ, Right.MANAGE), account_in_query, metric_in_query)
 ROUTES = Routes()
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from tallymark import Join
-from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Routes, nothing
+from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Routes
+from tallymark_api.requests.scopes import nothing
 from tallymark_documents import values
 from tallymark_documents.accounts import JoinOut, join_out
 from tallymark_documents.usage import Account

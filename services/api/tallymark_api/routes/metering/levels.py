@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from tallymark import InvalidRequestError, NotFoundError
+from tallymark import NotFoundError
 from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Routes
 from tallymark_documents import values
 from tallymark_documents.usage import Account
@@ -54,12 +54,11 @@ async def set_level(context: ApiContext, call: Call) -> Answer:
     schema = await context.metrics.lookup(wanted.metric)
     if schema is None:
         raise NotFoundError(f"there is no metric {wanted.metric!r:.80}")
-    if isinstance(wanted.value, bool) or not isinstance(wanted.value, values.NUMBERS):
-        raise InvalidRequestError("a level's value must be a number")
+    level = values.checked_number(wanted.value, schema.places, "a level's value must be a number")
     change = await context.client.set_level(
         values.account(wanted.account),
         wanted.metric,
-        values.number_of(wanted.value, schema.places),
+        level,
         timestamp=wanted.time,
         properties={key: values.property_of(key, given) for key, given in wanted.properties.items()},
     )

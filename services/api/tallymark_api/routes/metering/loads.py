@@ -9,7 +9,8 @@ from msgspec import Meta
 
 from tallymark import internal
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, metric_in_path
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import metric_in_path
 from tallymark_documents.loads import LoadOut, load_out
 from tallymark_protocol.definitions.loads import MARK_DIGITS
 from tallymark_protocol.messages import LoadsRequest

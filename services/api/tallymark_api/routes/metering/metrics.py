@@ -6,16 +6,8 @@ from typing import Final
 
 from tallymark import AlreadyExistsError, InvalidRequestError, MetricSchema
 from tallymark_api import limits
-from tallymark_api.requests.route import (
-    Answer,
-    ApiContext,
-    Call,
-    Permit,
-    Routes,
-    covered_metrics,
-    metric_in_path,
-    nothing,
-)
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import covered_metrics, metric_in_path, nothing
 from tallymark_documents.metrics import document_of, schema_of
 from tallymark_documents.usage import Metric, Metrics
 from tallymark_protocol.permissions import Right, check_source

@@ -14,6 +14,7 @@ from tallymark_api import limits
 from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
+from tallymark_api.requests.scopes import asked_account, asked_accounts, metric_in_query
 from tallymark_documents import values
 from tallymark_documents.fields.kinds import interval
 from tallymark_documents.periods import PeriodParams, period_of
@@ -41,12 +42,6 @@ class UsageParams(PeriodParams, frozen=True, kw_only=True):
     alone: Literal["true", "false"] = "false"
 
 
-def asked_accounts(call: Call) -> list[int | str] | None:
-    """Return the accounts that a question needs the right for; None: all."""
-    account = asked_account(call)
-    return None if account is None else [account]
-
-
 ROUTES = Routes()
 
 
@@ -54,7 +49,7 @@ ROUTES = Routes()
     "GET",
     "/v1/usage",
     {200: Usage},
-    Permit((Right.READ,), asked_accounts, lambda call: [call.params.metric], for_customers=True),
+    Permit((Right.READ,), asked_accounts, metric_in_query, for_customers=True),
     params=UsageParams,
     is_short=lambda call: not call.params.by and not call.params.group_by,
     has_filters=True,
@@ -132,24 +127,6 @@ async def usage(context: ApiContext, call: Call) -> Answer:
         found = await asked
     rows_of_all = largest if account is None else None
     return Answer(200, usage_document(found, params.metric, named, schema, rows_of_all))
-
-
-def asked_account(call: Call) -> int | str | None:
-    """Return the account that a question is about; None: all."""
-    if call.params.account is not None:
-        return values.account(call.params.account)
-    if call.permissions.is_customer and call.permissions.accounts is not None:
-        # A customer token is for one account, which its holder needn't name.
-        return next(iter(call.permissions.accounts))
-    return None
-
-
-def named_account(call: Call) -> int | str:
-    """Return the account of a question that can't be about all accounts. Raises InvalidRequestError."""
-    account = asked_account(call)
-    if account is None:
-        raise InvalidRequestError("name the account")
-    return account
 
 
 def _latest(now_ns: int, unit: str | None) -> dt.date:
