@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from tallymark import Alert, DeadLetter, Webhook
+from tallymark import Alert, DeadLetter
 from tallymark_documents import values
 from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Timestamp, read_from
@@ -49,11 +49,6 @@ class DeadLetterOut(msgspec.Struct, frozen=True):
     alert: AlertOut
     attempts: int
     error: str  # The error of the last attempt.
-
-
-def webhook_out(webhook: Webhook) -> WebhookOut:
-    """Return the document of a webhook."""
-    return convert(WebhookOut, webhook)
 
 
 def dead_letter_out(letter: DeadLetter, decimals: Mapping[str, int | None]) -> DeadLetterOut:

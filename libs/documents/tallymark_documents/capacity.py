@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from tallymark_documents.fields.conversion import convert
-from tallymark_protocol.messages import Capacity
-
 
 class ResourceOut(msgspec.Struct, frozen=True, kw_only=True):
     """How full a store's memory or disk is."""
@@ -25,8 +22,3 @@ class CapacityOut(msgspec.Struct, frozen=True, kw_only=True):
     disk: ResourceOut
     is_refusing: bool  # Whether the store refuses new accounts and values.
     warnings: dict[str, str]  # What needs an operator, by cause.
-
-
-def capacity_document(capacity: Capacity) -> CapacityOut:
-    """Return the document of a store's report."""
-    return convert(CapacityOut, capacity)

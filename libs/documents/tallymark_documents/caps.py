@@ -8,9 +8,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from tallymark import Cap, CapState
+from tallymark import Cap
 from tallymark_documents.amounts import AMOUNT, amount_of
-from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Timestamp, Units
 from tallymark_protocol.messages import CapSource
 
@@ -74,8 +73,3 @@ def cap_of(document: CapDocument, decimals: int | None) -> Cap:
 def caps_of(documents: Sequence[CapDocument] | UnsetType, decimals: int | None) -> list[Cap]:
     """Return the caps of an optional field. Raises InvalidRequestError."""
     return [cap_of(one, decimals) for one in documents or ()]
-
-
-def cap_state_document(state: CapState, decimals: int | None) -> CapStateDocument:
-    """Return a cap with its usage for JSON."""
-    return convert(CapStateDocument, state, decimals)

@@ -7,12 +7,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from tallymark import (
-    Entitlement,
-    FeatureUsage,
-    Refusals,
-    Taken,
-)
+from tallymark import Entitlement, Taken
 from tallymark_documents import values
 from tallymark_documents.amounts import UnitName
 from tallymark_documents.fields.conversion import convert
@@ -109,16 +104,6 @@ class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
     since: Timestamp  # Refusals before this time aren't known.
     last: list[RefusalDocument]
     days: list[RefusalDayDocument]  # The latest counts, the newest first.
-
-
-def month_document(month: FeatureUsage, decimals: int | None) -> MonthDocument:
-    """Return the document of a billing month."""
-    return convert(MonthDocument, month, decimals)
-
-
-def refusals_document(found: Refusals, decimals: int | None) -> RefusalDocuments:
-    """Return the document of an account's refusals."""
-    return convert(RefusalDocuments, found, decimals)
 
 
 _LEFT = Annotated[

@@ -6,8 +6,6 @@ from typing import Annotated
 
 import msgspec
 
-from tallymark import Key
-from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Timestamp, read_from
 
 
@@ -37,8 +35,3 @@ class TokenOut(msgspec.Struct, frozen=True):
     """
 
     token: str
-
-
-def key_out(key: Key) -> KeyOut:
-    """Return the document of a key."""
-    return convert(KeyOut, key)

@@ -6,8 +6,6 @@ from typing import Literal
 
 import msgspec
 
-from tallymark import Operation
-from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import TextOrNull, Timestamp
 
 
@@ -28,8 +26,3 @@ class OperationOut(msgspec.Struct, frozen=True, kw_only=True):
     done: int  # The completed units of work, out of `total`.
     total: int
     waits_for: TextOrNull  # Why a running operation makes no progress.
-
-
-def operation_out(found: Operation) -> OperationOut:
-    """Return an entry as documents have it."""
-    return convert(OperationOut, found)

@@ -6,8 +6,6 @@ from typing import Annotated
 
 import msgspec
 
-from tallymark import Sender
-from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import MetricCode, Timestamp, converted_by, read_from
 from tallymark_protocol.periods.instants import rfc3339
 
@@ -62,8 +60,3 @@ class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
     unclear: list[UnclearOut]
     unclear_count: int
     notes: list[str]  # warnings that don't stop the reports
-
-
-def sender_out(sender: Sender) -> SenderOut:
-    """Return the document of a sender."""
-    return convert(SenderOut, sender)

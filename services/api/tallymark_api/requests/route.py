@@ -43,9 +43,8 @@ class ApiContext(NamedTuple):
     readers: FileReaders | None = None  # None where no files come
     way: Callable[[], Way] | None = None  # for the processes that read files
     refused: RefusedRequests | None = None
-    customers: AbstractAsyncContextManager[None] = (
-        nullcontext()
-    )  # held while customers of accounts are stored
+    # Held while customers of accounts are stored.
+    customers: AbstractAsyncContextManager[None] = nullcontext()
     key_clients: KeyClients | None = None
     stripe: StripeFollower | None = None  # None unless Stripe is followed
     has_test_clock: bool = False
@@ -174,9 +173,8 @@ class Route(NamedTuple):
     params: type[msgspec.Struct] = NoParams
     body: Any = None  # the type of the request's document; None: there is none
     bytes_max: int = limits.DOCUMENT_BYTES_MAX  # of the request's body, unpacked
-    values_max: int | None = (
-        limits.DOCUMENT_VALUES_MAX
-    )  # in the body; None: a process with its own limits reads it
+    # In the body; None: a process with its own limits reads it.
+    values_max: int | None = limits.DOCUMENT_VALUES_MAX
     values_in: Callable[[bytes, Mapping[str, str]], int] = json_values  # counts them, given the headers
     media: str = "application/json"  # the type of the request's body
     answer_media: str = ""  # the type of an answer whose document is `bytes`
@@ -184,9 +182,8 @@ class Route(NamedTuple):
     may_lack_body: bool = False  # whether no body stands for a document without entries
     has_filters: bool = False  # whether it takes parameters `filter.KEY`
     takes_query: bool = False  # whether the function reads the query parameters itself
-    finishes: bool = (
-        False  # whether a request continues once its body has arrived, even if its client disconnects
-    )
+    # Whether a request continues once its body has arrived, even if its client disconnects.
+    finishes: bool = False
     # Whether an answer has few rows; None: unless it is about usage.
     is_short: Callable[[Call], bool] | None = None
     repeats: Repeats | None = None  # None: `HARMLESS` for GET, else `KEPT`

@@ -26,11 +26,12 @@ from tallymark_documents.adjustments import AdjustmentOut, adjustment_document
 from tallymark_documents.cluster import cluster_out
 from tallymark_documents.events import event_out
 from tallymark_documents.features import feature_document
+from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import interval
-from tallymark_documents.keys import KeysOut, key_out
+from tallymark_documents.keys import KeyOut, KeysOut
 from tallymark_documents.loads import load_out
 from tallymark_documents.metrics import document_of
-from tallymark_documents.senders import BacklogOut, sender_out
+from tallymark_documents.senders import BacklogOut, SenderOut
 from tallymark_documents.usage import NamedAccount, Usage
 from tallymark_documents.values import shown_group, shown_instant
 from tallymark_node.cli.common import Units
@@ -130,7 +131,7 @@ def alert(found: tallymark.Alert, units: Units) -> Json:
 def webhook(found: tallymark.Webhook) -> Json:
     """Return a webhook."""
     return extended(
-        alerts.webhook_out(found),
+        convert(alerts.WebhookOut, found),
         account_ids=found.account_ids,
         account_ids_text=[str(account) for account in found.account_ids],
         metric_codes=found.metric_codes,
@@ -211,7 +212,7 @@ def entitlement(account: int | str, code: str, found: tallymark.Entitlement, mea
 
 def month(found: tallymark.FeatureUsage, measure: Measure) -> Json:
     """Return an account's usage of a feature in a billing month."""
-    document = entitlements.month_document(found, decimals_of(measure))
+    document = convert(entitlements.MonthDocument, found, decimals_of(measure))
     return extended(document, **_scaled(found, "used", "included", "over"))
 
 
@@ -220,7 +221,9 @@ def refusals(found: tallymark.Refusals | None, measure: Measure) -> Json:
     if found is None or not found.count:
         return {}
     last = [_scaled(one, "amount", "left", "over", "cap_left") for one in found.last]
-    return {"refusals": extended(entitlements.refusals_document(found, decimals_of(measure)), last=last)}
+    return {
+        "refusals": extended(convert(entitlements.RefusalDocuments, found, decimals_of(measure)), last=last)
+    }
 
 
 def _scaled(found: object, *names: str) -> Json:
@@ -315,7 +318,7 @@ def load(found: tallymark.Load) -> Json:
 
 def sender(found: tallymark.Sender) -> Json:
     """Return a sender."""
-    document = sender_out(found)
+    document = convert(SenderOut, found)
     fields = msgspec.structs.asdict(document).items()
     return extended(
         document,
@@ -329,12 +332,14 @@ def sender(found: tallymark.Sender) -> Json:
 
 def key(found: tallymark.Key) -> Json:
     """Return a key."""
-    return extended(key_out(found), created_at=_time(found.created_at), expires_at=_time(found.expires_at))
+    return extended(
+        convert(KeyOut, found), created_at=_time(found.created_at), expires_at=_time(found.expires_at)
+    )
 
 
 def keys(found: Keys) -> Json:
     """Return all keys, and whether the cluster requires a key."""
-    return extended(KeysOut([*map(key_out, found)], found.required), keys=[*map(key, found)])
+    return extended(KeysOut([convert(KeyOut, one) for one in found], found.required), keys=[*map(key, found)])
 
 
 def cluster(info: ClusterInfo) -> Json:

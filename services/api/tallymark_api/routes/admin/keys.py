@@ -20,7 +20,8 @@ from tallymark_api.requests.route import (
 )
 from tallymark_api.requests.scopes import account_in_body, covered_metrics, nothing
 from tallymark_documents import values
-from tallymark_documents.keys import KeyOut, KeysOut, TokenOut, key_out
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.keys import KeyOut, KeysOut, TokenOut
 from tallymark_protocol.limits import TOKEN_SECONDS_MAX
 from tallymark_protocol.permissions import Right
 
@@ -62,7 +63,7 @@ ROUTES = Routes()
 async def list_keys(context: ApiContext, _: Call) -> Answer:
     """List keys."""
     found = await context.client.keys.list()
-    return Answer(200, KeysOut([key_out(key) for key in found], found.required))
+    return Answer(200, KeysOut([convert(KeyOut, key) for key in found], found.required))
 
 
 @ROUTES.add("POST", "/v1/keys", {201: KeyOut}, ADMINISTERING, body=NewKey)
@@ -78,7 +79,7 @@ async def create_key(context: ApiContext, call: Call) -> Answer:
         metric_codes=wanted.metrics,
         expires_in=wanted.expires_in,
     )
-    return Answer(201, key_out(made))
+    return Answer(201, convert(KeyOut, made))
 
 
 @ROUTES.add("DELETE", "/v1/keys/{name}", {204: None}, ADMINISTERING)
@@ -122,17 +123,12 @@ async def show_rights(_: ApiContext, call: Call) -> Answer:
     Open to every valid key and customer token.
     """
     permissions = call.permissions
-    return Answer(
-        200,
-        RightsOut(
-            allow=[right.value for right in Right if right in permissions.rights],
-            accounts=None
-            if permissions.accounts is None
-            else sorted(name or str(number) for number, name in permissions.accounts.items()),
-            metrics=None if permissions.metrics is None else sorted(permissions.metrics),
-            is_customer=permissions.is_customer,
-            sets_caps=permissions.sets_caps
-            if permissions.is_customer
-            else Right.CREDIT in permissions.rights,
-        ),
+    accounts = permissions.accounts
+    rights = RightsOut(
+        allow=[right.value for right in Right if right in permissions.rights],
+        accounts=None if accounts is None else sorted(name or str(one) for one, name in accounts.items()),
+        metrics=None if permissions.metrics is None else sorted(permissions.metrics),
+        is_customer=permissions.is_customer,
+        sets_caps=permissions.sets_caps if permissions.is_customer else Right.CREDIT in permissions.rights,
     )
+    return Answer(200, rights)

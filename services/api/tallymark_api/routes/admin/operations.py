@@ -14,7 +14,8 @@ from tallymark_api.requests import cursors
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes, always
 from tallymark_api.requests.scopes import nothing
 from tallymark_documents import values
-from tallymark_documents.operations import OperationOut, operation_out
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.operations import OperationOut
 from tallymark_protocol.limits import AUDIT_PAGE_MAX
 from tallymark_protocol.messages import AuditList, AuditPage
 from tallymark_protocol.permissions import Right
@@ -69,5 +70,8 @@ async def list_operations(context: ApiContext, call: Call) -> Answer:
     page: AuditPage = await internal.call_new(context.client, asked, AuditPage, limits.CALL_SECONDS)
     following = page.following and cursors.packed(page.following)
     return Answer(
-        200, OperationsOut([operation_out(operation_of(one, page.names)) for one in page.entries], following)
+        200,
+        OperationsOut(
+            [convert(OperationOut, operation_of(one, page.names)) for one in page.entries], following
+        ),
     )

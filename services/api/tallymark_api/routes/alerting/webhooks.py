@@ -7,7 +7,8 @@ import msgspec
 from tallymark.cluster.webhooks import secret_of
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Routes
 from tallymark_api.routes.metering.event_lists import decimals_of
-from tallymark_documents.alerts import DeadLetterOut, WebhookOut, dead_letter_out, webhook_out
+from tallymark_documents.alerts import DeadLetterOut, WebhookOut, dead_letter_out
+from tallymark_documents.fields.conversion import convert
 from tallymark_protocol.limits import WEBHOOK_DEAD_LETTERS_MAX
 
 
@@ -42,7 +43,7 @@ ROUTES = Routes()
 async def list_webhooks(context: ApiContext, _: Call) -> Answer:
     """List webhooks."""
     found = await context.client.webhooks.list()
-    return Answer(200, WebhooksOut([webhook_out(webhook) for webhook in found]))
+    return Answer(200, WebhooksOut([convert(WebhookOut, webhook) for webhook in found]))
 
 
 @ROUTES.add("POST", "/v1/webhooks", {201: WebhookOut}, MANAGING, body=NewWebhook)
@@ -60,13 +61,13 @@ async def create_webhook(context: ApiContext, call: Call) -> Answer:
         description=wanted.description,
         from_start=wanted.from_start,
     )
-    return Answer(201, webhook_out(made))
+    return Answer(201, convert(WebhookOut, made))
 
 
 @ROUTES.add("GET", "/v1/webhooks/{id}", {200: WebhookOut}, MANAGING)
 async def get_webhook(context: ApiContext, call: Call) -> Answer:
     """Read a webhook."""
-    return Answer(200, webhook_out(await context.client.webhooks.get(call.path["id"])))
+    return Answer(200, convert(WebhookOut, await context.client.webhooks.get(call.path["id"])))
 
 
 @ROUTES.add("DELETE", "/v1/webhooks/{id}", {204: None}, MANAGING)
@@ -91,4 +92,4 @@ async def redeliver(context: ApiContext, call: Call) -> Answer:
     Also resumes a paused webhook.
     """
     found = await context.client.webhooks.redeliver(call.path["id"])
-    return Answer(200, webhook_out(found))
+    return Answer(200, convert(WebhookOut, found))

@@ -14,7 +14,8 @@ from tallymark_api.requests.scopes import account_in_body, asked_accounts, cover
 from tallymark_api.routes.allowances.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.allowances.subscriptions import AccountParams
 from tallymark_documents import values
-from tallymark_documents.caps import CapDocument, CapStateDocument, cap_of, cap_state_document
+from tallymark_documents.caps import CapDocument, CapStateDocument, cap_of
+from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Timestamp
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
@@ -65,12 +66,8 @@ async def _answer(context: ApiContext, call: Call, found: Sequence[CapState]) ->
     decimals = await decimals_by_feature(
         context, {one.feature for one in found if covers_feature(call.permissions, one.feature)}
     )
-    return Answer(
-        200,
-        CapStateDocuments(
-            [cap_state_document(one, decimals[one.feature]) for one in found if one.feature in decimals]
-        ),
-    )
+    caps = [convert(CapStateDocument, one, decimals[one.feature]) for one in found if one.feature in decimals]
+    return Answer(200, CapStateDocuments(caps))
 
 
 _CHANGING = Permit(

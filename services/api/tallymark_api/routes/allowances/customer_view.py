@@ -23,8 +23,9 @@ from tallymark_api.routes.allowances.features import decimals_by_feature
 from tallymark_api.routes.allowances.subscriptions import AccountParams
 from tallymark_documents import values
 from tallymark_documents.bills import BillDocument, bill_document
-from tallymark_documents.caps import CapStateDocument, cap_state_document
+from tallymark_documents.caps import CapStateDocument
 from tallymark_documents.entitlements import EntitlementDocument, entitlement_document
+from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Interval, interval
 from tallymark_documents.plans import SubscriptionDocument, subscription_document
 from tallymark_documents.usage import UsageRow
@@ -205,7 +206,7 @@ class _ViewReader:
                         self._name, code, one, places, self._context.metrics.unit_name(code)
                     ),
                     count=await self._level(code) if one.is_switch else None,
-                    caps=[cap_state_document(state, places) for state in own_caps if _is_held(one)],
+                    caps=[convert(CapStateDocument, state, places) for state in own_caps if _is_held(one)],
                     time_zone=billing.time_zone if billing else feature.time_zone if feature else "UTC",
                 )
             )

@@ -62,15 +62,11 @@ async def list_entitlements(context: ApiContext, call: Call) -> Answer:
     decimals = await decimals_by_feature(
         context, [code for code in found if covers_feature(call.permissions, code)]
     )
-    return Answer(
-        200,
-        EntitlementDocuments(
-            {
-                code: entitlement_document(name, code, found[code], one, context.metrics.unit_name(code))
-                for code, one in decimals.items()
-            }
-        ),
-    )
+    documents = {
+        code: entitlement_document(name, code, found[code], one, context.metrics.unit_name(code))
+        for code, one in decimals.items()
+    }
+    return Answer(200, EntitlementDocuments(documents))
 
 
 def own_name(call: Call) -> str:

@@ -10,12 +10,8 @@ from tallymark_api.routes.allowances.entitlements import CUSTOMERS_READING
 from tallymark_api.routes.allowances.features import decimals_of
 from tallymark_api.routes.allowances.grants import READING, EntitlementParams
 from tallymark_documents import values
-from tallymark_documents.entitlements import (
-    MonthDocument,
-    RefusalDocuments,
-    month_document,
-    refusals_document,
-)
+from tallymark_documents.entitlements import MonthDocument, RefusalDocuments
+from tallymark_documents.fields.conversion import convert
 from tallymark_documents.periods import RangeParams, period_of
 
 
@@ -44,7 +40,7 @@ async def list_months(context: ApiContext, call: Call) -> Answer:
     params: MonthsParams = call.params
     period, decimals = period_of(params), await decimals_of(context, params.feature)
     found = await context.client.feature_usage(values.account(params.account), params.feature, period)
-    return Answer(200, MonthDocuments([month_document(month, decimals) for month in found]))
+    return Answer(200, MonthDocuments([convert(MonthDocument, month, decimals) for month in found]))
 
 
 @ROUTES.add(
@@ -59,4 +55,4 @@ async def list_refusals(context: ApiContext, call: Call) -> Answer:
 
 async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocuments:
     """Return refusals as documents have them."""
-    return refusals_document(found, await decimals_of(context, found.feature) if found.last else None)
+    return convert(RefusalDocuments, found, await decimals_of(context, found.feature) if found.last else None)

@@ -40,16 +40,8 @@ ROUTES = Routes()
 async def list_features(context: ApiContext, call: Call) -> Answer:
     """List features."""
     found = await context.client.features.list()
-    return Answer(
-        200,
-        FeatureDocuments(
-            [
-                await _document_of(context, feature)
-                for feature in found
-                if covers_feature(call.permissions, feature.code)
-            ]
-        ),
-    )
+    covered = [feature for feature in found if covers_feature(call.permissions, feature.code)]
+    return Answer(200, FeatureDocuments([await _document_of(context, feature) for feature in covered]))
 
 
 @ROUTES.add(
@@ -73,11 +65,8 @@ async def create_feature(context: ApiContext, call: Call) -> Answer:
 @ROUTES.add("GET", "/v1/features/{code}", {200: FeatureDocument}, Permit(_USERS, nothing, _feature))
 async def get_feature(context: ApiContext, call: Call) -> Answer:
     """Read a feature."""
-    code = call.path["code"]
-    return Answer(
-        200,
-        await _document_of(context, await context.client.features.get(code)),
-    )
+    found = await context.client.features.get(call.path["code"])
+    return Answer(200, await _document_of(context, found))
 
 
 @ROUTES.add("PUT", "/v1/features/{code}", {200: FeatureDocument}, _DEFINING, body=FeatureDocument)

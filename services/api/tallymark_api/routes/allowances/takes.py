@@ -152,29 +152,18 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
             properties=wanted.properties,
         )
     except LimitReachedError as error:
-        left = values.shown(error.left or 0, decimals)
-        return Answer(
-            200,
-            ReservationAnswer(
-                allowed=False,
-                left=left,
-                expires_at=None,
-                cap=error.cap,
-                cap_left=values.shown_amount(error.cap_left, decimals),
-                message=error.message
-                if error.cap
-                else "the account has too little left for this reservation",
-                retry_after=error.retry_after,
-            ),
+        refusal = ReservationAnswer(
+            allowed=False,
+            left=values.shown(error.left or 0, decimals),
+            expires_at=None,
+            cap=error.cap,
+            cap_left=values.shown_amount(error.cap_left, decimals),
+            message=error.message if error.cap else "the account has too little left for this reservation",
+            retry_after=error.retry_after,
         )
-    return Answer(
-        200,
-        ReservationAnswer(
-            allowed=True,
-            left=values.shown_amount(found.left, decimals),
-            expires_at=values.shown_instant(found.resets_at),
-        ),
-    )
+        return Answer(200, refusal)
+    left, expires_at = values.shown_amount(found.left, decimals), values.shown_instant(found.resets_at)
+    return Answer(200, ReservationAnswer(allowed=True, left=left, expires_at=expires_at))
 
 
 @ROUTES.add(

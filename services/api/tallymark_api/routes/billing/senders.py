@@ -9,7 +9,8 @@ from msgspec import Meta
 
 from tallymark_api import limits
 from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Routes
-from tallymark_documents.senders import SenderOut, sender_out
+from tallymark_documents.fields.conversion import convert
+from tallymark_documents.senders import SenderOut
 from tallymark_protocol.definitions.senders import STRIPE_URL, ReportTime, SenderKind
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.limits import SENDER_CUSTOMERS_MAX
@@ -63,7 +64,7 @@ ROUTES = Routes()
 async def list_senders(context: ApiContext, _: Call) -> Answer:
     """List senders."""
     found = await context.client.senders.list()
-    return Answer(200, SendersOut([sender_out(sender) for sender in found]))
+    return Answer(200, SendersOut([convert(SenderOut, sender) for sender in found]))
 
 
 @ROUTES.add("POST", "/v1/senders", {201: SenderOut}, MANAGING, body=NewSender)
@@ -85,7 +86,7 @@ async def create_sender(context: ApiContext, call: Call) -> Answer:
         report_time=wanted.report_time,
         in_units=wanted.in_units,
     )
-    return Answer(201, sender_out(made))
+    return Answer(201, convert(SenderOut, made))
 
 
 def _url(url: str) -> str:
@@ -98,7 +99,7 @@ def _url(url: str) -> str:
 @ROUTES.add("GET", "/v1/senders/{id}", {200: SenderOut}, MANAGING)
 async def get_sender(context: ApiContext, call: Call) -> Answer:
     """Read a sender."""
-    return Answer(200, sender_out(await context.client.senders.get(call.path["id"])))
+    return Answer(200, convert(SenderOut, await context.client.senders.get(call.path["id"])))
 
 
 @ROUTES.add("DELETE", "/v1/senders/{id}", {204: None}, MANAGING)
@@ -115,7 +116,7 @@ async def delete_sender(context: ApiContext, call: Call) -> Answer:
 async def pause_sender(context: ApiContext, call: Call) -> Answer:
     """Pause a sender."""
     found = await context.client.senders.pause(call.path["id"])
-    return Answer(200, sender_out(found))
+    return Answer(200, convert(SenderOut, found))
 
 
 @ROUTES.add("POST", "/v1/senders/{id}/resume", {200: SenderOut}, MANAGING, body=Resumption)
@@ -123,7 +124,7 @@ async def resume_sender(context: ApiContext, call: Call) -> Answer:
     """Resume a sender."""
     wanted: Resumption = call.document
     found = await context.client.senders.resume(call.path["id"], start=wanted.start)
-    return Answer(200, sender_out(found))
+    return Answer(200, convert(SenderOut, found))
 
 
 @ROUTES.add("POST", "/v1/senders/{id}/settle", {200: SenderOut}, MANAGING, body=ReportSettlement)
@@ -135,7 +136,7 @@ async def settle_report(context: ApiContext, call: Call) -> Answer:
     """
     wanted: ReportSettlement = call.document
     found = await context.client.senders.settle(call.path["id"], wanted.identifier, taken=wanted.taken)
-    return Answer(200, sender_out(found))
+    return Answer(200, convert(SenderOut, found))
 
 
 @ROUTES.add(

@@ -66,9 +66,8 @@ class SentEvents(NamedTuple):
     events: list[Event]  # as the SDK takes them
     positions: list[int]  # of the events in the request
     refused: list[RefusedEvent]
-    counted: (
-        str  # the code of a metric that counts events, where some of them have a value all the same; else ""
-    )
+    # The code of a metric that counts events, where some of them have a value all the same; else "".
+    counted: str
     can_repeat: bool  # whether the whole request can be sent again, and each event counts once
 
 

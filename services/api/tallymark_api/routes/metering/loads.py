@@ -129,10 +129,8 @@ async def apply_loads(context: ApiContext, call: Call) -> Answer:
     await internal.run_operation(
         context.client.operations, LoadsRequest(wanted.name, wanted.versions), limits.CALL_SECONDS
     )
-    return Answer(
-        200,
-        LoadsOut([load_out(await context.client.loads.get(code, wanted.name)) for code in wanted.versions]),
-    )
+    found = [await context.client.loads.get(code, wanted.name) for code in wanted.versions]
+    return Answer(200, LoadsOut([load_out(load) for load in found]))
 
 
 @ROUTES.add("GET", f"{_PATH}/{{name}}/repeats", {200: RepeatsOut}, _READING, params=RepeatsParams)
@@ -145,12 +143,7 @@ async def repeats(context: ApiContext, call: Call) -> Answer:
     params: RepeatsParams = call.params
     found = await context.client.loads.repeats(code, call.path["name"], params.version or None)
     first = [
-        RepeatedEvent(
-            event.account,
-            rfc3339(event.timestamp_ns),
-            event.id_text,
-        )
-        for event in found.first
+        RepeatedEvent(event.account, rfc3339(event.timestamp_ns), event.id_text) for event in found.first
     ]
     return Answer(200, RepeatsOut(found.events, first, found.in_loads))
 

@@ -130,9 +130,10 @@ async def known_caps(client: AsyncClient, account: int | str, feature: str | Non
 
 def caps_json(found: Sequence[CapState], measures: Measures) -> list[Any]:
     """Return caps with their usage as the HTTP API has them."""
-    from tallymark_documents.caps import cap_state_document
+    from tallymark_documents.caps import CapStateDocument
+    from tallymark_documents.fields.conversion import convert
 
-    return [cap_state_document(one, decimals_of(measures.get(one.feature))) for one in found]
+    return [convert(CapStateDocument, one, decimals_of(measures.get(one.feature))) for one in found]
 
 
 def show_caps(found: Sequence[CapState], measures: Measures, *, is_one_value: bool = False) -> None:

@@ -35,9 +35,10 @@ async def operations(
             if len(found) > limit:
                 break
     if options.as_json:
-        from tallymark_documents.operations import operation_out
+        from tallymark_documents.fields.conversion import convert
+        from tallymark_documents.operations import OperationOut
 
-        output.document([*map(operation_out, found[:limit])])
+        output.document([convert(OperationOut, one) for one in found[:limit]])
     elif found:
         output.table(
             ("when (UTC)", "change", "of", "accounts", "key", "reason", "state"), [*map(_row, found[:limit])]

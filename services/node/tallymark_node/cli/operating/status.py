@@ -136,7 +136,8 @@ async def status(options: Options) -> int | None:
 
     Exit status: 1 if something needs attention.
     """
-    from tallymark_documents.capacity import capacity_document
+    from tallymark_documents.capacity import CapacityOut
+    from tallymark_documents.fields.conversion import convert
 
     async def summarise(name: str, client: AsyncClient) -> _Summary:
         try:
@@ -160,7 +161,7 @@ async def status(options: Options) -> int | None:
     lines |= {name: one.text for name, one in zip(_LINES, found, strict=True)}
     problems = [problem for one in found for problem in one.problems]
     if options.as_json:
-        documents = {name: capacity_document(one) for name, one in capacities.items()}
+        documents = {name: convert(CapacityOut, one) for name, one in capacities.items()}
         output.document({**lines, "capacity": documents, "problems": problems})
     else:
         output.facts(lines.items())
