@@ -13,8 +13,7 @@ def page() -> Iterator[str]:
     yield "# Errors"
     yield (
         "A failed call has an error code. A rejected event has a reason, and the other events of its call "
-        "are stored. "
-        "[HTTP](http.md) and the command write both in lower case."
+        "are stored. [HTTP](http.md) and the command write both in lower case."
     )
     yield "## Exceptions of the Python SDK"
     kinds = [getattr(tallymark, name) for name in tallymark.__all__]

@@ -88,8 +88,7 @@ def _attribute(name: str, text: str) -> str:
     except UnicodeDecodeError:
         raise InvalidRequestError(
             f"the header ce-{name} has bytes that are not UTF-8: write characters beyond ASCII as "
-            "percent-encoded UTF-8, such as "
-            "%C3%A9"
+            "percent-encoded UTF-8, such as %C3%A9"
         ) from None
 
 

@@ -161,8 +161,7 @@ async def fill(context: ApiContext, schema: MetricSchema) -> None:
 def _refused(schema: MetricSchema, cause: str) -> InvalidRequestError:
     return InvalidRequestError(
         f"{schema.code!r} would have to count earlier events of its type, {cause}. To count only new events, "
-        "create it "
-        "with POST /v1/metrics and a `source`"
+        "create it with POST /v1/metrics and a `source`"
     )
 
 

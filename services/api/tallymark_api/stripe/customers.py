@@ -376,8 +376,7 @@ class Customers:
                 if group_of(self._directory.by_code[plan]) in followed:
                     text = (
                         f"a change of the plan {plan!r} holds from {rfc3339(self._now_s() * SECOND_NS)}, "
-                        "because no "
-                        "event of Stripe has its time: check the bill"
+                        "because no event of Stripe has its time: check the bill"
                     )
                     await self._notices.add(Mismatch("late_change", text, payers[0], account))
 

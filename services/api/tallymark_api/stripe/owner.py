@@ -66,8 +66,7 @@ _DISPUTES: Final = {
 _NO_EVENTS: Final = Mismatch(
     "no_events",
     "the key may not read events, so a lost webhook takes an hour to make up for, and changes hold from when "
-    "they are "
-    "seen: give stripe_key the permission to read events",
+    "they are seen: give stripe_key the permission to read events",
 )
 
 

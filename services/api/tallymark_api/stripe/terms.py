@@ -167,8 +167,7 @@ def _unfit_interval(terms: Terms, rules: Rules) -> Mismatch | None:
         return None
     text = (
         f"the price {terms.item.price.id} renews by days or weeks, and the allowances of the plan "
-        f"{plan.code!r} "
-        "by months or years: use a monthly or yearly price, or give the plan daily allowances"
+        f"{plan.code!r} by months or years: use a monthly or yearly price, or give the plan daily allowances"
     )
     return Mismatch("unfit_interval", text, terms.subscription.customer)
 

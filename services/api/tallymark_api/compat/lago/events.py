@@ -135,8 +135,7 @@ async def _read(context: ApiContext, call: Call, given: list[Any]) -> Reading:
     if any(event.precise_total_amount_cents is not None for event in events):
         raise InvalidRequestError(
             "precise_total_amount_cents would be lost, as there are no prices here: send the amount as a "
-            "property, and sum it with "
-            "another billable metric"
+            "property, and sum it with another billable metric"
         )
     now = rfc3339(context.now_ns())
     times = [now if event.timestamp is None else _instant(event.timestamp) for event in events]

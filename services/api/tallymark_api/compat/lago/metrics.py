@@ -78,8 +78,7 @@ def schema_of(metric: LagoMetric) -> MetricSchema:
     if kind is None:
         raise InvalidRequestError(
             f"aggregation_type {metric.aggregation_type!r:.40} is none of {', '.join(_AGGREGATIONS)}: "
-            "compute the value "
-            "before you send it, and use sum_agg"
+            "compute the value before you send it, and use sum_agg"
         )
     if metric.recurring and kind not in _RECURRING:
         raise InvalidRequestError(
@@ -215,8 +214,7 @@ async def create(context: ApiContext, call: Call) -> Answer:
         # Lago would count them.
         raise InvalidRequestError(
             f"another metric already has events with the code {schema.code!r}, and this metric would lack "
-            "them: to count only "
-            "new events, create it with POST /v1/metrics and a `source`"
+            "them: to count only new events, create it with POST /v1/metrics and a `source`"
         )
     schema, _ = await created(context, call, schema)
     return Answer(200, {"billable_metric": document_of(schema)})

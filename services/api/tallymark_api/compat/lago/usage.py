@@ -71,8 +71,7 @@ def question_of(query: Iterable[tuple[str, str]]) -> Question:
         elif name != "apply_taxes" and (name, text) != ("filter_by_presentation", "[]"):
             raise InvalidRequestError(
                 f"the parameter {name!r:.60} can't have the value {text!r:.60} here: leave it out, and "
-                "filter by "
-                "billable_metric_code, charge_code or group[KEY]"
+                "filter by billable_metric_code, charge_code or group[KEY]"
             )
     if not subscription:
         raise InvalidRequestError(

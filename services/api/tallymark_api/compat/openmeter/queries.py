@@ -117,8 +117,7 @@ def _converted(document: Any) -> Question:
     except msgspec.ValidationError as error:
         raise InvalidRequestError(
             f"the query is invalid: {error!s:.300}. The supported filters are `subject`, `filterGroupBy`, "
-            "and advanced "
-            "filters with $eq or $in"
+            "and advanced filters with $eq or $in"
         ) from None
     if found.window_size is not None and found.window_size not in _WINDOWS:
         raise InvalidRequestError(f"windowSize {found.window_size!r:.40} is none of {', '.join(_WINDOWS)}")

@@ -42,8 +42,7 @@ def _check(subject: SubjectChange) -> None:
     if subject.current_period_start is not None or subject.current_period_end is not None:
         raise InvalidRequestError(
             "billing periods belong to metrics: leave currentPeriodStart and currentPeriodEnd out, and ask "
-            "for usage by `from` and "
-            "`to`"
+            "for usage by `from` and `to`"
         )
     if subject.stripe_customer_id is not None:
         raise InvalidRequestError(

@@ -400,13 +400,10 @@ _STORING: Final = Route(
     repeats=Repeats.BY_IDS,
     description=(
         "The body is one event, an array, or one event per line (`application/x-ndjson`). 200: every event "
-        "is in the "
-        "log. 422: the listed events are refused, each for the `metric` that it names, and all others are in "
-        "the log. "
-        "429 and 503: retry the whole request; events count once if they have ids or the request has an "
-        "`Idempotency-Key` header. CloudEvents 1.0 are also accepted, in all three modes; each metric's "
-        "`source` selects "
-        "the events that it counts."
+        "is in the log. 422: the listed events are refused, each for the `metric` that it names, and all "
+        "others are in the log. 429 and 503: retry the whole request; events count once if they have ids or "
+        "the request has an `Idempotency-Key` header. CloudEvents 1.0 are also accepted, in all three modes; "
+        "each metric's `source` selects the events that it counts."
     ),
 )
 ROUTES = [

@@ -74,10 +74,8 @@ def _needs(call: Call, found: FileRead) -> list[Need]:
 
 _FILE: Final = (
     "The body is the file itself: CSV, JSON, an Excel workbook or Parquet, optionally compressed, at most 16 "
-    "MiB. "
-    "Its columns are detected automatically. 400 with the code `unclear`: the file is ambiguous; set the "
-    "named "
-    "`parameter` to one of the `choices`."
+    "MiB. Its columns are detected automatically. 400 with the code `unclear`: the file is ambiguous; set "
+    "the named `parameter` to one of the `choices`."
 )
 _LOADING: Final = Permit(SENDERS, reads=read_file)
 _UPLOAD: Final[dict[str, Any]] = {
@@ -98,9 +96,8 @@ ROUTES = Routes()
     _LOADING,
     **_UPLOAD,
     description=(
-        f"{_FILE} Missing metrics are created. 200: every event is in the log, and events that were "
-        "loaded before count "
-        "once. 422: the rows listed by line number are refused, and all others are in the log."
+        f"{_FILE} Missing metrics are created. 200: every event is in the log, and events that were loaded "
+        "before count once. 422: the rows listed by line number are refused, and all others are in the log."
     ),
 )
 async def load_file(context: ApiContext, call: Call) -> Answer:

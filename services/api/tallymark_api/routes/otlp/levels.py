@@ -23,8 +23,7 @@ from tallymark_runtime.auth.delegation import with_right_to_read
 _AT_ONCE: Final = 8  # amounts whose levels are being set
 _AMBIGUOUS: Final = (
     "readings of one account differ in attributes that aren't dimensions, so each would replace the other's "
-    "level: "
-    "declare those attributes as dimensions, or report one reading for the account"
+    "level: declare those attributes as dimensions, or report one reading for the account"
 )
 
 

@@ -32,8 +32,7 @@ _UNNAMED: Final = "no metric's source has this type"
 _NO_CALL: Final = "spans of agents and tools don't count, because they repeat the tokens of model calls"
 _REPEATS_CHILDREN: Final = (
     "these spans don't count, because they repeat the usage of their children: if two instrumentations "
-    "report the same calls, "
-    "choose one with the source's `where` and $.otel.scope.name"
+    "report the same calls, choose one with the source's `where` and $.otel.scope.name"
 )
 _NO_TOKENS: Final = (
     "these model calls report no tokens: they failed, or are streams, which need stream_options with "
@@ -41,14 +40,12 @@ _NO_TOKENS: Final = (
 )
 _NO_INTERVAL: Final = (
     "these points count, but cover no time. An observable counter reports its whole value like this after "
-    "each start of its process: "
-    "let its callback subtract the value at the start, or report a gauge to a metric with the aggregation "
-    "latest"
+    "each start of its process: let its callback subtract the value at the start, or report a gauge to a "
+    "metric with the aggregation latest"
 )
 _NO_INSTANCE: Final = (
     "points that equal earlier points were treated as retries, but may come from another process: give each "
-    "process "
-    "its own service.instance.id, in Node.js with OTEL_NODE_RESOURCE_DETECTORS=all"
+    "process its own service.instance.id, in Node.js with OTEL_NODE_RESOURCE_DETECTORS=all"
 )
 
 
