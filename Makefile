@@ -257,7 +257,7 @@ compiler: ## install the C compiler whose sanitizers watch the native core in a 
 aarch64: $(VENV)/.test ## install what compiles the native core for 64-bit ARM, and runs it here
 	@.ci/install-aarch64
 
-docs: $(VENV)/.server deploy/kubernetes/monitoring/rules.yaml ## write the reference pages and the types of the Go and JavaScript clients, which follow from the code, and the alert rules for Kubernetes
+docs: $(VENV)/.server deploy/kubernetes/monitoring/rules.yaml ## write the reference pages and the generated parts of the clients, which follow from the code, and the alert rules for Kubernetes
 	$(BIN)/python -m tools.manual
 	$(BIN)/python -m tools.clients
 

@@ -1,4 +1,4 @@
-"""Writes the generated files into `clients`."""
+"""Writes the generated files of the clients."""
 
 from tools.clients.files import generated
 

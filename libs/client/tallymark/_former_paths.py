@@ -51,7 +51,7 @@ _NAMES: Final = {
     ("blocking_corrections", "CorrectionCalls"): "Client",
     ("loads", "BlockingLoads"): "BlockingLoads",
     ("receipt", "Part"): "answers.receipt.ChunkPositions",
-    ("blocking.parts", "Part"): "blocking.namespaces.Namespace",
+    ("blocking.parts", "Part"): "blocking.wrappers.Namespace",
     ("connections.account_numbers", "NameBook"): "connections.account_numbers.NameCache",
 }
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.definitions.loads import is_part, part_prefix
@@ -23,13 +23,21 @@ ONLY_TOTALS: Final = "a customer token reads its account's totals, and nothing e
 
 
 class Right(enum.Enum):
-    """What a key allows."""
+    """What a key allows. The lists of rights in the API, the command and the screens follow from it."""
 
-    INGEST = "ingest"
-    READ = "read"
-    MANAGE = "manage"  # metrics, corrections, names of accounts, webhooks, senders
-    CREDIT = "credit"  # grants
-    ADMIN = "admin"  # keys and the cluster
+    description: str  # what the right is for, in a few words
+
+    INGEST = "ingest", "send usage"
+    READ = "read", "read usage"
+    MANAGE = "manage", "definitions, corrections, webhooks"
+    CREDIT = "credit", "grants, subscriptions"
+    ADMIN = "admin", "keys, cluster"
+
+    def __new__(cls, value: str, description: str = "") -> Self:
+        """Make a member whose value is only the right's name."""
+        right = object.__new__(cls)
+        right._value_, right.description = value, description
+        return right
 
     __hash__ = object.__hash__  # `Enum` hashes in Python, and every request looks several rights up
 

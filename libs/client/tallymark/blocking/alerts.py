@@ -12,8 +12,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from tallymark.answers.results import Alert, alert_of
-from tallymark.blocking.namespaces import Namespace
-from tallymark.blocking.wrappers import BlockingCalls, like
+from tallymark.blocking.wrappers import BlockingCalls, Namespace, like
 from tallymark.reading.alerts import AlertSubscription, AsyncAlerts, again, check_timeout, closed, offsets_of
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord

@@ -60,6 +60,20 @@ class BlockingCalls:
                 return
 
 
+class Namespace(BlockingCalls):
+    """A group of related calls of a `Client`. The calls run on the client's background thread."""
+
+    def __init__(self, client: BlockingCalls, part: object) -> None:
+        self._client = client
+        self._async = part
+
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._client._wait(work)
+
+    def _is_running(self) -> bool:
+        return self._client._is_running()
+
+
 def blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
@@ -82,6 +96,16 @@ def iterating(
         return self._iterate(self._begin(method, *args, **kwargs), count)
 
     _dress(call, method, GenericAlias(Iterator, get_args(get_type_hints(method)["return"])))
+    return call
+
+
+def direct(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """Make a method that calls a plain method of the asynchronous object, on the caller's thread."""
+
+    def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._begin(method, *args, **kwargs)
+
+    _dress(call, method, get_type_hints(method)["return"])
     return call
 
 

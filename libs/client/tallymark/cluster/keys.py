@@ -34,7 +34,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
     """A key and its rights."""
 
     name: str
-    allow: list[str]  # the rights: "ingest", "read", "manage", "credit", "admin"
+    allow: list[str]  # the rights, such as "ingest" and "read"
     accounts: list[str]  # the accounts that the key is restricted to; empty for all
     metric_codes: list[str]  # the metrics that the key is restricted to; empty for all
     created_at: dt.datetime
@@ -78,8 +78,8 @@ class AsyncKeys:
 
         Args:
             name: identifies the key in lists and in `revoke`.
-            allow: the rights: "ingest", "read", "manage" (metrics, webhooks, account names), "credit",
-                "admin" (keys, the cluster).
+            allow: the rights, such as "ingest", "read", "manage" (metrics, webhooks, account names),
+                "credit" and "admin" (keys, the cluster).
             accounts: restrict the key to these accounts; None allows all.
             metric_codes: restrict the key to these metrics; None allows all.
             expires_in: the key's lifetime, in seconds or as a `timedelta`; None never expires.

@@ -6,6 +6,7 @@ through text. Only the customer's page can be framed by other sites, and only if
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.permissions import Right
 
 COMPONENT_PATH: Final = "/tallymark-usage.js"  # any site may load it
 _SECURITY: Final = (
@@ -25,6 +27,7 @@ _SECURITY: Final = (
 _PATHS: Final = {"index.html": "/", "customer.html": "/customer"}
 _SCRIPTS: Final = {"index.html": "main.js", "customer.html": "customer.js"}
 _MODULES: Final = b"<!-- MODULES -->"
+_RIGHTS: Final = b"{/* RIGHTS */}"
 _TEST_CLOCK: Final = b'<meta name="test-clock">\n'
 _IMPORT: Final = re.compile(rb'^import .* from "(\.[a-z./]+\.js)";$', re.MULTILINE)
 _TYPES: Final = {
@@ -51,6 +54,8 @@ def screen_files(
         InvalidRequestError: the picture can't be read.
     """
     contents = _read(resources.files("tallymark_api").joinpath("screens"))
+    rights = json.dumps({right.value: right.description for right in Right})
+    contents["admin/keys.js"] = contents["admin/keys.js"].replace(_RIGHTS, rights.encode())
     brand = [
         f":root {{ --tallymark-accent: {color}; }}" if color else "",
         '.logo { content: url("/screens/logo"); display: block; }' if logo else "",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -25,7 +25,10 @@ from tallymark_documents.keys import KeyOut, KeysOut, TokenOut
 from tallymark_protocol.limits import TOKEN_SECONDS_MAX
 from tallymark_protocol.permissions import Right
 
-RightName = Literal["ingest", "read", "manage", "credit", "admin"]
+if TYPE_CHECKING:
+    RightName = str
+else:
+    RightName = Literal[tuple(right.value for right in Right)]
 
 
 class NewKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -6,7 +6,7 @@ import { h, table } from "../common/elements.js";
 import { day } from "../common/format.js";
 import { asking, changing, live, sure } from "../common/parts.js";
 
-const RIGHTS = ["read", "ingest", "manage", "credit", "admin"];
+const RIGHTS = {/* RIGHTS */}; // the server fills in each right with its description
 
 const revoke = (name) => changing("DELETE", `/v1/keys/${encodeURIComponent(name)}`);
 
@@ -23,14 +23,14 @@ async function list() {
 }
 
 const newKey = () => asking([["name", "Name", { required: true }], ["account", "Only for the account", { placeholder: "all accounts" }]], "Create the key", ({ name, account, ...chosen }) => {
-  const allow = RIGHTS.filter((right) => chosen[right]);
+  const allow = Object.keys(RIGHTS).filter((right) => chosen[right]);
   return {
     says: `The key ${name} may: ${allow.join(", ") || "nothing"}, for ${account ? `the account ${account}` : "all accounts"}.`,
     work: () => changing("POST", "/v1/keys", { name, allow, accounts: account ? [account] : [] }),
     done: ({ secret }) => ["Copy this secret. It is shown only now: ", h("code", {}, secret), " "],
     undo: () => revoke(name),
   };
-}, h("fieldset", {}, h("legend", {}, "Rights"), RIGHTS.map((right) => h("label", {}, h("input", { type: "checkbox", name: right, checked: right === "read" }), ` ${right}`))));
+}, h("fieldset", {}, h("legend", {}, "Rights"), Object.entries(RIGHTS).map(([right, title]) => h("label", { title }, h("input", { type: "checkbox", name: right, checked: right === "read" }), ` ${right}`))));
 
 /** All keys, and a form for a new one. */
 export async function keys() {

@@ -7,8 +7,9 @@ import click
 from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected, report
+from tallymark_protocol.permissions import Right
 
-RIGHTS = ("ingest", "read", "manage", "credit", "admin")
+_RIGHTS = ", ".join(f"{right.value} ({right.description})" for right in Right)
 _COLUMNS = ("name", "allows", "accounts", "metrics", "created", "expires")
 
 
@@ -24,11 +25,7 @@ def keys() -> None:
 @keys.command()
 @click.argument("name")
 @click.option(
-    "--allow",
-    required=True,
-    multiple=True,
-    metavar="RIGHTS",
-    help="Comma-separated rights: ingest, read, manage (metrics, webhooks), credit, admin (keys, cluster).",
+    "--allow", required=True, multiple=True, metavar="RIGHTS", help=f"Comma-separated rights: {_RIGHTS}."
 )
 @click.option(
     "--account", "accounts", type=ACCOUNT, multiple=True, help="Restrict the key to this account; repeatable."
