@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import platform
 import signal
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import click
@@ -16,6 +15,7 @@ import msgspec
 
 from tallymark_bench import kernels
 from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.closed_loop import run_with_uvloop
 from tallymark_bench.harness.figures import Figure, Options
 from tallymark_bench.harness.measured_cluster import LEASE_TTL_S
 from tallymark_bench.measurements import alert_delivery, failover, large_archive
@@ -23,7 +23,6 @@ from tallymark_bench.scenarios import COMPARED, SCENARIOS
 from tallymark_bench.soaking import soak
 from tallymark_framing.system_calls import IS_LINUX
 from tallymark_node.config import SETTINGS
-from tallymark_runtime.system.loops import new_event_loop
 
 _QUICK = Options(
     seconds=3.0,
@@ -71,14 +70,20 @@ def _machine() -> str:
 def _show(titles: tuple[str, ...], body: Sequence[tuple[str, ...]]) -> None:
     rows = [titles, *body]
     widths = [max(len(row[i]) for row in rows) for i in range(len(titles))]
-    for number, row in enumerate(rows):
-        sys.stdout.write(
-            "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+    click.echo()
+    for row in (titles, tuple("-" * width for width in widths), *body):
+        click.echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+
+
+async def _collect(figures: AsyncIterator[Figure], where: str = "") -> list[Figure]:
+    """Return the figures of a measurement, and show each as it comes."""
+    found = []
+    async for figure in figures:
+        click.echo(
+            f"  {figure.name}{where}: {figure.figure} {figure.p50} {figure.p99} {figure.note}", err=True
         )
-        sys.stdout.write("\n")
-        if number == 0:
-            sys.stdout.write("  ".join("-" * width for width in widths) + "\n")
-    sys.stdout.flush()
+        found.append(figure)
+    return found
 
 
 async def _measure(names: Sequence[str], options: Options) -> list[Figure]:
@@ -86,18 +91,8 @@ async def _measure(names: Sequence[str], options: Options) -> list[Figure]:
     for name in names:
         if name == "kernels":
             figures += kernels.measure(options.accounts)
-            continue
-        async for figure in SCENARIOS[name](options):
-            click.echo(f"  {figure.name}: {figure.figure} {figure.p50} {figure.p99}", err=True)
-            figures.append(figure)
-    return figures
-
-
-async def _alerts(options: Options) -> list[Figure]:
-    figures = []
-    async for figure in alert_delivery.measure(options):
-        click.echo(f"  {figure.name}: {figure.figure} {figure.p50} {figure.p99} {figure.note}", err=True)
-        figures.append(figure)
+        else:
+            figures += await _collect(SCENARIOS[name](options))
     return figures
 
 
@@ -106,12 +101,10 @@ async def _compare(names: Sequence[str], options: Options) -> list[_Comparison]:
     compared = []
     for name in names:
         scenario, wanted = COMPARED[name]
-        found = []
-        for cluster in (True, False):
-            found.append([f async for f in scenario(msgspec.structs.replace(options, cluster=cluster))])
-            for figure in found[-1]:
-                where = "cluster" if cluster else "dev"
-                click.echo(f"  {figure.name} ({where}): {figure.figure} {figure.p50} {figure.p99}", err=True)
+        found = [
+            await _collect(scenario(msgspec.structs.replace(options, cluster=cluster)), where)
+            for cluster, where in ((True, " (cluster)"), (False, " (dev)"))
+        ]
         for one, other, text in zip(*found, wanted, strict=True):
             compared.append(_Comparison(msgspec.structs.replace(one, wanted=text), other))
     return compared
@@ -139,10 +132,9 @@ def _peers(seconds: float, *, as_json: bool) -> None:
     }
     _end_all_on_sigterm()
     sync_us = measured_server.sync_time_us()
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        compared = runner.run(comparison.measure(starts, seconds))
-        times = runner.run(call_times.measure(seconds))
-        rates = runner.run(http_rates.measure(seconds))
+    compared = run_with_uvloop(comparison.measure(starts, seconds))
+    times = run_with_uvloop(call_times.measure(seconds))
+    rates = run_with_uvloop(http_rates.measure(seconds))
     if as_json:
         click.echo(msgspec.json.encode([*compared, *times, *rates]).decode())
         return
@@ -151,11 +143,8 @@ def _peers(seconds: float, *, as_json: bool) -> None:
         f"durable 4 KiB write beside it: {sync_us:.0f} us (median); medians of {comparison.ROUNDS} rounds, "
         f"{seconds:g} s a load; clients and servers share the machine"
     )
-    click.echo()
     _show(*comparison.table(compared))
-    click.echo()
     _show(*call_times.table(times))
-    click.echo()
     _show(*http_rates.table(rates))
 
 
@@ -187,29 +176,19 @@ def _settings_of(pairs: Sequence[str]) -> dict[str, str]:
 
 
 def _archive(plan: large_archive.Plan, *, as_json: bool) -> None:
-    async def measured() -> list[Figure]:
-        figures = []
-        async for figure in large_archive.measure(plan):
-            click.echo(f"  {figure.name}: {figure.figure} {figure.note}", err=True)
-            figures.append(figure)
-        return figures
-
     _end_all_on_sigterm()
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        figures = runner.run(measured())
+    figures = run_with_uvloop(_collect(large_archive.measure(plan)))
     if as_json:
         click.echo(msgspec.json.encode(figures).decode())
         return
     click.echo(_machine())
-    click.echo()
     _show(_ARCHIVE_TITLES, [(f.name, f.figure, f.wanted, f.p99, f.memory, f.note) for f in figures])
 
 
 def _soak(plan: soak.Plan, *, as_json: bool) -> None:
     click.echo(_machine(), err=as_json)
     _end_all_on_sigterm()
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        verdicts = runner.run(soak.measure(plan))
+    verdicts = run_with_uvloop(soak.measure(plan))
     if as_json:
         click.echo(msgspec.json.encode(verdicts).decode())
     else:
@@ -368,30 +347,29 @@ def main(
     figures: Sequence[msgspec.Struct]
     titles: tuple[str, ...]
     rows: list[tuple[str, ...]]
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        if trials is not None:
-            figures = found = runner.run(failover.measure(trials, _settings_of(settings)))
-            titles = _FAILOVER_TITLES
-            rows = [(f.name, f.figure, f.wanted, f.p50, f.note) for f in found]
-            about = f"{trials} trials each way; three copies of everything, a lease of {LEASE_TTL_S:g} s"
-        elif is_alerts:
-            figures = found = runner.run(_alerts(options))
-            titles = _ALERTS_TITLES
-            rows = [(f.name, f.figure, f.wanted, f.p50, f.p99, f.note) for f in found]
-            about = "a cluster with one instance of the alerts role, a majority synced before every receipt"
-        elif cluster:
-            figures = pairs = runner.run(_compare(only or [*COMPARED], options))
-            titles = _COMPARED_TITLES
-            rows = [pair.row() for pair in pairs]
-            about = (
-                "cluster: etcd, three stores with three copies of everything, a gateway, a query node; a "
-                "majority synced before every receipt"
-            )
-        else:
-            figures = found = runner.run(_measure(only or [*SCENARIOS, "kernels"], options))
-            titles = _TITLES
-            rows = [tuple(getattr(figure, name) for name in _COLUMNS) for figure in found]
-            about = "one replica, every write synced before its receipt"
+    if trials is not None:
+        figures = found = run_with_uvloop(failover.measure(trials, _settings_of(settings)))
+        titles = _FAILOVER_TITLES
+        rows = [(f.name, f.figure, f.wanted, f.p50, f.note) for f in found]
+        about = f"{trials} trials each way; three copies of everything, a lease of {LEASE_TTL_S:g} s"
+    elif is_alerts:
+        figures = found = run_with_uvloop(_collect(alert_delivery.measure(options)))
+        titles = _ALERTS_TITLES
+        rows = [(f.name, f.figure, f.wanted, f.p50, f.p99, f.note) for f in found]
+        about = "a cluster with one instance of the alerts role, a majority synced before every receipt"
+    elif cluster:
+        figures = pairs = run_with_uvloop(_compare(only or [*COMPARED], options))
+        titles = _COMPARED_TITLES
+        rows = [pair.row() for pair in pairs]
+        about = (
+            "cluster: etcd, three stores with three copies of everything, a gateway, a query node; a "
+            "majority synced before every receipt"
+        )
+    else:
+        figures = found = run_with_uvloop(_measure(only or [*SCENARIOS, "kernels"], options))
+        titles = _TITLES
+        rows = [tuple(getattr(figure, name) for name in _COLUMNS) for figure in found]
+        about = "one replica, every write synced before its receipt"
     if as_json:
         click.echo(msgspec.json.encode(figures).decode())
         return
@@ -401,5 +379,4 @@ def main(
         f"durable 4 KiB write beside it: {sync_us:.0f} us (median); {about}; client and server share the "
         f"machine{length}"
     )
-    click.echo()
     _show(titles, rows)

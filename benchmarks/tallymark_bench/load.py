@@ -28,7 +28,7 @@ import msgspec
 from tallymark import AsyncClient, TallymarkError
 from tallymark_bench.application_calls import Caller, prepare
 from tallymark_bench.call_figures import Figures, summary, table
-from tallymark_runtime.system.loops import new_event_loop
+from tallymark_bench.harness.closed_loop import run_with_uvloop
 
 # How often a user makes each kind of call.
 USERS_CALLS: Final = {
@@ -69,8 +69,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 def _run(assignment: Assignment) -> bytes:
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return msgspec.json.encode(runner.run(_call(assignment)))
+    return msgspec.json.encode(run_with_uvloop(_call(assignment)))
 
 
 async def _call(assignment: Assignment) -> Figures:
@@ -144,9 +143,8 @@ def main(
         Assignment(addresses, callers, seconds, timeout, accounts, batch, seed + index)
         for index, callers in enumerate([*([users] if users else []), *[0] * generators])
     ]
-    signal.signal(
-        signal.SIGINT, signal.SIG_IGN
-    )  # it ends the processes, whose figures are shown all the same
+    # Ctrl-C ends the processes, whose figures are shown all the same.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     figures, begun = Figures(), time.perf_counter()
     with ProcessPoolExecutor(len(assignments), multiprocessing.get_context("spawn")) as pool:
         for answer in pool.map(_run, assignments):

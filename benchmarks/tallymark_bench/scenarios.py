@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import datetime as dt
 import itertools
-import tempfile
 import time
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -23,8 +24,10 @@ from tallymark import (
     current_month,
 )
 from tallymark_bench.harness import measured_server
-from tallymark_bench.harness.closed_loop import Load, closed_loop
+from tallymark_bench.harness.closed_loop import Call, closed_loop
 from tallymark_bench.harness.figures import BATCH, Figure, Options, rate
+from tallymark_bench.harness.measured_cluster import ClusterTarget
+from tallymark_bench.harness.workloads import connected
 from tallymark_bench.measurements import (
     accounts_and_keys,
     amounts,
@@ -41,26 +44,47 @@ from tallymark_bench.measurements import (
     what_if,
 )
 from tallymark_bench.measurements.http_calls import HttpCalls, body_of
+from tallymark_protocol.periods.boundaries import DAY_NS
 
 Ints = npt.NDArray[np.uint64]
 
 PROVIDERS = ("aws", "gcp", "azure")
 REGIONS = ("eu", "us", "ap", "sa")
-_DAY_NS = 86_400 * 10**9
+_CALLS = MetricSchema(code="api_calls")
 
 
-def _row(name: str, load: Load, wanted: str, batch: int, callers: int, memory: int, *, per: str) -> Figure:
-    achieved = load.events_per_second if per == "events" else load.calls_per_second
+async def _measure(
+    server: measured_server.Target | ClusterTarget,
+    call: Call,
+    name: str,
+    wanted: str,
+    seconds: float,
+    *,
+    batch: int = 1,
+    callers: int = 1,
+) -> Figure:
+    """Run a load, and return its row: events a second for batches, or else calls a second."""
+    load = await closed_loop(call, callers=callers, seconds=seconds)
     return Figure(
         name=name,
-        figure=rate(achieved, per),
+        figure=rate(load.events_per_second, "events") if batch > 1 else rate(load.calls_per_second, "calls"),
         wanted=wanted,
         batch=str(batch),
         in_flight=str(callers),
         p50=f"{load.p50_ms:.2f} ms",
         p99=f"{load.p99_ms:.2f} ms",
-        memory=f"{memory / 2**20:.0f} MiB",
+        memory=f"{server.peak_memory_bytes() / 2**20:.0f} MiB",
     )
+
+
+async def _fill(calls: Iterator[Awaitable[object]], *, callers: int) -> None:
+    """Make all calls, several at once."""
+
+    async def caller() -> None:
+        for call in calls:
+            await call
+
+    await asyncio.gather(*(caller() for _ in range(callers)))
 
 
 def _pool(accounts: int, count: int = 64, batch: int = BATCH) -> list[Ints]:
@@ -68,21 +92,16 @@ def _pool(accounts: int, count: int = 64, batch: int = BATCH) -> list[Ints]:
     return [rng.integers(0, accounts, batch, dtype=np.uint64) for _ in range(count)]
 
 
+async def _send_columns(client: AsyncClient, pool: list[Ints], number: int) -> int:
+    return (await client.ingest_columns("api_calls", account_ids=pool[number % 64])).n_stored
+
+
 async def columns(options: Options) -> AsyncIterator[Figure]:
     """Measure columns of the usual event: value 1, no event time."""
     for callers, wanted in ((16, ">= 1.0 M"), (64, ">= 1.5 M")):
-        with options.fresh() as server:
-            async with AsyncClient([server.address]) as client:
-                await client.metrics.create(MetricSchema(code="api_calls"))
-                pool = _pool(10_000)
-
-                async def call(number: int, client: AsyncClient = client, pool: list[Ints] = pool) -> int:
-                    receipt = await client.ingest_columns("api_calls", account_ids=pool[number % 64])
-                    return receipt.n_stored
-
-                load = await closed_loop(call, callers=callers, seconds=options.seconds)
-                memory = server.peak_memory_bytes()
-        yield _row("columns, 10,000 accounts", load, wanted, BATCH, callers, memory, per="events")
+        async with connected(options.fresh(), _CALLS) as (server, client):
+            call, name = partial(_send_columns, client, _pool(10_000)), "columns, 10,000 accounts"
+            yield await _measure(server, call, name, wanted, options.seconds, batch=BATCH, callers=callers)
 
 
 async def columns_wide(options: Options) -> AsyncIterator[Figure]:
@@ -96,252 +115,183 @@ async def columns_wide(options: Options) -> AsyncIterator[Figure]:
         ],
         thresholds=[AlertThreshold(code="limit", value=100_000)],
     )
-    with options.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(schema)
-            rng = np.random.default_rng(2)
-            pool = _pool(options.accounts, 1024)
-            values = [rng.integers(1, 100, BATCH, dtype=np.int64) for _ in range(64)]
-            properties = [
-                {
-                    "provider": [PROVIDERS[i] for i in rng.integers(0, 3, BATCH)],
-                    "region": [REGIONS[i] for i in rng.integers(0, 4, BATCH)],
-                }
-                for _ in range(64)
-            ]
+    async with connected(options.fresh(), schema) as (server, client):
+        rng = np.random.default_rng(2)
+        pool = _pool(options.accounts, 1024)
+        values = [rng.integers(1, 100, BATCH, dtype=np.int64) for _ in range(64)]
+        properties = [
+            {
+                "provider": [PROVIDERS[i] for i in rng.integers(0, 3, BATCH)],
+                "region": [REGIONS[i] for i in rng.integers(0, 4, BATCH)],
+            }
+            for _ in range(64)
+        ]
 
-            async def call(number: int) -> int:
-                receipt = await client.ingest_columns(
-                    "compute",
-                    account_ids=pool[number % 1024],
-                    values=values[number % 64],
-                    properties=properties[number % 64],
-                )
-                return receipt.n_stored
+        async def call(number: int) -> int:
+            receipt = await client.ingest_columns(
+                "compute",
+                account_ids=pool[number % 1024],
+                values=values[number % 64],
+                properties=properties[number % 64],
+            )
+            return receipt.n_stored
 
-            load = await closed_loop(call, callers=64, seconds=options.seconds)
-            memory = server.peak_memory_bytes()
-    name = f"columns, {options.accounts:,} accounts, two dimensions, a threshold"
-    yield _row(name, load, ">= 500 K", BATCH, 64, memory, per="events")
+        name = f"columns, {options.accounts:,} accounts, two dimensions, a threshold"
+        yield await _measure(server, call, name, ">= 500 K", options.seconds, batch=BATCH, callers=64)
 
 
 async def event_lists(options: Options) -> AsyncIterator[Figure]:
     """Measure lists of `Event`, built and encoded in the measured time."""
-    with options.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code="api_calls", agg_type=AggType.SUM))
-            accounts = [array.tolist() for array in _pool(10_000)]
+    async with connected(options.fresh(), MetricSchema(code="api_calls", agg_type=AggType.SUM)) as (
+        server,
+        client,
+    ):
+        accounts = [array.tolist() for array in _pool(10_000)]
 
-            async def call(number: int) -> int:
-                events = [
-                    Event(account_id=account, metric_code="api_calls", value=7)
-                    for account in accounts[number % 64]
-                ]
-                return (await client.ingest(events)).n_stored
+        async def call(number: int) -> int:
+            events = [
+                Event(account_id=account, metric_code="api_calls", value=7)
+                for account in accounts[number % 64]
+            ]
+            return (await client.ingest(events)).n_stored
 
-            load = await closed_loop(call, callers=16, seconds=options.seconds)
-            memory = server.peak_memory_bytes()
-    yield _row("lists of Event", load, ">= 500 K", BATCH, 16, memory, per="events")
+        name = "lists of Event"
+        yield await _measure(server, call, name, ">= 500 K", options.seconds, batch=BATCH, callers=16)
 
 
 async def event_ids(options: Options) -> AsyncIterator[Figure]:
     """Measure lists of `Event` with an id each, while many ids are remembered."""
-    with options.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code="jobs"))
-            accounts = [array.tolist() for array in _pool(10_000)]
-            loaded = itertools.count()
+    async with connected(options.fresh(), MetricSchema(code="jobs")) as (server, client):
+        accounts = [array.tolist() for array in _pool(10_000)]
+        preload = (
+            client.ingest_columns(
+                "jobs", account_ids=list(range(10_000)), ids=list(range(first, first + 10_000))
+            )
+            for first in range(0, options.ids, 10_000)
+        )
+        await _fill(preload, callers=8)
 
-            async def preload(_: int) -> int:
-                first = next(loaded) * 10_000
-                if first >= options.ids:
-                    return 0
-                ids = list(range(first, first + 10_000))
-                receipt = await client.ingest_columns("jobs", account_ids=list(range(10_000)), ids=ids)
-                return receipt.n_stored
+        async def call(number: int) -> int:
+            events = [
+                Event(account_id=account, metric_code="jobs", id=f"{number}-{i}")
+                for i, account in enumerate(accounts[number % 64])
+            ]
+            return (await client.ingest(events)).n_stored
 
-            while (await closed_loop(preload, callers=8, seconds=1.0, warm_seconds=0.0)).events:
-                pass
-
-            async def call(number: int) -> int:
-                events = [
-                    Event(account_id=account, metric_code="jobs", id=f"{number}-{i}")
-                    for i, account in enumerate(accounts[number % 64])
-                ]
-                return (await client.ingest(events)).n_stored
-
-            load = await closed_loop(call, callers=16, seconds=options.seconds)
-            memory = server.peak_memory_bytes()
-    name = f"lists of Event with ids, {options.ids / 1e6:g} M remembered"
-    yield _row(name, load, ">= 250 K", BATCH, 16, memory, per="events")
+        name = f"lists of Event with ids, {options.ids / 1e6:g} M remembered"
+        yield await _measure(server, call, name, ">= 250 K", options.seconds, batch=BATCH, callers=16)
 
 
 async def single_events(options: Options) -> AsyncIterator[Figure]:
     """Measure calls with one event."""
-    wanted = {1: "p50 <= 0.6 ms, p99 <= 2 ms", 64: ">= 15 K calls"}
-    for callers in (1, 64):
-        with options.fresh() as server:
-            async with AsyncClient([server.address]) as client:
-                await client.metrics.create(MetricSchema(code="api_calls"))
+    for callers, wanted in ((1, "p50 <= 0.6 ms, p99 <= 2 ms"), (64, ">= 15 K calls")):
+        async with connected(options.fresh(), _CALLS) as (server, client):
 
-                async def call(number: int, client: AsyncClient = client) -> int:
-                    event = Event(account_id=number % 10_000, metric_code="api_calls")
-                    return (await client.ingest([event])).n_stored
+            async def call(number: int, client: AsyncClient = client) -> int:
+                event = Event(account_id=number % 10_000, metric_code="api_calls")
+                return (await client.ingest([event])).n_stored
 
-                load = await closed_loop(call, callers=callers, seconds=options.seconds)
-                memory = server.peak_memory_bytes()
-        yield _row("one event a call", load, wanted[callers], 1, callers, memory, per="calls")
+            yield await _measure(server, call, "one event a call", wanted, options.seconds, callers=callers)
 
 
 async def http_calls(options: Options) -> AsyncIterator[Figure]:
     """Measure the HTTP API: single events, and batches."""
-    for size, callers, wanted in ((1, 64, ">= a third of the SDK's"), (BATCH, 16, ">= 150 K")):
-        with measured_server.fresh() as server:
-            async with AsyncClient([server.address]) as client, HttpCalls(server.api) as api:
-                await client.metrics.create(MetricSchema(code="api_calls"))
-                bodies = [body_of(array.tolist(), "api_calls") for array in _pool(10_000, batch=size)]
+    for name, size, callers, wanted in (
+        ("HTTP, one event a call", 1, 64, ">= a third of the SDK's"),
+        ("HTTP, arrays", BATCH, 16, ">= 150 K"),
+    ):
+        bodies = [body_of(array.tolist(), "api_calls") for array in _pool(10_000, batch=size)]
+        async with connected(measured_server.fresh(), _CALLS) as (server, _):
+            with contextlib.closing(HttpCalls(server.api)) as api:
 
                 async def call(number: int, api: HttpCalls = api, bodies: list[bytes] = bodies) -> int:
                     return await api.store(bodies[number % 64])
 
-                load = await closed_loop(call, callers=callers, seconds=options.seconds)
-                memory = server.peak_memory_bytes()
-        per = "calls" if size == 1 else "events"
-        yield _row(
-            "HTTP, one event a call" if size == 1 else "HTTP, arrays",
-            load,
-            wanted,
-            size,
-            callers,
-            memory,
-            per=per,
-        )
+                yield await _measure(server, call, name, wanted, options.seconds, batch=size, callers=callers)
 
 
 async def queries(options: Options) -> AsyncIterator[Figure]:
     """Measure totals: the running one, and a filtered month of an account with many events."""
-    with options.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            dimension = DimensionFilter(key="provider", values=list(PROVIDERS))
-            await client.metrics.create(
-                MetricSchema(code="compute", agg_type=AggType.SUM, filters=[dimension])
+    async with connected(options.fresh()) as (server, client):
+        dimension = DimensionFilter(key="provider", values=list(PROVIDERS))
+        await client.metrics.create(MetricSchema(code="compute", agg_type=AggType.SUM, filters=[dimension]))
+        now = time.time_ns()
+        month = dt.datetime.fromtimestamp(now / 1e9, dt.UTC).replace(
+            day=1, hour=0, minute=0, second=0, microsecond=0
+        )
+        since = int(month.timestamp()) * 10**9
+        rng = np.random.default_rng(3)
+
+        async def load(first: int) -> None:
+            size = min(20_000, options.account_events - first)
+            await client.ingest_columns(
+                "compute",
+                account_ids=np.full(size, 42, dtype=np.uint64),
+                timestamps_ns=rng.integers(since, now, size, dtype=np.int64),
+                properties={"provider": PROVIDERS[first // 20_000 % 3]},
             )
-            now = time.time_ns()
-            month = dt.datetime.fromtimestamp(now / 1e9, dt.UTC).replace(
-                day=1, hour=0, minute=0, second=0, microsecond=0
-            )
-            since = int(month.timestamp()) * 10**9
-            rng = np.random.default_rng(3)
-            left = options.account_events
 
-            async def load(number: int) -> int:
-                nonlocal left
-                size = min(20_000, left)
-                left -= size
-                if size <= 0:
-                    return 0
-                times = rng.integers(since, now, size, dtype=np.int64)
-                receipt = await client.ingest_columns(
-                    "compute",
-                    account_ids=np.full(size, 42, dtype=np.uint64),
-                    timestamps_ns=times,
-                    properties={"provider": PROVIDERS[number % 3]},
-                )
-                return receipt.n_stored
+        await _fill(map(load, range(0, options.account_events, 20_000)), callers=8)
+        size = f"{options.account_events / 1e6:g} M events"
+        seconds = max(options.seconds / 3, 2.0)
 
-            while (await closed_loop(load, callers=8, seconds=1.0, warm_seconds=0.0)).events:
-                pass
-            size = f"{options.account_events / 1e6:g} M events"
-            seconds = max(options.seconds / 3, 2.0)
+        async def realtime(_: int) -> int:
+            await client.query_realtime(42, "compute")
+            return 0
 
-            async def realtime(_: int) -> int:
-                await client.query_realtime(42, "compute")
-                return 0
+        async def filtered(_: int) -> int:
+            await client.query(42, "compute", current_month(), filters={"provider": "aws"})
+            return 0
 
-            async def filtered(_: int) -> int:
-                await client.query(42, "compute", current_month(), filters={"provider": "aws"})
-                return 0
-
-            asked: list[tuple[str, str, Callable[[int], object]]] = [
-                ("realtime total", "p50 <= 0.3 ms", realtime),
-                (f"this month, filtered, an account with {size}", "<= 5 ms", filtered),
-            ]
-            for name, wanted, call in asked:
-                answered = await closed_loop(call, callers=1, seconds=seconds)  # type: ignore[arg-type]
-                yield _row(name, answered, wanted, 1, 1, server.peak_memory_bytes(), per="calls")
+        yield await _measure(server, realtime, "realtime total", "p50 <= 0.3 ms", seconds)
+        name = f"this month, filtered, an account with {size}"
+        yield await _measure(server, filtered, name, "<= 5 ms", seconds)
 
 
 async def raw_reads(options: Options) -> AsyncIterator[Figure]:
     """Measure raw events and unaligned ranges, in a log with many other events."""
-    with options.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code="api_calls"))
-            now = time.time_ns()
-            since = now // _DAY_NS * _DAY_NS - 10 * _DAY_NS
-            pool = _pool(100_000, 64, 50_000)
-            loaded = itertools.count()
-            rounds = max(options.events // 50_000, 1)
+    async with connected(options.fresh(), _CALLS) as (server, client):
+        now = time.time_ns()
+        since = now // DAY_NS * DAY_NS - 10 * DAY_NS
+        pool = _pool(100_000, 64, 50_000)
+        rounds = max(options.events // 50_000, 1)
 
-            async def load(number: int) -> int:
-                turn = next(loaded)
-                if turn >= rounds:
-                    return 0
-                # Event times rise with the load, with some disorder, as in practice.
-                at = since + (now - since) * turn // rounds
-                times = at + np.arange(50_000, dtype=np.int64) * 1_000
-                receipt = await client.ingest_columns(
-                    "api_calls", account_ids=pool[number % 64], timestamps_ns=times
-                )
-                return receipt.n_stored
+        async def load(turn: int) -> None:
+            # Event times rise with the load, with some disorder, as in practice.
+            at = since + (now - since) * turn // rounds
+            times = at + np.arange(50_000, dtype=np.int64) * 1_000
+            await client.ingest_columns("api_calls", account_ids=pool[turn % 64], timestamps_ns=times)
 
-            while (await closed_loop(load, callers=8, seconds=1.0, warm_seconds=0.0)).events:
-                pass
-            accounts = itertools.count(1)
-            seconds = max(options.seconds / 3, 2.0)
+        await _fill(map(load, range(rounds)), callers=8)
+        accounts = itertools.count(1)
+        seconds = max(options.seconds / 3, 2.0)
 
-            async def first_page(_: int) -> int:
-                async for _event in client.list_events(next(accounts) % 100_000, since, now, page_size=100):
-                    return 1
-                return 0
+        async def first_page(_: int) -> int:
+            async for _event in client.list_events(next(accounts) % 100_000, since, now, page_size=100):
+                return 1
+            return 0
 
-            hour = since + 5 * _DAY_NS + 7 * 3_600 * 10**9 + 1_234_567_890
+        hour = since + 5 * DAY_NS + 7 * 3_600 * 10**9 + 1_234_567_890
 
-            async def ragged(_: int) -> int:
-                await client.query(next(accounts) % 100_000, "api_calls", Period(hour, hour + 3_600 * 10**9))
-                return 0
+        async def ragged(_: int) -> int:
+            await client.query(next(accounts) % 100_000, "api_calls", Period(hour, hour + 3_600 * 10**9))
+            return 0
 
-            size = f"{rounds * 50_000 / 1e6:g} M events in the log"
-            for name, call in (("list_events, first page", first_page), ("an unaligned hour", ragged)):
-                answered = await closed_loop(call, callers=1, seconds=seconds)
-                memory = server.peak_memory_bytes()
-                yield _row(f"{name}, {size}", answered, "<= 100 ms", 1, 1, memory, per="calls")
+        size = f"{rounds * 50_000 / 1e6:g} M events in the log"
+        for name, call in (("list_events, first page", first_page), ("an unaligned hour", ragged)):
+            yield await _measure(server, call, f"{name}, {size}", "<= 100 ms", seconds)
 
 
 async def restart(options: Options) -> AsyncIterator[Figure]:
     """Measure a start with many events in the log behind the checkpoint, and one with none."""
-    with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        quiet = {"checkpoint_interval_seconds": 1e9, "checkpoint_events": 10**12}
-        server = measured_server.start(Path(folder), **quiet)
-        empty = server.start_s
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code="api_calls"))
-            pool = _pool(10_000)
-            left = options.replay_events // BATCH
-
-            async def load(number: int) -> int:
-                nonlocal left
-                left -= 1
-                if left < 0:
-                    return 0
-                return (await client.ingest_columns("api_calls", account_ids=pool[number % 64])).n_stored
-
-            while (await closed_loop(load, callers=64, seconds=1.0, warm_seconds=0.0)).events:
-                pass
+    running = measured_server.fresh(checkpoint_interval_seconds=1e9, checkpoint_events=10**12)
+    async with connected(running, _CALLS) as (server, client):
+        empty, send = server.start_s, partial(_send_columns, client, _pool(10_000))
+        await _fill(map(send, range(options.replay_events // BATCH)), callers=64)
+        await client.close()
         server.stop(kill=True)
-        server = measured_server.start(Path(folder), **quiet)
-        full = server.start_s
-        memory = f"{server.peak_memory_bytes() / 2**20:.0f} MiB"
-        server.stop()
+        server.start()
+        full, memory = server.start_s, f"{server.peak_memory_bytes() / 2**20:.0f} MiB"
     yield Figure(name="warm start, empty", figure=f"{empty:.2f} s", wanted="<= 2 s")
     size = f"{options.replay_events / 1e6:g} M"
     yield Figure(
@@ -354,19 +304,18 @@ async def restart(options: Options) -> AsyncIterator[Figure]:
 
 async def realtime(options: Options) -> AsyncIterator[Figure]:
     """Measure the running total of one account."""
-    with options.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code="compute", agg_type=AggType.SUM))
-            for accounts in _pool(10_000):
-                await client.ingest_columns("compute", account_ids=accounts)
+    async with connected(options.fresh(), MetricSchema(code="compute", agg_type=AggType.SUM)) as (
+        server,
+        client,
+    ):
+        for accounts in _pool(10_000):
+            await client.ingest_columns("compute", account_ids=accounts)
 
-            async def call(number: int) -> int:
-                await client.query_realtime(number % 10_000, "compute")
-                return 0
+        async def call(number: int) -> int:
+            await client.query_realtime(number % 10_000, "compute")
+            return 0
 
-            load = await closed_loop(call, callers=1, seconds=max(options.seconds / 3, 2.0))
-            memory = server.peak_memory_bytes()
-    yield _row("realtime total", load, "", 1, 1, memory, per="calls")
+        yield await _measure(server, call, "realtime total", "", max(options.seconds / 3, 2.0))
 
 
 SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {

@@ -5,9 +5,15 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, TypeVar
 
 import msgspec
+
+from tallymark_runtime.system.loops import new_event_loop
+
+T = TypeVar("T")
+Call = Callable[[int], Awaitable[int]]  # gets its number, and returns how many events it stored
 
 WARM_SECONDS = 1.0  # not counted
 
@@ -32,6 +38,12 @@ class Load(msgspec.Struct):
         return self.calls / self.seconds
 
 
+def run_with_uvloop(main: Coroutine[Any, Any, T]) -> T:
+    """Do as `asyncio.run`, with uvloop if it is installed."""
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(main)
+
+
 def percentile(sorted_values: list[float], fraction: float) -> float:
     """Return the value below which a fraction of the values lies; 0 if there are no values."""
     if not sorted_values:
@@ -40,22 +52,18 @@ def percentile(sorted_values: list[float], fraction: float) -> float:
 
 
 async def closed_loop(
-    call: Callable[[int], Awaitable[int]], *, callers: int, seconds: float, warm_seconds: float = WARM_SECONDS
+    call: Call, *, callers: int, seconds: float, warm_seconds: float = WARM_SECONDS
 ) -> Load:
     """Let `callers` call `call(number)` for `seconds`, each again as soon as it has its answer.
 
-    `call` returns how many events it stored. Calls that begin in the first `warm_seconds` are not counted.
+    Calls that begin in the first `warm_seconds` are not counted.
     """
     (load,) = await alternating_loop([call], callers=callers, seconds=seconds, warm_seconds=warm_seconds)
     return load
 
 
 async def alternating_loop(
-    calls: Sequence[Callable[[int], Awaitable[int]]],
-    *,
-    callers: int,
-    seconds: float,
-    warm_seconds: float = WARM_SECONDS,
+    calls: Sequence[Call], *, callers: int, seconds: float, warm_seconds: float = WARM_SECONDS
 ) -> list[Load]:
     """Do as `closed_loop`, but let each caller make different calls in turn.
 

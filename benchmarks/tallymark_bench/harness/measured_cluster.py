@@ -12,7 +12,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
@@ -20,8 +19,13 @@ from pathlib import Path
 
 import click
 
-from tallymark_bench.harness.measured_server import READY_SECONDS_MAX, peak_memory_bytes, wait_or_kill
-from tallymark_bench.harness.server_readings import processor_seconds
+from tallymark_bench.harness.measured_server import (
+    READY_SECONDS_MAX,
+    TALLYMARK,
+    environment_with,
+    wait_or_kill,
+)
+from tallymark_bench.harness.server_readings import process_figure, processor_seconds
 
 STORES = 3
 PARTITIONS = 12
@@ -50,10 +54,7 @@ class Member:
 
     def spawn(self) -> None:
         """Start the process."""
-        environment = dict(os.environ)
-        environment.update(
-            {f"TALLYMARK_{name.upper()}": str(value) for name, value in self._settings.items()}
-        )
+        environment = environment_with(self._settings)
         with self._log.open("ab") as log:
             self._begun = log.tell()
             self.process = subprocess.Popen(
@@ -157,7 +158,7 @@ class ClusterTarget:
     def peak_memory_bytes(self) -> int:
         """Return the sum of the largest resident sizes of its processes, without etcd."""
         members = (*self.stores, self._gateway, self._query, *self.alerts)
-        return sum(peak_memory_bytes(m.process.pid) for m in members if m.process is not None)
+        return sum(process_figure(m.process.pid, "status", "VmHWM") for m in members if m.process is not None)
 
     def stop(self) -> None:
         """End all processes."""
@@ -177,7 +178,7 @@ def _etcd(host: str, folder: Path) -> Member:
 def _role(role: str, name: str, address: str, common: dict[str, object], folder: Path) -> Member:
     host, port = address.rsplit(":", 1)
     settings = common | {"node_id": name, "host": host, "port": port, "data_dir": folder / name}
-    command = [sys.executable, "-m", "tallymark_node.main", "run", "--role", role]
+    command = [*TALLYMARK, "run", "--role", role]
     return Member(name, address, command, settings, folder / f"{name}.log")
 
 

@@ -9,106 +9,105 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from tallymark_bench.harness.server_readings import Probe, free_port, process_figure, processor_seconds
+
 READY_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 60.0
+TALLYMARK = (sys.executable, "-m", "tallymark_node.main")  # the command `tallymark`
 
 
 class Target:
-    """A running server.
+    """A `tallymark dev`, which may be started several times.
 
-    Attributes:
-        address: the gateway's address.
-        api: the HTTP API's.
-        start_s: the time from the process's start to its `ready` line.
+    For `settings` see `config.Settings`. With a `checkout`, the server runs the code of that folder.
     """
 
-    def __init__(self, process: subprocess.Popen[str], address: str, start_s: float, api: str = "") -> None:
-        self.process = process
-        self.address = address
-        self.api = api
-        self.start_s = start_s
+    process: subprocess.Popen[str]
+    address: str  # of the gateway
+    api: str  # the address of the HTTP API
+    start_s: float  # from the process's start to its `ready` line
 
-    def peak_memory_bytes(self) -> int:
-        """Return the largest resident size the process has had."""
-        return peak_memory_bytes(self.process.pid)
+    def __init__(self, data_dir: Path, settings: Mapping[str, object], checkout: Path | None = None) -> None:
+        self.data_dir = data_dir
+        self.settings = dict(settings)
+        self._checkout = checkout
+
+    def start(self, port: int = 0) -> None:
+        """Start the process, by default on a free port, and wait until it serves.
+
+        Raises:
+            RuntimeError: the server ended before it served.
+        """
+        environment = environment_with(self.settings)
+        if self._checkout is not None:
+            root = self._checkout.resolve()
+            packages = [*root.glob("libs/*"), *root.glob("services/*")]
+            environment["PYTHONPATH"] = os.pathsep.join(map(str, packages))
+        command = [*TALLYMARK, "dev", "--port", str(port), "--data-dir", str(self.data_dir)]
+        begun = time.perf_counter()
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            self.start_s = time.perf_counter() - begun
+            if line.startswith("ready"):
+                words = dict(word.split("=", 1) for word in line.split() if "=" in word)
+                self.address, self.api = words["gateway"], words.get("api", "").removeprefix("http://")
+                return
+            if self.start_s > READY_SECONDS_MAX:
+                break
+        self.process.kill()
+        raise RuntimeError(f"the server did not start (exit status {self.process.wait()})")
 
     def stop(self, *, kill: bool = False) -> None:
         """End the process: gracefully, or at once."""
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGKILL if kill else signal.SIGTERM)
-        self.process.wait(60)
+        self.process.wait(STOP_SECONDS_MAX)
         if self.process.stdout is not None:
             self.process.stdout.close()
 
+    def peak_memory_bytes(self) -> int:
+        """Return the largest resident size that the process has had."""
+        return process_figure(self.process.pid, "status", "VmHWM")
 
-def peak_memory_bytes(pid: int) -> int:
-    """Return the largest resident size that a process has had."""
-    return _status(pid, "VmHWM")
+    def own_memory_bytes(self) -> int:
+        """Return the resident size of the process without mapped files."""
+        return process_figure(self.process.pid, "status", "RssAnon")
+
+    def processor_seconds(self) -> float:
+        """Return the processor time of the process and its children."""
+        return sum(processor_seconds(self.process.pid))
+
+    def probe(self) -> Probe:
+        """Return a probe of the process, which needs the setting `telemetry`."""
+        return Probe(self.process.pid, str(self.settings["telemetry"]), self.data_dir)
 
 
-def own_memory_bytes(pid: int) -> int:
-    """Return the resident size of a process without mapped files."""
-    return _status(pid, "RssAnon")
-
-
-def _status(pid: int, field: str) -> int:
-    for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines():
-        if line.startswith(f"{field}:"):
-            return int(line.split()[1]) * 1024
-    return 0
-
-
-def start(data_dir: Path, port: int = 0, checkout: Path | None = None, /, **settings: object) -> Target:
-    """Start a server, by default on a free port, and wait until it serves.
-
-    For `settings` see `config.Settings`. With a `checkout`, the server runs the code of that folder.
-
-    Raises:
-        RuntimeError: the server ended before it served.
-    """
-    environment = dict(os.environ)
-    environment.update({f"TALLYMARK_{name.upper()}": str(value) for name, value in settings.items()})
-    if checkout is not None:
-        packages = [*checkout.resolve().glob("libs/*"), *checkout.resolve().glob("services/*")]
-        environment["PYTHONPATH"] = os.pathsep.join(map(str, packages))
-    command = [
-        sys.executable,
-        "-m",
-        "tallymark_node.main",
-        "dev",
-        "--port",
-        str(port),
-        "--data-dir",
-        str(data_dir),
-    ]
-    begun = time.perf_counter()
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
-    assert process.stdout is not None
-    for line in process.stdout:
-        if line.startswith("ready"):
-            words = dict(word.split("=", 1) for word in line.split() if "=" in word)
-            address = words["gateway"]
-            api = words.get("api", "").removeprefix("http://")
-            return Target(process, address, time.perf_counter() - begun, api)
-        if time.perf_counter() - begun > READY_SECONDS_MAX:
-            break
-    process.kill()
-    raise RuntimeError(f"the server did not start (exit status {process.wait()})")
+def environment_with(settings: Mapping[str, object]) -> dict[str, str]:
+    """Return this process's environment, with the variables of some settings."""
+    return {**os.environ, **{f"TALLYMARK_{name.upper()}": str(value) for name, value in settings.items()}}
 
 
 @contextlib.contextmanager
 def fresh(checkout: Path | None = None, /, **settings: object) -> Iterator[Target]:
     """Run a server with an empty data directory. Remove the directory afterwards."""
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        target = start(Path(folder), 0, checkout, **settings)
+        target = Target(Path(folder), settings, checkout)
+        target.start()
         try:
             yield target
         finally:
             target.stop()
+
+
+def fresh_archiving(**settings: object) -> contextlib.AbstractContextManager[Target]:
+    """Do as `fresh` for a long load: the server archives at once, and has telemetry for a probe."""
+    defaults = {"archive": "on", "archive_lag_bytes_max": 0, "telemetry": f"127.0.0.1:{free_port()}"}
+    return fresh(**defaults | settings)
 
 
 def sync_time_us(samples: int = 300) -> float:

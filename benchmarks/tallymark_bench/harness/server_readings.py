@@ -57,6 +57,13 @@ def processor_seconds(pid: int) -> list[float]:
     return [sum(map(int, stat.rpartition(")")[2].split()[11:13])) / _TICKS for stat in stats]
 
 
+def process_figure(pid: int, file: str, field: str) -> int:
+    """Return a number from one of a process's files in /proc, with sizes in bytes; 0 if there is none."""
+    text = Path(f"/proc/{pid}/{file}").read_text(encoding="ascii")
+    found = re.search(rf"^{field}:\s+(\d+)( kB)?", text, re.MULTILINE)
+    return 0 if found is None else int(found[1]) * (1024 if found[2] else 1)
+
+
 class Probe:
     """Reads one server.
 
@@ -79,12 +86,11 @@ class Probe:
         """
         memory, handles = self._most
         now = sum(1 for _ in Path(f"/proc/{self._pid}/fd").iterdir())
-        self._most = max(memory, self._status()["RssAnon"]), max(handles, now)
+        self._most = max(memory, process_figure(self._pid, "status", "RssAnon")), max(handles, now)
 
     def read(self, at_s: float) -> Reading:
         """Return a reading. Raises OSError if the server doesn't answer."""
         figures = self._figures()
-        status = self._status()
         self.look()
         (memory, handles), self._most = self._most, (0, 0)
         archived = figures.get("tallymark_partition_archived", 0.0)
@@ -94,7 +100,7 @@ class Probe:
         return Reading(
             at_s=at_s,
             anonymous_bytes=memory,
-            mapped_bytes=status["RssFile"] + status["RssShmem"],
+            mapped_bytes=sum(process_figure(self._pid, "status", field) for field in ("RssFile", "RssShmem")),
             handles=handles,
             cpu_s=sum(processor_seconds(self._pid)),
             log_bytes=int(figures.get("tallymark_store_log_bytes", 0)),
@@ -146,14 +152,6 @@ class Probe:
                 name, _, value = line.rpartition(" ")
                 name = name.partition("{")[0]
                 found[name] = found.get(name, 0.0) + float(value)
-        return found
-
-    def _status(self) -> dict[str, int]:
-        found = {}
-        for line in Path(f"/proc/{self._pid}/status").read_text(encoding="ascii").splitlines():
-            name, _, rest = line.partition(":")
-            if name.startswith("Rss"):
-                found[name] = int(rest.split()[0]) * 1024
         return found
 
 

@@ -13,6 +13,7 @@ from tallymark import AsyncClient, Event, MetricSchema, internal
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.closed_loop import closed_loop
 from tallymark_bench.harness.figures import BATCH, Figure, Options, rate
+from tallymark_bench.harness.workloads import connected
 from tallymark_protocol.chunks.events import prepare_columns
 
 PAIRS: Final = 10  # of loads with and without a key, in turn
@@ -22,29 +23,27 @@ _REGISTERING_S: Final = 600.0
 
 async def names(options: Options) -> AsyncIterator[Figure]:
     """Measure the memory of a registered name, and how fast the SDK looks up the names that it knows."""
-    with measured_server.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code="api_calls"))
-            known = [f"customer {number:07}" for number in range(options.accounts)]
-            await client.account_number(known[0], registers=True)
-            before = measured_server.own_memory_bytes(server.process.pid)
-            learned = await internal.name_cache(client).learn(
-                known, asyncio.get_running_loop().time() + _REGISTERING_S
-            )
-            if learned.error is not None:
-                raise learned.error
-            each = (measured_server.own_memory_bytes(server.process.pid) - before) / len(known)
-            batches = [known[start : start + BATCH] for start in range(0, len(known), BATCH)]
-            numbers = internal.name_cache(client).numbers
-            assert len(numbers) == len(known), "the client knows all names"
-            resolved = 0
-            begun = time.perf_counter()
-            for batch in itertools.cycle(batches):
-                prepare_columns("api_calls", batch, 1, None, None, None, None, numbers)
-                resolved += len(batch)
-                taken = time.perf_counter() - begun
-                if taken >= options.seconds / 3:
-                    break
+    async with connected(measured_server.fresh(), MetricSchema(code="api_calls")) as (server, client):
+        known = [f"customer {number:07}" for number in range(options.accounts)]
+        await client.account_number(known[0], registers=True)
+        before = server.own_memory_bytes()
+        learned = await internal.name_cache(client).learn(
+            known, asyncio.get_running_loop().time() + _REGISTERING_S
+        )
+        if learned.error is not None:
+            raise learned.error
+        each = (server.own_memory_bytes() - before) / len(known)
+        batches = [known[start : start + BATCH] for start in range(0, len(known), BATCH)]
+        numbers = internal.name_cache(client).numbers
+        assert len(numbers) == len(known), "the client knows all names"
+        resolved = 0
+        begun = time.perf_counter()
+        for batch in itertools.cycle(batches):
+            prepare_columns("api_calls", batch, 1, None, None, None, None, numbers)
+            resolved += len(batch)
+            taken = time.perf_counter() - begun
+            if taken >= options.seconds / 3:
+                break
     what = f"{len(known):,} accounts by name"
     yield Figure(name=f"{what}, memory at the store", figure=f"{each:.0f} bytes each", wanted="<= 150 bytes")
     yield Figure(

@@ -11,11 +11,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import multiprocessing
-import os
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -23,9 +21,9 @@ from aiohttp import web
 
 from tallymark import AlertThreshold, AsyncClient, Event, MetricSchema, TallymarkError
 from tallymark_bench.harness import measured_cluster
-from tallymark_bench.harness.closed_loop import percentile
+from tallymark_bench.harness.closed_loop import percentile, run_with_uvloop
 from tallymark_bench.harness.figures import Figure, Options
-from tallymark_runtime.system.loops import new_event_loop
+from tallymark_bench.harness.workloads import connected
 
 _LOAD_EVENTS_S: Final = 200_000
 _BATCH: Final = 1_000
@@ -48,15 +46,31 @@ async def measure(options: Options) -> AsyncIterator[Figure]:
     Raises:
         RuntimeError: the cluster doesn't start, or an alert doesn't come.
     """
-    with measured_cluster.fresh({"webhook_allow_private": True}, alerts=1) as target:
-        async with AsyncClient([target.address]) as client:
-            for schema in (_PROBED, _LOADED):
-                await client.metrics.create(schema)
-            for events_s in (0, _LOAD_EVENTS_S):
-                with _loading(target.address, events_s) as load:
-                    async for figure in _prompt(client, options, events_s, load):
-                        yield figure
-            yield await _many(target, client, options)
+    running = measured_cluster.fresh({"webhook_allow_private": True}, alerts=1)
+    async with connected(running, _PROBED, _LOADED) as (target, client):
+        for events_s in (0, _LOAD_EVENTS_S):
+            with _loading(target.address, events_s) as load:
+                async for figure in _prompt(client, options, events_s, load):
+                    yield figure
+        yield await _many(target, client, options)
+
+
+@contextlib.contextmanager
+def _child(main: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> Iterator[Connection]:
+    """Run `main(*arguments, pipe)` in a process of its own, and yield the other end of the pipe."""
+    context = multiprocessing.get_context("spawn")
+    here, there = context.Pipe()
+    process = context.Process(target=_run_child, args=(main, *arguments, there), daemon=True)
+    process.start()
+    try:
+        yield here
+    finally:
+        process.kill()
+        process.join()
+
+
+def _run_child(main: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
+    run_with_uvloop(main(*arguments))
 
 
 # ---------------------------------------------------------------- latency
@@ -189,26 +203,14 @@ def _loading(address: str, events_s: int) -> Iterator[Callable[[], float]]:
     if not events_s:
         yield lambda: 0.0
         return
-    context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe()
-    process = context.Process(target=_load, args=(address, events_s, there), daemon=True)
-    process.start()
+    with _child(_send_load, address, events_s) as pipe:
 
-    def rate() -> float:
-        here.send(None)
-        return float(here.recv())
+        def rate() -> float:
+            pipe.send(None)
+            return float(pipe.recv())
 
-    try:
-        here.recv()  # the process has begun to send
+        pipe.recv()  # the process has begun to send
         yield rate
-    finally:
-        process.kill()
-        process.join()
-
-
-def _load(address: str, events_s: int, pipe: Connection) -> None:
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_send_load(address, events_s, pipe))
 
 
 async def _send_load(address: str, events_s: int, pipe: Connection) -> None:
@@ -246,26 +248,16 @@ async def _send_load(address: str, events_s: int, pipe: Connection) -> None:
 
 async def _many(target: measured_cluster.ClusterTarget, client: AsyncClient, options: Options) -> Figure:
     """Raise about ten alerts a second for each of a thousand subscribers of one instance."""
-    context = multiprocessing.get_context("spawn")
     per_process = _SUBSCRIBERS // _SUBSCRIBER_PROCESSES
-    pipes: list[Any] = []
-    processes = []
-    for part in range(_SUBSCRIBER_PROCESSES):
-        here, there = context.Pipe()
-        first = _ACCOUNT_BASE + part * per_process
-        process = context.Process(
-            target=_follow, args=(target.address, first, per_process, there), daemon=True
-        )
-        process.start()
-        pipes.append(here)
-        processes.append(process)
-    try:
+    with contextlib.ExitStack() as children:
+        pipes = [
+            children.enter_context(_child(_subscribe, target.address, first, per_process))
+            for first in range(_ACCOUNT_BASE, _ACCOUNT_BASE + _SUBSCRIBERS, per_process)
+        ]
         for pipe in pipes:
             await asyncio.to_thread(pipe.recv)  # the process's subscriptions have begun
         accounts = np.arange(_ACCOUNT_BASE, _ACCOUNT_BASE + _SUBSCRIBERS, dtype=np.uint64)
-        alerts = target.alerts[0].process
-        assert alerts is not None, "it runs"
-        cpu, begun = _cpu_seconds(alerts.pid), time.perf_counter()
+        cpu, begun = target.alerts[0].processor_seconds(), time.perf_counter()
         rounds = 0
         under_way: set[asyncio.Task[Any]] = set()
         while time.perf_counter() - begun < options.seconds:
@@ -279,11 +271,7 @@ async def _many(target: measured_cluster.ClusterTarget, client: AsyncClient, opt
         for pipe in pipes:
             pipe.send(rounds)
         found = [await asyncio.to_thread(pipe.recv) for pipe in pipes]
-        took, cpu = time.perf_counter() - begun, _cpu_seconds(alerts.pid) - cpu
-    finally:
-        for process in processes:
-            process.kill()
-            process.join()
+        took, cpu = time.perf_counter() - begun, target.alerts[0].processor_seconds() - cpu
     delays = sorted(delay for _, part in found for delay in part)
     count = sum(number for number, _ in found)
     if count != rounds * _SUBSCRIBERS:
@@ -299,11 +287,6 @@ async def _many(target: measured_cluster.ClusterTarget, client: AsyncClient, opt
             f"instance's CPU an alert, {cpu / took:.2f} cores"
         ),
     )
-
-
-def _follow(address: str, first: int, count: int, pipe: Connection) -> None:
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_subscribe(address, first, count, pipe))
 
 
 async def _subscribe(address: str, first: int, count: int, pipe: Connection) -> None:
@@ -337,9 +320,3 @@ async def _subscribe(address: str, first: int, count: int, pipe: Connection) -> 
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         pipe.send((got, delays[-1_000_000:]))
-
-
-def _cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rsplit(") ", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

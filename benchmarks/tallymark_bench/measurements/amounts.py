@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import statistics
 import time
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator
 from typing import Final
 
 import msgspec
@@ -14,6 +14,7 @@ import numpy as np
 from tallymark import AggType, AlertThreshold, AsyncClient, Event, MetricSchema, PeriodType, last_month
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.figures import Figure, Options
+from tallymark_bench.harness.workloads import connected, seconds_of
 from tallymark_protocol.periods.boundaries import DAY_NS
 
 _CALL: Final = 50_000  # events
@@ -34,46 +35,43 @@ async def amounts(options: Options) -> AsyncIterator[Figure]:
     Each amount has one change in the last two years, and each sum one event this month.
     """
     rng, count = np.random.default_rng(0), options.accounts
-    with measured_server.fresh() as server:
-        async with AsyncClient([server.address], timeout=120) as client:
-            for schema in _METRICS:
-                await client.metrics.create(schema)
-            for first in range(0, count, _CALL):
-                accounts = np.arange(first, min(first + _CALL, count))
-                values = rng.integers(1, 10**6, len(accounts))
-                times = time.time_ns() - rng.integers(32 * DAY_NS, _MONTHS * 30 * DAY_NS, len(accounts))
-                await client.ingest_columns("held", account_ids=accounts, values=values, timestamps_ns=times)
-                await client.ingest_columns("sum", account_ids=accounts, values=values)
-            await client.query(None, "sum", last_month())  # everything is folded
-            asked = rng.integers(count, size=(min(_CALLS, count), 2)).tolist()
-            pairs = [
-                [
-                    await _seconds(client.query_realtime(account, code))
-                    for account, code in zip(both, ("sum", "held"), strict=True)
-                ]
-                for both in asked
+    async with connected(measured_server.fresh(), *_METRICS, timeout=120) as (_, client):
+        for first in range(0, count, _CALL):
+            accounts = np.arange(first, min(first + _CALL, count))
+            values = rng.integers(1, 10**6, len(accounts))
+            times = time.time_ns() - rng.integers(32 * DAY_NS, _MONTHS * 30 * DAY_NS, len(accounts))
+            await client.ingest_columns("held", account_ids=accounts, values=values, timestamps_ns=times)
+            await client.ingest_columns("sum", account_ids=accounts, values=values)
+        await client.query(None, "sum", last_month())  # everything is folded
+        asked = rng.integers(count, size=(min(_CALLS, count), 2)).tolist()
+        pairs = [
+            [
+                await seconds_of(client.query_realtime(account, code))
+                for account, code in zip(both, ("sum", "held"), strict=True)
             ]
-            of_sum, of_amount = (statistics.median(one) for one in zip(*pairs, strict=True))
-            yield Figure(
-                name=f"running total of an amount, {count:,} accounts",
-                figure=f"{of_amount / of_sum:.2f} times a SUM's",
-                wanted="<= 1.2 times",
-                note=f"{of_amount * 1e3:.3f} and {of_sum * 1e3:.3f} ms, medians of alternating calls",
-            )
-            yield await _levels(client, [account for account, _ in asked[:_LEVELS]])
-            ranking = await _seconds(client.top_accounts("held", last_month()))
-            yield Figure(name=f"ranking of amounts, {count:,} accounts", figure=f"{ranking:.2f} s")
-            yield Figure(
-                name=f"from a change to its alert, {count:,} accounts",
-                figure=f"{await _alert_s(client):.1f} s",
-            )
+            for both in asked
+        ]
+        of_sum, of_amount = (statistics.median(one) for one in zip(*pairs, strict=True))
+        yield Figure(
+            name=f"running total of an amount, {count:,} accounts",
+            figure=f"{of_amount / of_sum:.2f} times a SUM's",
+            wanted="<= 1.2 times",
+            note=f"{of_amount * 1e3:.3f} and {of_sum * 1e3:.3f} ms, medians of alternating calls",
+        )
+        yield await _levels(client, [account for account, _ in asked[:_LEVELS]])
+        ranking = await seconds_of(client.top_accounts("held", last_month()))
+        yield Figure(name=f"ranking of amounts, {count:,} accounts", figure=f"{ranking:.2f} s")
+        yield Figure(
+            name=f"from a change to its alert, {count:,} accounts",
+            figure=f"{await _alert_s(client):.1f} s",
+        )
 
 
 async def _levels(client: AsyncClient, accounts: list[int]) -> Figure:
     pairs = [
         (
-            await _seconds(client.ingest(Event(account, "held", 1))),
-            await _seconds(client.set_level(account, "held", number)),
+            await seconds_of(client.ingest(Event(account, "held", 1))),
+            await seconds_of(client.set_level(account, "held", number)),
         )
         for number, account in enumerate(accounts)
     ]
@@ -84,12 +82,6 @@ async def _levels(client: AsyncClient, accounts: list[int]) -> Figure:
         wanted="<= 1.5 times",
         note=f"{of_level * 1e3:.3f} and {of_event * 1e3:.3f} ms, medians of alternating calls",
     )
-
-
-async def _seconds(call: Awaitable[object]) -> float:
-    begun = time.perf_counter()
-    await call
-    return time.perf_counter() - begun
 
 
 async def _alert_s(client: AsyncClient) -> float:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import resource
 from collections.abc import AsyncIterator
 from typing import Final, NamedTuple
@@ -10,20 +9,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tallymark import (
-    AggType,
-    AsyncClient,
-    DimensionFilter,
-    Event,
-    MetricSchema,
-    PeriodType,
-    Plan,
-)
+from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, PeriodType, Plan
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.figures import Figure, Options
-from tallymark_bench.harness.server_readings import processor_seconds
-from tallymark_bench.measurements.billing import store_all
-from tallymark_bench.measurements.voiding import command_s
+from tallymark_bench.harness.workloads import for_each, run_command, seconds_of, store_all
 from tallymark_protocol.periods.boundaries import DAY_NS, DAY_S, SECOND_NS
 from tallymark_protocol.periods.instants import from_ns, to_ns
 
@@ -33,7 +22,6 @@ _USED_NS: Final = to_ns("2040-03-01T00:00:00Z")  # from when on there are events
 _DAYS: Final = 62  # with events: they cover every bill of the month
 _EVENTS: Final = 62  # of an account, on average
 _MODELS: Final = ["small", "medium", "large"]
-_AT_ONCE: Final = 200
 _STEPS: Final = {
     "export {:,} open bills by a dimension": ("export", _MONTH, "--by", "model"),
     "close {:,} bills with a dimension": ("bills", "close", _MONTH),
@@ -67,15 +55,15 @@ async def _measure(seconds: npt.NDArray[np.int64]) -> list[_Cost]:
         async with AsyncClient([server.address], timeout=300) as client:
             await _fill(client, [_FIRST_NS + one * SECOND_NS for one in seconds.tolist()])
         for words in _STEPS.values():
-            began_s = _processor_s(server.process.pid)
-            took_s = await command_s(server.address, *words)
-            found.append(_Cost(took_s, _processor_s(server.process.pid) - began_s))
+            began_s = _processor_s(server)
+            took_s = await seconds_of(run_command(server.address, *words))
+            found.append(_Cost(took_s, _processor_s(server) - began_s))
     return found
 
 
-def _processor_s(server_pid: int) -> float:
+def _processor_s(server: measured_server.Target) -> float:
     commands = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return sum(processor_seconds(server_pid)) + commands.ru_utime + commands.ru_stime
+    return server.processor_seconds() + commands.ru_utime + commands.ru_stime
 
 
 async def _fill(client: AsyncClient, anchors_ns: list[int]) -> None:
@@ -85,11 +73,10 @@ async def _fill(client: AsyncClient, anchors_ns: list[int]) -> None:
         MetricSchema(code="tokens", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR, filters=dimensions)
     )
     await client.plans.create(Plan("pro", {}))  # features would add the same work to both sides
-    for first in range(0, len(anchors_ns), _AT_ONCE):
-        some = enumerate(anchors_ns[first : first + _AT_ONCE], first + 1)
-        await asyncio.gather(
-            *(client.subscribe(account, "pro", when=one, anchor=one) for account, one in some)
-        )
+    await for_each(
+        lambda index: client.subscribe(index + 1, "pro", when=anchors_ns[index], anchor=anchors_ns[index]),
+        range(len(anchors_ns)),
+    )
     await client.advance_clock(days=_DAYS + 3)
     rng, count = np.random.default_rng(2), len(anchors_ns) * _EVENTS // _DAYS
     for day in range(_DAYS):

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import time
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 import numpy as np
@@ -24,7 +23,8 @@ from tallymark import (
 )
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.figures import Figure, Options
-from tallymark_bench.harness.server_readings import Probe, free_port, processor_seconds
+from tallymark_bench.harness.server_readings import Probe, free_port
+from tallymark_bench.harness.workloads import connected
 from tallymark_protocol.periods.instants import SECOND_NS
 
 _MONTH_START_NS: Final = 1_901_232_000 * SECOND_NS  # 1 April 2030
@@ -62,17 +62,15 @@ async def backdating(options: Options) -> AsyncIterator[Figure]:
     """
     for where, case in itertools.product(("log", "archive"), _CASES):
         settings = {"archive": "on" if where == "archive" else "off", "archive_interval_seconds": 0.5}
-        telemetry = f"127.0.0.1:{free_port()}"
-        with measured_server.fresh(test_clock="2030-03-31", telemetry=telemetry, **settings) as server:
-            async with AsyncClient([server.address], timeout=600) as client:
-                starts = [_NOW_NS - 60 * SECOND_NS, _MONTH_START_NS + 3_600 * SECOND_NS]
-                before = await _fill(client, options.account_events, starts, case)
-                if where == "archive":
-                    await asyncio.to_thread(_wait_archived, Probe(server.process.pid, telemetry, Path()))
-                times = [
-                    await _grant_s(client, server.process.pid, case, *one)
-                    for one in zip(starts, before, strict=True)
-                ]
+        running = measured_server.fresh(
+            test_clock="2030-03-31", telemetry=f"127.0.0.1:{free_port()}", **settings
+        )
+        async with connected(running, timeout=600) as (server, client):
+            starts = [_NOW_NS - 60 * SECOND_NS, _MONTH_START_NS + 3_600 * SECOND_NS]
+            before = await _fill(client, options.account_events, starts, case)
+            if where == "archive":
+                await asyncio.to_thread(_wait_archived, server.probe())
+            times = [await _grant_s(client, server, case, *one) for one in zip(starts, before, strict=True)]
         for how_far, (seconds, cpu_s) in zip(("by a minute", "to the month's first day"), times, strict=True):
             yield Figure(
                 name=f"a grant dated back {how_far}, {options.account_events:,} events in the {where}",
@@ -122,16 +120,16 @@ def _wait_archived(probe: Probe) -> None:
 
 
 async def _grant_s(
-    client: AsyncClient, pid: int, case: _Case, start_ns: int, overage: int
+    client: AsyncClient, server: measured_server.Target, case: _Case, start_ns: int, overage: int
 ) -> tuple[float, float]:
     """Grant more than the month has used.
 
     Return the seconds until the entitlement has it, and the CPU seconds.
     """
-    cpu_s, begun = sum(processor_seconds(pid)), time.perf_counter()
+    cpu_s, begun = server.processor_seconds(), time.perf_counter()
     await client.grant(1, "ai", _GRANT, starts_at=start_ns, every=case.every)
     await client.entitlement(1, "ai")
-    seconds, cpu_s = time.perf_counter() - begun, sum(processor_seconds(pid)) - cpu_s
+    seconds, cpu_s = time.perf_counter() - begun, server.processor_seconds() - cpu_s
     found = await client.entitlement(1, "ai", period="2030-04")
     if found.over != overage:
         raise RuntimeError(f"the overage is {found.over}, not {overage}")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import datetime as dt
 import statistics
 import time
@@ -14,8 +12,15 @@ import numpy as np
 
 from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, PeriodType
 from tallymark_bench.harness import measured_server
-from tallymark_bench.harness.figures import BATCH, Figure, Options
-from tallymark_bench.measurements.voiding import command_s
+from tallymark_bench.harness.figures import Figure, Options
+from tallymark_bench.harness.workloads import (
+    connected,
+    during_takes,
+    for_each,
+    run_command,
+    seconds_of,
+    store_all,
+)
 from tallymark_protocol.definitions.features import grant_event
 from tallymark_protocol.periods.instants import from_ns
 
@@ -27,7 +32,6 @@ _METRICS: Final = {
     "seats": AggType.LATEST,
 }
 _FEATURES: Final = {"api": "calls", "credits": "tokens"}
-_AT_ONCE: Final = 200
 _SAMPLES: Final = 200
 
 
@@ -38,37 +42,26 @@ async def bills(options: Options) -> AsyncIterator[Figure]:
         day=1
     )
     month, used = f"{first:%Y-%m}", first + dt.timedelta(hours=1)  # all bills of the month have this instant
-    with measured_server.fresh() as server:
-        async with AsyncClient([server.address], timeout=300) as client:
-            await _fill(client, count, used)
-            yield await _one_bill(client, count, month, "an open")
-            async with taking_meanwhile(client) as times:
-                took_s = await _export_s(server.address, month)
-            yield duration_figure(
-                f"export {count:,} open bills, with their features", took_s, "<= 20 s", times
-            )
-            async with taking_meanwhile(client) as times:
-                took_s = await command_s(server.address, "bills", "close", month)
-            yield duration_figure(f"close {count:,} bills", took_s, "<= 60 s", times)
-            yield await _one_bill(client, count, month, "a closed")
-            yield duration_figure(
-                f"export {count:,} closed bills", await _export_s(server.address, month), "<= 20 s", []
-            )
-            began = time.perf_counter()
-            await store_all(client, [Event(one, "tokens", 7, used) for one in range(1, count + 1)])
-            await client.bill(count, "current")
-            async for _ in client.list_feature_usage("credits", "current"):
-                pass
-            yield duration_figure(
-                f"a late event for each of {count:,} accounts, and their recounts",
-                time.perf_counter() - began,
-                "<= 60 s",
-                [],
-            )
-            began = time.perf_counter()
-            adjustments = len(await client.adjustments.list("tokens"))
-            assert adjustments == count, "each account has an adjustment"
-            yield duration_figure("their adjustments", time.perf_counter() - began, "", [])
+    async with connected(measured_server.fresh(), timeout=300) as (server, client):
+        await _fill(client, count, used)
+        yield await _one_bill(client, count, month, "an open")
+        name = f"export {count:,} open bills, with their features"
+        yield (await during_takes(client, name, "<= 20 s", _export(server.address, month)))[1]
+        closing = run_command(server.address, "bills", "close", month)
+        yield (await during_takes(client, f"close {count:,} bills", "<= 60 s", closing))[1]
+        yield await _one_bill(client, count, month, "a closed")
+        took_s = await seconds_of(_export(server.address, month))
+        yield Figure(name=f"export {count:,} closed bills", figure=f"{took_s:.1f} s", wanted="<= 20 s")
+        began = time.perf_counter()
+        await store_all(client, [Event(one, "tokens", 7, used) for one in range(1, count + 1)])
+        await client.bill(count, "current")
+        async for _ in client.list_feature_usage("credits", "current"):
+            pass
+        name = f"a late event for each of {count:,} accounts, and their recounts"
+        yield Figure(name=name, figure=f"{time.perf_counter() - began:.1f} s", wanted="<= 60 s")
+        began = time.perf_counter()
+        assert len(await client.adjustments.list("tokens")) == count, "each account has an adjustment"
+        yield Figure(name="their adjustments", figure=f"{time.perf_counter() - began:.1f} s")
 
 
 async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
@@ -79,13 +72,12 @@ async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
     for feature, code in _FEATURES.items():
         await client.features.create(Feature(feature, [Draw(code)]))
     accounts, since = range(1, count + 1), used - dt.timedelta(days=70)
-    for index in range(0, count, _AT_ONCE):
-        await asyncio.gather(
-            *(
-                client.accounts.set_billing(one, day=1 + one % 28, time_zone="UTC", since=f"{since:%Y-%m-%d}")
-                for one in accounts[index : index + _AT_ONCE]
-            )
-        )
+    await for_each(
+        lambda one: client.accounts.set_billing(
+            one, day=1 + one % 28, time_zone="UTC", since=f"{since:%Y-%m-%d}"
+        ),
+        accounts,
+    )
     for feature in _FEATURES:
         await store_all(
             client,
@@ -102,15 +94,10 @@ async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
         pass
 
 
-async def store_all(client: AsyncClient, events: list[Event]) -> None:
-    """Store events, in batches."""
-    for first in range(0, len(events), BATCH):
-        assert (await client.ingest(events[first : first + BATCH])).ok, "all events are stored"
-
-
-async def _export_s(address: str, month: str) -> float:
+async def _export(address: str, month: str) -> None:
     features = [word for feature in _FEATURES for word in ("--feature", feature)]
-    return await command_s(address, "export", month) + await command_s(address, "export", month, *features)
+    await run_command(address, "export", month)
+    await run_command(address, "export", month, *features)
 
 
 async def _one_bill(client: AsyncClient, count: int, month: str, which: str) -> Figure:
@@ -124,41 +111,4 @@ async def _one_bill(client: AsyncClient, count: int, month: str, which: str) -> 
         figure=f"{statistics.median(times):.1f} ms",
         wanted="<= 5 ms",
         note=f"median of {_SAMPLES}",
-    )
-
-
-@contextlib.asynccontextmanager
-async def taking_meanwhile(client: AsyncClient) -> AsyncIterator[list[float]]:
-    """Have an event and a take made every 10 ms during a block. Yield the list of their milliseconds.
-
-    The take is of the metric `tokens`, and the event of `bytes`.
-    """
-    times: list[float] = []
-
-    async def take() -> None:
-        while True:
-            began = time.perf_counter()
-            await asyncio.gather(client.take(1, "tokens", 1), client.ingest(Event(2, "bytes", 1)))
-            times.append((time.perf_counter() - began) * 1e3)
-            await asyncio.sleep(0.01)
-
-    task = asyncio.create_task(take())
-    try:
-        yield times
-    finally:
-        task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
-
-
-def duration_figure(name: str, took_s: float, wanted: str, times: list[float]) -> Figure:
-    """Return the row of a duration, with the latencies of `taking_meanwhile`."""
-    p50, p99 = (f"{np.percentile(times, rank):.1f} ms" if times else "" for rank in (50, 99))
-    return Figure(
-        name=name,
-        figure=f"{took_s:.1f} s",
-        wanted=wanted,
-        p50=p50,
-        p99=p99,
-        note="latencies: takes and events meanwhile" * bool(times),
     )

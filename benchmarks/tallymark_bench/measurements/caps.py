@@ -7,9 +7,10 @@ from typing import Final
 
 from tallymark import Allowance, AsyncClient, Cap, Draw, Event, Feature, MetricSchema
 from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.closed_loop import Call
 from tallymark_bench.harness.figures import Figure, Options
-from tallymark_bench.measurements.billing import store_all
-from tallymark_bench.measurements.taking import Call, time_ratio
+from tallymark_bench.harness.workloads import connected, store_all
+from tallymark_bench.measurements.taking import time_ratio
 from tallymark_protocol.definitions.features import grant_event
 
 _ACCOUNTS: Final = 1_000  # that take
@@ -26,14 +27,13 @@ _STORED_AT_ONCE: Final = 10_000
 
 async def caps(options: Options) -> AsyncIterator[Figure]:
     """Alternate takes with three caps and with none, and measure the memory of `options.accounts` members."""
-    with measured_server.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            plain, capped = await _taker(client, "plain", []), await _taker(client, "capped", _CAPS)
-            name = "take with three caps: times the time without"
-            for callers in (1, 64):
-                yield await time_ratio(
-                    name, capped, plain, callers=callers, seconds=options.seconds, wanted="<= 1.2"
-                )
+    async with connected(measured_server.fresh()) as (_, client):
+        plain, capped = await _taker(client, "plain", []), await _taker(client, "capped", _CAPS)
+        name = "take with three caps: times the time without"
+        for callers in (1, 64):
+            yield await time_ratio(
+                name, capped, plain, callers=callers, seconds=options.seconds, wanted="<= 1.2"
+            )
     members = options.accounts
     plain_bytes, capped_bytes = await _memory(members, []), await _memory(members, [_MEMBER_CAP])
     yield Figure(
@@ -64,19 +64,16 @@ async def _taker(client: AsyncClient, code: str, of_feature: list[Cap]) -> Call:
 
 async def _memory(members: int, of_feature: list[Cap]) -> int:
     """Store an event for each member on a new server, and return by how many bytes the server has grown."""
-    with measured_server.fresh() as server:
-        async with AsyncClient([server.address], timeout=120) as client:
-            await client.metrics.create(MetricSchema(code="calls"))
-            await client.features.create(
-                Feature("calls", [Draw("calls")], Allowance(_AMOUNT), caps=of_feature)
-            )
-            before = measured_server.own_memory_bytes(server.process.pid)
-            for first in range(0, members, _STORED_AT_ONCE):
-                events = [
-                    Event(number // _MEMBERS, "calls", properties={"member": f"user_{number:011}"})
-                    for number in range(first, min(first + _STORED_AT_ONCE, members))
-                ]
-                await store_all(client, events)
-            counted = [one.value_count for one in await client.caps.list(0)]
-            assert counted == [min(members, _MEMBERS)] * len(of_feature), "the first windows still run"
-            return measured_server.own_memory_bytes(server.process.pid) - before
+    async with connected(measured_server.fresh(), timeout=120) as (server, client):
+        await client.metrics.create(MetricSchema(code="calls"))
+        await client.features.create(Feature("calls", [Draw("calls")], Allowance(_AMOUNT), caps=of_feature))
+        before = server.own_memory_bytes()
+        for first in range(0, members, _STORED_AT_ONCE):
+            events = [
+                Event(number // _MEMBERS, "calls", properties={"member": f"user_{number:011}"})
+                for number in range(first, min(first + _STORED_AT_ONCE, members))
+            ]
+            await store_all(client, events)
+        counted = [one.value_count for one in await client.caps.list(0)]
+        assert counted == [min(members, _MEMBERS)] * len(of_feature), "the first windows still run"
+        return server.own_memory_bytes() - before

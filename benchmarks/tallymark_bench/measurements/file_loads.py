@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,6 +16,7 @@ import numpy as np
 from tallymark import AggType, AsyncClient, MetricSchema
 from tallymark_bench.harness.closed_loop import closed_loop
 from tallymark_bench.harness.figures import Figure, Options, rate
+from tallymark_bench.harness.measured_server import TALLYMARK
 
 ROWS: Final = 3_000_000
 _CALL_EVENTS: Final = 10_000
@@ -69,16 +69,7 @@ def _write(path: Path, rng: np.random.Generator) -> None:
 
 def _load(path: Path, address: str, code: str, extra: list[str]) -> tuple[dict[str, Any], int]:
     """Run the command; return its report, and its peak of memory in bytes."""
-    command = [
-        sys.executable,
-        "-m",
-        "tallymark_node.main",
-        "ingest",
-        str(path),
-        "--server",
-        address,
-        "--json",
-    ]
+    command = [*TALLYMARK, "ingest", str(path), "--server", address, "--json"]
     columns = ["--metric", code, "--account", "customer", "--value", "minutes", "--time", "at"]
     process = subprocess.Popen(
         [*command, *columns, *extra], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL

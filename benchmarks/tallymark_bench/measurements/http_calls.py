@@ -15,20 +15,13 @@ _END: Final = b"\r\n\r\n"
 
 
 class HttpCalls:
-    """Sends bodies to `/v1/events`, each over a connection of its own that is used again.
-
-    Use it in `async with`.
-    """
+    """Sends bodies to `/v1/events`, each over a connection of its own that is used again."""
 
     def __init__(self, address: str) -> None:
         self._host, self._port = split_address(address)
         self._free: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
-    async def __aenter__(self) -> HttpCalls:
-        """Begin."""
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
+    def close(self) -> None:
         """Close all connections."""
         for connection in self._free:
             connection[1].close()

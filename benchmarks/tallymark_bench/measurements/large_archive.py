@@ -17,7 +17,8 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,10 +28,11 @@ import numpy as np
 
 from tallymark import AsyncClient, MetricSchema, Period, TallymarkError
 from tallymark_bench.harness import measured_server
-from tallymark_bench.harness.closed_loop import closed_loop
+from tallymark_bench.harness.closed_loop import Call, closed_loop
 from tallymark_bench.harness.figures import Figure
-from tallymark_bench.harness.server_readings import Probe, free_port, tree_bytes
+from tallymark_bench.harness.server_readings import Probe, tree_bytes
 from tallymark_bench.measurements import moving
+from tallymark_protocol.periods.boundaries import DAY_NS
 
 PARTITIONS: Final = 4
 DAYS: Final = 92
@@ -46,7 +48,6 @@ _BYTES_MAX: Final = 20  # bytes that an event may take on disk, in archive and l
 _CELL_BYTES: Final = 100  # of checkpoints, for each account and day
 _CELLS_MAX: Final = 100_000_000  # a million accounts, over three months
 _SPARE_BYTES: Final = 4 * 2**30
-_DAY_NS: Final = 86_400 * 10**9
 _METRIC: Final = "api_calls"
 
 
@@ -150,42 +151,30 @@ def _month(since_ns: int) -> Period:
 
 async def _asked(client: AsyncClient, plan: Plan, since_ns: int, until_ns: int) -> AsyncIterator[Figure]:
     """Measure all queries, one after the other."""
-    accounts = itertools.count(1)
+    largest, accounts = itertools.repeat(0), itertools.count(1)
     month = _month(since_ns)
     # The range begins and ends in the middle of a day.
-    begin = since_ns + 20 * _DAY_NS + 7 * 3_600 * 10**9 + 1_234_567_891
-    ragged = Period(begin, begin + 30 * _DAY_NS)
+    begin = since_ns + 20 * DAY_NS + 7 * 3_600 * 10**9 + 1_234_567_891
+    ragged = Period(begin, begin + 30 * DAY_NS)
 
-    async def of_largest(_: int) -> int:
-        return (await client.query(0, _METRIC, month)).value.count
+    async def total(among: Iterator[int], period: Period, _: int) -> int:
+        return (await client.query(next(among) % plan.accounts, _METRIC, period)).count
 
-    async def of_one(_: int) -> int:
-        return (await client.query(next(accounts) % plan.accounts, _METRIC, ragged)).value.count
-
-    async def of_largest_ragged(_: int) -> int:
-        return (await client.query(0, _METRIC, ragged)).value.count
-
-    async def first_page(_: int) -> int:
+    async def first_page(start_ns: int, end_ns: int, _: int) -> int:
         account = next(accounts) % plan.accounts
-        async for _event in client.list_events(account, since_ns, until_ns, page_size=100):
+        async for _event in client.list_events(account, start_ns, end_ns, page_size=100):
             return 1
         return 0
 
-    async def first_page_ragged(_: int) -> int:
-        account = next(accounts) % plan.accounts
-        async for _event in client.list_events(account, ragged.start_ns, ragged.end_ns, page_size=100):
-            return 1
-        return 0
-
-    questions: tuple[tuple[str, str, Callable[[int], object]], ...] = (
-        ("month total, the largest account", "<= 5 ms", of_largest),
-        ("30 days from anywhere to anywhere, one account", "<= 50 ms", of_one),
-        ("30 days from anywhere to anywhere, the largest account", "", of_largest_ragged),
-        ("list_events, first page, all of the time", "<= 50 ms", first_page),
-        ("list_events, first page, 30 days", "<= 50 ms", first_page_ragged),
+    questions: tuple[tuple[str, str, Call], ...] = (
+        ("month total, the largest account", "<= 5 ms", partial(total, largest, month)),
+        ("30 days from anywhere to anywhere, one account", "<= 50 ms", partial(total, accounts, ragged)),
+        ("30 days from anywhere to anywhere, the largest account", "", partial(total, largest, ragged)),
+        ("list_events, first page, all of the time", "<= 50 ms", partial(first_page, since_ns, until_ns)),
+        ("list_events, first page, 30 days", "<= 50 ms", partial(first_page, ragged.start_ns, ragged.end_ns)),
     )
     for name, wanted, call in questions:
-        load = await closed_loop(call, callers=1, seconds=plan.seconds)  # type: ignore[arg-type]
+        load = await closed_loop(call, callers=1, seconds=plan.seconds)
         yield Figure(
             name=name,
             figure=f"{load.p50_ms:.2f} ms",
@@ -213,83 +202,70 @@ async def measure(plan: Plan) -> AsyncIterator[Figure]:
 
     Raises RuntimeError if a number is wrong, or the server doesn't start.
     """
-    with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        data_dir = Path(folder) / "filled"
-        telemetry = f"127.0.0.1:{free_port()}"
-        settings: dict[str, object] = {
-            "archive": "on",
-            "archive_lag_bytes_max": 0,
-            "archive_interval_seconds": 5,
-            "memory_bytes": 0,
-            "partition_count": PARTITIONS,
-            "telemetry": telemetry,
-        } | plan.settings
-        server = measured_server.start(data_dir, **settings)
-        try:
-            until_ns = time.time_ns()
-            since_ns = until_ns - DAYS * _DAY_NS
-            whole = Period(since_ns, until_ns + 1)
-            probe = Probe(server.process.pid, telemetry, data_dir)
-            async with AsyncClient([server.address]) as client:
-                await client.metrics.create(MetricSchema(code=_METRIC))
-                fill = _Fill(plan, client, probe, since_ns, until_ns)
-                begun = time.perf_counter()
-                await fill.run()
-                took = time.perf_counter() - begun
-                await _rest(probe)
-                rested = time.perf_counter() - begun
-                reading = await asyncio.to_thread(probe.read, time.perf_counter())
-                yield Figure(
-                    name=f"filled: {fill.events:,} events over {DAYS} days, {plan.accounts:,} accounts",
-                    figure=f"{fill.events / took / 1e3:,.0f} K events/s",
-                    memory=f"{server.peak_memory_bytes() / 2**20:.0f} MiB",
-                    note=f"{took:.0f} s, archive at rest after {rested:.0f} s, {reading.cpu_s:.0f} s of CPU",
-                )
-                yield Figure(
-                    name="an event on disk",
-                    figure=f"{reading.archive_bytes / fill.events:.2f} bytes",
-                    wanted="<= 16 bytes",
-                    note=f"{reading.archive_files} files; with log and checkpoints "
-                    f"{tree_bytes(data_dir) / fill.events:.2f}",
-                )
-                async for figure in _asked(client, plan, since_ns, until_ns):
-                    yield figure
-                await _check(client, fill, whole, "before the end")
-            server.stop(kill=True)
-            server = measured_server.start(data_dir, **settings)
-            yield Figure(name="start after kill -9", figure=f"{server.start_s:.2f} s", wanted="<= 10 s")
-            async with AsyncClient([server.address]) as client:
-                await _check(client, fill, whole, "after a start")
-            with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as backup:
-                yield await asyncio.to_thread(_timed, "backup", backup, "--server", server.address)
-            if plan.move_to is not None:
-                data_dir, figures = Path(folder) / "moved", []
+    settings = {"archive_interval_seconds": 5, "memory_bytes": 0, "partition_count": PARTITIONS}
+    with (
+        tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder,
+        measured_server.fresh_archiving(**settings | plan.settings) as server,
+    ):
+        until_ns = time.time_ns()
+        since_ns = until_ns - DAYS * DAY_NS
+        whole = Period(since_ns, until_ns + 1)
+        probe = server.probe()
+        async with AsyncClient([server.address]) as client:
+            await client.metrics.create(MetricSchema(code=_METRIC))
+            fill = _Fill(plan, client, probe, since_ns, until_ns)
+            begun = time.perf_counter()
+            await fill.run()
+            took = time.perf_counter() - begun
+            await _rest(probe)
+            rested = time.perf_counter() - begun
+            reading = await asyncio.to_thread(probe.read, time.perf_counter())
+            yield Figure(
+                name=f"filled: {fill.events:,} events over {DAYS} days, {plan.accounts:,} accounts",
+                figure=f"{fill.events / took / 1e3:,.0f} K events/s",
+                memory=f"{server.peak_memory_bytes() / 2**20:.0f} MiB",
+                note=f"{took:.0f} s, archive at rest after {rested:.0f} s, {reading.cpu_s:.0f} s of CPU",
+            )
+            yield Figure(
+                name="an event on disk",
+                figure=f"{reading.archive_bytes / fill.events:.2f} bytes",
+                wanted="<= 16 bytes",
+                note=f"{reading.archive_files} files; with log and checkpoints "
+                f"{tree_bytes(server.data_dir) / fill.events:.2f}",
+            )
+            async for figure in _asked(client, plan, since_ns, until_ns):
+                yield figure
+            await _check(client, fill, whole, "before the end")
+        server.stop(kill=True)
+        server.start()
+        yield Figure(name="start after kill -9", figure=f"{server.start_s:.2f} s", wanted="<= 10 s")
+        async with AsyncClient([server.address]) as client:
+            await _check(client, fill, whole, "after a start")
+        with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as backup:
+            yield await asyncio.to_thread(_timed, "backup", backup, "--server", server.address)
+        if plan.move_to is not None:
+            moved, figures = Path(folder) / "moved", []
 
-                def move() -> None:
-                    nonlocal server
-                    options = ("--server", server.address, "--partitions", str(plan.move_to))
-                    figures.append(_timed("move", "--data-dir", str(data_dir), *options))
-                    server.stop()
-                    port = int(server.address.rpartition(":")[2])
-                    server = measured_server.start(
-                        data_dir, port, **settings | {"partition_count": plan.move_to}
-                    )
-                    figures.append(Figure(name="start after the move", figure=f"{server.start_s:.2f} s"))
+            def move() -> None:
+                options = ("--server", server.address, "--partitions", str(plan.move_to))
+                figures.append(_timed("move", "--data-dir", str(moved), *options))
+                server.stop()
+                server.data_dir, server.settings["partition_count"] = moved, plan.move_to
+                server.start(int(server.address.rpartition(":")[2]))
+                figures.append(Figure(name="start after the move", figure=f"{server.start_s:.2f} s"))
 
-                figures.append(await moving.longest_wait(server.address, _METRIC, plan.accounts, move))
-                for figure in figures:
-                    yield figure
-                async with AsyncClient([server.address]) as client:
-                    await _check(client, fill, whole, "after the move")
-            server.stop()
-            yield await asyncio.to_thread(_timed, "verify", "--data-dir", str(data_dir))
-        finally:
-            server.stop()
+            figures.append(await moving.longest_wait(server.address, _METRIC, plan.accounts, move))
+            for figure in figures:
+                yield figure
+            async with AsyncClient([server.address]) as client:
+                await _check(client, fill, whole, "after the move")
+        server.stop()
+        yield await asyncio.to_thread(_timed, "verify", "--data-dir", str(server.data_dir))
 
 
 def _timed(*arguments: str) -> Figure:
     """Run a command of `tallymark`; return its time and memory. Raises RuntimeError if it fails."""
-    command, begun = [sys.executable, "-m", "tallymark_node.main", *arguments], time.perf_counter()
+    command, begun = [*measured_server.TALLYMARK, *arguments], time.perf_counter()
     pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, 2, 1)])
     _, status, used = os.wait4(pid, 0)
     if status:

@@ -11,10 +11,10 @@ import numpy as np
 
 from tallymark import AsyncClient, Period
 from tallymark_bench.harness.figures import BATCH, Figure
+from tallymark_protocol.periods.boundaries import DAY_NS
 
 EVENTS_A_SECOND: Final = 100_000
 _CALL_S: Final = 600.0
-_DAY_NS: Final = 86_400 * 10**9
 
 
 async def longest_wait(address: str, metric: str, accounts: int, move: Callable[[], None]) -> Figure:
@@ -24,8 +24,8 @@ async def longest_wait(address: str, metric: str, accounts: int, move: Callable[
         RuntimeError: the total of all accounts has not grown by the stored events.
     """
     rng, longest_s, stored = np.random.default_rng(2), 0.0, 0
-    midnight_ns = time.time_ns() // _DAY_NS * _DAY_NS
-    days = Period(midnight_ns, midnight_ns + 2 * _DAY_NS)
+    midnight_ns = time.time_ns() // DAY_NS * DAY_NS
+    days = Period(midnight_ns, midnight_ns + 2 * DAY_NS)
     async with AsyncClient([address], timeout=_CALL_S) as client:
         before = (await client.query(None, metric, days)).value.count
         moving = asyncio.ensure_future(asyncio.to_thread(move))

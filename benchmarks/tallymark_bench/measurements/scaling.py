@@ -33,9 +33,9 @@ async def scaling(options: Options) -> AsyncIterator[Figure]:
     for partitions in (4, 256):
         with measured_server.fresh(partition_count=partitions) as server:
             await asyncio.sleep(min(2 * options.seconds, _REST_S))
-            before = sum(processor_seconds(server.process.pid))
+            before = server.processor_seconds()
             await asyncio.sleep(options.seconds)
-            fraction = (sum(processor_seconds(server.process.pid)) - before) / options.seconds
+            fraction = (server.processor_seconds() - before) / options.seconds
             yield Figure(
                 name=f"at rest, {partitions} partitions",
                 figure=f"{100 * fraction:.1f} % of a core",

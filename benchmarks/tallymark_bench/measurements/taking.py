@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import statistics
-import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable
-from pathlib import Path
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, PeriodType
 from tallymark_bench.harness import measured_server
-from tallymark_bench.harness.closed_loop import closed_loop
+from tallymark_bench.harness.closed_loop import Call, closed_loop
 from tallymark_bench.harness.figures import Figure, Options
+from tallymark_bench.harness.workloads import connected
 from tallymark_protocol.definitions.features import grant_event
-
-Call = Callable[[int], Awaitable[int]]  # as in `closed_loop`
 
 PAIRS: Final = 8  # of alternating loads
 _ACCOUNTS: Final = 1_000
@@ -24,26 +21,22 @@ _CALL_EVENTS: Final = 10_000
 
 async def takes(options: Options) -> AsyncIterator[Figure]:
     """Measure `take` beside plain calls with one event, in turn on one server."""
-    with measured_server.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code="plain"))
-            await _create_feature(client)
-            await client.ingest(
-                [grant_event(account, "calls", _GRANTED, id="plan") for account in range(_ACCOUNTS)]
-            )
+    async with connected(measured_server.fresh(), MetricSchema(code="plain")) as (_, client):
+        await _create_feature(client)
+        await client.ingest(
+            [grant_event(account, "calls", _GRANTED, id="plan") for account in range(_ACCOUNTS)]
+        )
 
-            async def plain(number: int) -> int:
-                event = Event(account_id=number % _ACCOUNTS, metric_code="plain")
-                return (await client.ingest([event])).n_stored
+        async def plain(number: int) -> int:
+            event = Event(account_id=number % _ACCOUNTS, metric_code="plain")
+            return (await client.ingest([event])).n_stored
 
-            async def take(number: int) -> int:
-                return int(bool(await client.take(number % _ACCOUNTS, "calls")))
+        async def take(number: int) -> int:
+            return int(bool(await client.take(number % _ACCOUNTS, "calls")))
 
-            name = "take: times the time of a call with one plain event"
-            for callers, wanted in ((1, "<= 1.2"), (64, "<= 1.25")):
-                yield await time_ratio(
-                    name, take, plain, callers=callers, seconds=options.seconds, wanted=wanted
-                )
+        name = "take: times the time of a call with one plain event"
+        for callers, wanted in ((1, "<= 1.2"), (64, "<= 1.25")):
+            yield await time_ratio(name, take, plain, callers=callers, seconds=options.seconds, wanted=wanted)
 
 
 async def time_ratio(
@@ -100,23 +93,20 @@ async def _loaded(accounts: int, event_of: Callable[[int], Event]) -> tuple[int,
 
     Return the memory that they take, and the time of the next start.
     """
-    with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        server = measured_server.start(Path(folder))
-        async with AsyncClient([server.address]) as client:
-            await _create_feature(client)
-            await client.metrics.create(
-                MetricSchema(code="plain", agg_type=AggType.SUM, period_type=PeriodType.LIFETIME)
-            )
-            before = measured_server.own_memory_bytes(server.process.pid)
-            for first in range(0, accounts, _CALL_EVENTS):
-                last = min(first + _CALL_EVENTS, accounts)
-                await client.ingest([event_of(account) for account in range(first, last)])
-            memory = measured_server.own_memory_bytes(server.process.pid) - before
+    async with connected(measured_server.fresh()) as (server, client):
+        await _create_feature(client)
+        await client.metrics.create(
+            MetricSchema(code="plain", agg_type=AggType.SUM, period_type=PeriodType.LIFETIME)
+        )
+        before = server.own_memory_bytes()
+        for first in range(0, accounts, _CALL_EVENTS):
+            last = min(first + _CALL_EVENTS, accounts)
+            await client.ingest([event_of(account) for account in range(first, last)])
+        memory = server.own_memory_bytes() - before
+        await client.close()
         server.stop()
-        server = measured_server.start(Path(folder))
-        start = server.start_s
-        server.stop()
-    return memory, start
+        server.start()
+        return memory, server.start_s
 
 
 async def _create_feature(client: AsyncClient) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import statistics
-import sys
 import time
 from collections.abc import AsyncIterator
 from typing import Final
@@ -14,6 +13,7 @@ import numpy as np
 from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, PeriodType
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.figures import BATCH, Figure, Options
+from tallymark_bench.harness.workloads import connected, run_command, seconds_of
 from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS
 from tallymark_protocol.periods.instants import rfc3339
 
@@ -30,13 +30,12 @@ async def voids(options: Options) -> AsyncIterator[Figure]:
         ("archive", "", {"archive_interval_seconds": 0.5}),
     ):
         for count in (BATCH, options.accounts):
-            with measured_server.fresh(**settings) as server:
-                async with AsyncClient([server.address]) as client:
-                    await _fill(client, count)
-                    if where == "archive":
-                        await asyncio.sleep(min(options.seconds, _ARCHIVING_S))
-                    chosen = np.random.default_rng(1).choice(count, _VOIDS, replace=False).tolist()
-                    times = [await _void_ms(client, one) for one in chosen]
+            async with connected(measured_server.fresh(**settings)) as (_, client):
+                await _fill(client, count)
+                if where == "archive":
+                    await asyncio.sleep(min(options.seconds, _ARCHIVING_S))
+                chosen = np.random.default_rng(1).choice(count, _VOIDS, replace=False).tolist()
+                times = [1e3 * await seconds_of(client.void(1, "jobs", id=f"job-{one}")) for one in chosen]
             yield Figure(
                 name=f"void, an account with {count:,} events in the {where}",
                 figure=f"{statistics.median(times):.1f} ms",
@@ -54,37 +53,23 @@ async def _fill(client: AsyncClient, count: int) -> None:
         await client.ingest([Event(1, "jobs", 1, times[one], id=f"job-{one}") for one in numbers])
 
 
-async def _void_ms(client: AsyncClient, number: int) -> float:
-    begun = time.perf_counter()
-    await client.void(1, "jobs", id=f"job-{number}")
-    return (time.perf_counter() - begun) * 1e3
-
-
 async def corrections(options: Options) -> AsyncIterator[Figure]:
     """Measure the commands that void the repeats of one day in an account's month, and put them back."""
     for where, settings in (("log", {"archive": "off"}), ("archive", {"archive_interval_seconds": 0.5})):
-        with measured_server.fresh(**settings) as server:
-            async with AsyncClient([server.address]) as client:
-                day, repeats = await _fill_month(client, options.accounts)
-                if where == "archive":
-                    await asyncio.sleep(min(options.seconds, _ARCHIVING_S))
-                chosen = (
-                    "1",
-                    "calls",
-                    "--from",
-                    rfc3339(day),
-                    "--to",
-                    rfc3339(day + DAY_NS),
-                    "--repeats",
-                    "--yes",
+        async with connected(measured_server.fresh(**settings)) as (server, client):
+            day, repeats = await _fill_month(client, options.accounts)
+            if where == "archive":
+                await asyncio.sleep(min(options.seconds, _ARCHIVING_S))
+            chosen = ("1", "calls", "--from", rfc3339(day), "--to", rfc3339(day + DAY_NS), "--repeats")
+            voids, reverts = [], []
+            for name in "abcde":
+                void = run_command(server.address, "void", *chosen, "--yes", "--name", name)
+                voids.append(await seconds_of(void))
+                assert (await client.query(1, "calls", ALL_TIME)).count == options.accounts, (
+                    "the repeats are out"
                 )
-                voids, reverts = [], []
-                for name in "abcde":
-                    voids.append(await command_s(server.address, "void", *chosen, "--name", name))
-                    assert (await client.query(1, "calls", ALL_TIME)).count == options.accounts, (
-                        "the repeats are out"
-                    )
-                    reverts.append(await command_s(server.address, "corrections", "revert", "calls", name))
+                revert = run_command(server.address, "corrections", "revert", "calls", name)
+                reverts.append(await seconds_of(revert))
         for what, times in (("void", voids), ("revert", reverts)):
             yield Figure(
                 name=f"{what} {repeats:,} repeats of a day, {options.accounts:,} events a month in the "
@@ -121,20 +106,3 @@ async def _fill_month(client: AsyncClient, count: int) -> tuple[int, int]:
                 ]
             )
     return day, len(again)
-
-
-async def command_s(address: str, *arguments: str) -> float:
-    """Run the command `tallymark`, and return its seconds."""
-    begun = time.perf_counter()
-    command = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        "tallymark_node.main",
-        *arguments,
-        "--server",
-        address,
-        stdout=asyncio.subprocess.DEVNULL,
-    )
-    if await command.wait():
-        raise RuntimeError(f"tallymark {' '.join(arguments)} has failed")
-    return time.perf_counter() - begun

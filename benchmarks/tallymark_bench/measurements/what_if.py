@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-import time
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -13,7 +12,7 @@ import numpy as np
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
 from tallymark.testing import Server
 from tallymark_bench.harness.figures import Figure, Options
-from tallymark_bench.measurements.billing import duration_figure, store_all, taking_meanwhile
+from tallymark_bench.harness.workloads import during_takes, store_all
 from tallymark_protocol.definitions.features import grant_event
 
 _START: Final = dt.datetime(2027, 1, 1, tzinfo=dt.UTC)
@@ -39,15 +38,15 @@ async def what_if(options: Options) -> AsyncIterator[Figure]:
 
 
 async def _replay(client: AsyncClient, count: int, which: str) -> Figure:
-    async with taking_meanwhile(client) as times:
-        began = time.perf_counter()
-        found = await client.plans.what_if(Plan("pro", {"tokens": Allowance(_AMOUNT // 2)}))
-        took_s = time.perf_counter() - began
+    replay = client.plans.what_if(Plan("pro", {"tokens": Allowance(_AMOUNT // 2)}))
+    found, figure = await during_takes(
+        client, f"what if: three months of {count:,} subscribers{which}", "<= 10 s", replay
+    )
     (summary,) = found.features
     assert summary.accounts == count, "all subscribers are replayed"
     assert 0 < summary.actual.accounts_over < summary.what_if.accounts_over, "some have overage"
-    name = f"what if: three months of {count:,} subscribers{which}, {summary.worse / count:.0%} worse off"
-    return duration_figure(name, took_s, "<= 10 s", times)
+    figure.name += f", {summary.worse / count:.0%} worse off"
+    return figure
 
 
 async def fill(client: AsyncClient, count: int) -> None:

@@ -7,10 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from tallymark_bench.harness.closed_loop import Load, alternating_loop
+from tallymark_bench.harness.closed_loop import Call, Load, alternating_loop
 from tallymark_bench.peers.work import ACCOUNTS, CALLERS, MeteringSystem, Workload
-
-Call = Callable[[int], Awaitable[int]]
 
 
 class Row(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ import subprocess
 from collections import deque
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import asyncpg
 import click
@@ -53,13 +53,12 @@ returning 1
 _TOTAL = "select total from totals where account = $1"
 
 
-class _Connection:
-    """A connection with its prepared statements."""
+class _Connection(NamedTuple):
+    """The prepared statements of a connection."""
 
-    def __init__(self, store: Any, store_one: Any, total: Any) -> None:
-        self.store = store
-        self.store_one = store_one
-        self.total = total
+    store: Any
+    store_one: Any
+    total: Any
 
 
 class PostgreSQL:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema
 from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.workloads import connected
 from tallymark_bench.peers.work import CALLERS, Batch
 
 _METRIC = "usage"
@@ -46,7 +47,8 @@ class Tallymark:
 @contextlib.asynccontextmanager
 async def tallymark() -> AsyncIterator[Tallymark]:
     """Run a server with an empty disk."""
-    with measured_server.fresh() as server:
-        async with AsyncClient([server.address]) as client:
-            await client.metrics.create(MetricSchema(code=_METRIC, agg_type=AggType.SUM))
-            yield Tallymark(server.address, client)
+    async with connected(measured_server.fresh(), MetricSchema(code=_METRIC, agg_type=AggType.SUM)) as (
+        server,
+        client,
+    ):
+        yield Tallymark(server.address, client)

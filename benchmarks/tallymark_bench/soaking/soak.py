@@ -11,8 +11,6 @@ because the command doesn't know how fast the machine is.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -24,7 +22,7 @@ import msgspec
 from tallymark import AsyncClient
 from tallymark_bench.harness import measured_server
 from tallymark_bench.harness.closed_loop import percentile
-from tallymark_bench.harness.server_readings import Probe, Reading, free_port
+from tallymark_bench.harness.server_readings import Probe, Reading
 from tallymark_bench.soaking.soak_load import (
     BATCH,
     DAY_NS,
@@ -142,7 +140,6 @@ class _Soak:
         self.lines: list[Line] = []
         self.ledger = Ledger(plan.accounts)
         self.between_ns = since_ns  # a moment during the load
-        self.lag_max = 0
         self.probed = ProbeTimes()
         self._plan = plan
         self._probe = probe
@@ -440,28 +437,14 @@ async def measure(plan: Plan) -> list[Verdict]:
         RuntimeError: the server doesn't start, or its data can't be read.
         ExceptionGroup: with the errors of failed calls.
     """
-    with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder, contextlib.ExitStack() as stack:
-        data_dir = Path(folder)
-        telemetry = f"127.0.0.1:{free_port()}"
-        settings: dict[str, object] = {
-            "archive": "on",
-            "archive_lag_bytes_max": 0,  # archive at once, because the load goes on for long
-            "memory_bytes": plan.memory_bytes,
-            "partition_count": PARTITIONS,
-            "telemetry": telemetry,
-        } | plan.settings
-        server = measured_server.start(data_dir, **settings)
-
-        def stop() -> None:
-            server.stop()  # the latest server, after restarts
-
-        stack.callback(stop)
+    settings = {"memory_bytes": plan.memory_bytes, "partition_count": PARTITIONS}
+    with measured_server.fresh_archiving(**settings | plan.settings) as server:
         since_ns = time.time_ns() // DAY_NS * DAY_NS - (LATE_DAYS + 1) * DAY_NS
         verdicts: list[Verdict] = []
         async with AsyncClient([server.address]) as client:
             for schema in SCHEMAS:
                 await client.metrics.create(schema)
-            soak = _Soak(plan, client, Probe(server.process.pid, telemetry, data_dir), since_ns)
+            soak = _Soak(plan, client, server.probe(), since_ns)
             problem = await _run(soak, client, server.address)
             if problem is not None:
                 return [problem]
@@ -470,15 +453,14 @@ async def measure(plan: Plan) -> list[Verdict]:
         verdicts.append(soak.answered())
         verdicts.append(await _checked(server.address, soak, since_ns, "at the end"))
         server.stop(kill=True)
-        begun = time.perf_counter()
-        server = measured_server.start(data_dir, **settings)
-        took = time.perf_counter() - begun
+        server.start()
+        took = server.start_s
         verdicts.append(
             Verdict(what="start after kill -9", wanted="<= 10 s", found=f"{took:.1f} s", is_met=took <= 10)
         )
         verdicts.append(await _checked(server.address, soak, since_ns, "after kill -9 and a start"))
         server.stop()
-        verdicts.append(_compare_stored(data_dir, soak.ledger))
+        verdicts.append(_compare_stored(server.data_dir, soak.ledger))
     return verdicts
 
 

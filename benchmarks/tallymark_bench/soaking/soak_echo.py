@@ -8,7 +8,7 @@ import socket
 import sys
 from typing import Final, cast
 
-from tallymark_runtime.system.loops import new_event_loop
+from tallymark_bench.harness.closed_loop import run_with_uvloop
 
 _MESSAGE: Final = bytes(64)  # about as long as a take
 
@@ -59,5 +59,4 @@ async def _serve() -> None:
 
 def main() -> None:
     """Print a port of the loopback address, and serve there until standard input ends."""
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_serve())
+    run_with_uvloop(_serve())

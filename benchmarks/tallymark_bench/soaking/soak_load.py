@@ -183,18 +183,14 @@ class Sender:
 
     Attributes:
         times_s: durations until the receipts since `take_times`.
-        repeated: the number of events that were sent a second time.
     """
 
     def __init__(self, client: AsyncClient, generator: Generator, ledger: Ledger) -> None:
         self.times_s: list[float] = []
-        self.repeated = 0
         self._client = client
         self._generator = generator
         self._ledger = ledger
-        self._acknowledged: collections.deque[int] = collections.deque(
-            maxlen=1_000_000
-        )  # the numbers of stored batches with ids
+        self._acknowledged = collections.deque[int](maxlen=1_000_000)  # numbers of stored batches with ids
         self._rng = np.random.default_rng(1)
 
     async def send(self, number: int) -> None:
@@ -211,7 +207,6 @@ class Sender:
 
     async def _repeat(self, number: int) -> None:
         stored, duplicates = await self._ingest(self._generator.batch(number, 0))
-        self.repeated += BATCH
         if (stored, duplicates) != (0, BATCH):
             raise Wrong(f"batch {number} again: {stored} events were stored, {duplicates} were duplicates")
 

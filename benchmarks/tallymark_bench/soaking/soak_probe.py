@@ -18,9 +18,9 @@ from typing import Final
 import msgspec
 
 from tallymark import AsyncClient, Draw, Feature, MetricSchema, TallymarkError
+from tallymark_bench.harness.closed_loop import run_with_uvloop
 from tallymark_bench.soaking import soak_echo
 from tallymark_protocol.definitions.features import grant_event
-from tallymark_runtime.system.loops import new_event_loop
 
 PERIOD_S: Final = 0.005
 _ACCOUNTS: Final = 1_000
@@ -132,5 +132,4 @@ def main() -> None:
 
     Print its times for each line of standard input.
     """
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_main(sys.argv[1], int(sys.argv[2])))
+    run_with_uvloop(_main(sys.argv[1], int(sys.argv[2])))

@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_runtime.disk import DiskError
 from tallymark_runtime.disk.read_only import ReadOnlyDisk
 from tallymark_store.checkpoints.recovery import recover
 from tallymark_store.verify.overlay_disk import OverlayDisk
@@ -67,6 +66,3 @@ def totals_on_disk(data_dir: Path, partition_count: int) -> dict[str, MetricTota
     finally:
         found.wal.close()
     return totals
-
-
-__all__ = ["DiskError", "MetricTotal", "totals_on_disk"]

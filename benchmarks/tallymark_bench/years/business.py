@@ -7,10 +7,8 @@ top-ups.
 
 from __future__ import annotations
 
-import asyncio
 import datetime as dt
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -32,11 +30,11 @@ from tallymark import (
     PropertySets,
     Rollover,
 )
+from tallymark_bench.harness.workloads import for_each
 from tallymark_protocol.periods.boundaries import DAY_NS, SECOND_NS
 from tallymark_protocol.periods.instants import from_ns, to_ns
 
 Ints = npt.NDArray[np.int64]
-T = TypeVar("T")
 
 HOUR_NS: Final = 3_600 * SECOND_NS
 METRICS: Final = ("tokens", "calls", "users", "storage")
@@ -48,7 +46,6 @@ _CARRIED_MAX: Final = 20_000
 _CARRIED_MONTHS: Final = 3
 _ACTIVE_FRACTION: Final = 0.7  # of a customer's days
 _BATCH: Final = 20_000
-_CALLS_AT_ONCE: Final = 256
 _CHECKED_MAX: Final = 500  # customers whose totals are read
 
 
@@ -61,14 +58,6 @@ def month_start_ns(month: int) -> int:
 def month_name(month: int) -> str:
     """Return a month as calls name it."""
     return f"{from_ns(month_start_ns(month)):%Y-%m}"
-
-
-async def for_each(call: Callable[[int], Awaitable[T]], numbers: Sequence[int]) -> list[T]:
-    """Make a call for each number, many at a time."""
-    answers: list[T] = []
-    for first in range(0, len(numbers), _CALLS_AT_ONCE):
-        answers += await asyncio.gather(*map(call, numbers[first : first + _CALLS_AT_ONCE]))
-    return answers
 
 
 class _Events(NamedTuple):

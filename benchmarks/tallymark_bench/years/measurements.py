@@ -14,7 +14,7 @@ import numpy as np
 
 from tallymark import Adjustment, Event
 from tallymark_bench.harness.server_readings import tree_bytes
-from tallymark_bench.measurements.voiding import command_s
+from tallymark_bench.harness.workloads import run_command
 from tallymark_bench.years.business import HOUR_NS, METRICS, Business, month_name, month_start_ns
 from tallymark_bench.years.server import Server, running
 from tallymark_protocol.definitions.features import overage_metric
@@ -45,12 +45,12 @@ async def stored_costs(
         with tempfile.TemporaryDirectory(dir=data.parent) as backups:
             await _checkpoint(server, business, month)
             if has_backups:
-                await command_s(server.target.address, "cluster", "backup", backups)
+                await run_command(server.target.address, "cluster", "backup", backups)
             written, stored = server.reading("io", "wchar"), tree_bytes(Path(backups))
             await _checkpoint(server, business, month)
             figures = {CHECKPOINT: (server.reading("io", "wchar") - written) / MB}
             if has_backups:
-                await command_s(server.target.address, "cluster", "backup", backups)
+                await run_command(server.target.address, "cluster", "backup", backups)
                 figures[BACKUP] = (tree_bytes(Path(backups)) - stored) / MB
     parts = ("checkpoints", "archive")
     return figures | {f"the folder {part}, MB": tree_bytes(data / "store" / part) / MB for part in parts}
@@ -73,7 +73,7 @@ async def serving_costs(server: Server, business: Business, month: int) -> Figur
     await client.bill(business.account(oldest[0]))
     figures = {"a restart, s": server.processor_s()}
     await server.wait_quiet()
-    figures[MEMORY] = 1_024 * server.reading("status", "VmRSS") / MB
+    figures[MEMORY] = server.reading("status", "VmRSS") / MB
     figures["a running bill, ms"] = 1e3 * await server.cost_s(
         lambda one: client.bill(business.account(one)), oldest * 3
     )
@@ -140,7 +140,7 @@ async def wrong_adjustments(server: Server, business: Business, month: int) -> t
             if after[one] != over
         }
         found = {
-            (code, one.change.period.start_ns): (one.change.after or 0) - (one.change.before or 0)
+            (code, one.change.period.start_ns): one.change.difference
             for code in ("tokens", _OVERAGE)
             for one in await _adjustments(server, code, account)
             if one.id not in known and one.change.after != one.change.before

@@ -61,14 +61,14 @@ async def live(plan: Plan, folder: Path) -> Result:
                 await business.sign_up(server.client, 1)
             for one in range(done + 1, month + 1):
                 closing_s = await _live_month(server, business, one, is_measured=one == month)
-                memory = 1_024 * server.reading("status", "VmRSS") / MB
+                memory = server.reading("status", "VmRSS") / MB
                 click.echo(f"month {one} is closed in {closing_s:.2f} s; memory: {memory:.0f} MB", err=True)
                 if one in {1, plan.months}:
                     business.note_invoices(one)
                 await business.correct(server.client, one)
                 await business.sign_up(server.client, one + 1)
             await server.wait_quiet()
-            peak = 1_024 * server.reading("status", "VmHWM") / MB
+            peak = server.reading("status", "VmHWM") / MB
         done, departed = month, business.customer_count - plan.accounts
         figures = {_DEPARTED: departed, "million events": business.event_count / 1e6, _PEAK: peak}
         figures[measurements.CLOSING] = closing_s

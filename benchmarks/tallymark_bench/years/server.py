@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Final
 
 from tallymark import AsyncClient
 from tallymark_bench.harness import measured_server
+from tallymark_bench.harness.server_readings import process_figure
 
 # Polling would count as work, and the machine may be too busy to renew a short lease.
 _SETTINGS: Final = {"poll_us": 0, "lease_ttl_seconds": 30, "api_port": 0}
@@ -24,8 +24,7 @@ _STEP_S: Final = 0.25
 class Server:
     """A running `tallymark dev`, and a client of it."""
 
-    def __init__(self, data: Path, target: measured_server.Target, client: AsyncClient) -> None:
-        self.data = data
+    def __init__(self, target: measured_server.Target, client: AsyncClient) -> None:
         self.target = target
         self.client = client
 
@@ -34,9 +33,8 @@ class Server:
         return time.clock_gettime(~self.target.process.pid << 3 | 2)  # as `clock_getcpuclockid` gives it
 
     def reading(self, file: str, field: str) -> int:
-        """Return a number from one of the process's files in /proc."""
-        text = Path(f"/proc/{self.target.process.pid}/{file}").read_text(encoding="ascii")
-        return int(re.findall(rf"^{field}:\s+(\d+)", text, re.MULTILINE)[0])
+        """Return a number from one of the process's files in /proc, with sizes in bytes."""
+        return process_figure(self.target.process.pid, file, field)
 
     async def advance_clock(self, to_ns: int) -> None:
         """Move the test clock.
@@ -62,15 +60,16 @@ class Server:
 
     def state_files(self) -> set[Path]:
         """Return the state files of the partitions' checkpoints."""
-        return set(self.data.glob("store/checkpoints/*/state-*"))
+        return set(self.target.data_dir.glob("store/checkpoints/*/state-*"))
 
 
 @contextlib.asynccontextmanager
 async def running(data: Path, **settings: object) -> AsyncIterator[Server]:
     """Run a server on a data folder, and stop it cleanly."""
-    target = await asyncio.to_thread(measured_server.start, data, **_SETTINGS | settings)
+    target = measured_server.Target(data, _SETTINGS | settings)
+    await asyncio.to_thread(target.start)
     try:
         async with AsyncClient([target.address], timeout=_CALL_S) as client:
-            yield Server(data, target, client)
+            yield Server(target, client)
     finally:
         await asyncio.to_thread(target.stop)
