@@ -123,9 +123,7 @@ class AsyncClient(
         self._unresolved = UnresolvedEvents()
         self._closed = False
         self._connects_itself = False
-        self._inherited: list[
-            object
-        ] = []  # the parent's objects, kept so that the child doesn't finalise them
+        self._inherited: list[object] = []  # the parent's objects, so that the child doesn't finalise them
         self._readers = set()
         self._unanswered = UnansweredTakes(self)
         self._track_options = track_options(outbox, outbox_bytes, on_refused)
@@ -305,9 +303,7 @@ class AsyncClient(
             timeout, is_patient=(is_last and not has_outbox) or is_closing
         )
         await self._unanswered.close(max(deadline - loop.time(), 0.0))
-        if (
-            self._closed or self._loop is None or self._gateways is not gateways
-        ):  # another task has been quicker
+        if self._closed or self._loop is None or self._gateways is not gateways:  # another task was quicker
             self._closed |= is_closing
             return 0
         self._closed = is_closing

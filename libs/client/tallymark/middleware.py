@@ -21,9 +21,8 @@ from tallymark_protocol.rules.refunds import refundable_id
 _log = logging.getLogger("tallymark")
 
 SERVER_ERROR: Final = 500  # the lowest status that `refund_errors` refunds
-BODY_HEADERS: Final = frozenset(
-    {"content-length", "content-encoding", "transfer-encoding"}
-)  # which a preflight's response loses
+# The headers that a preflight's response loses.
+BODY_HEADERS: Final = frozenset({"content-length", "content-encoding", "transfer-encoding"})
 
 
 class Options(NamedTuple):

@@ -14,9 +14,8 @@ from tallymark_protocol.periods.instants import from_ns
 class CapUsage(msgspec.Struct, frozen=True, kw_only=True):
     """What is used of a cap in its running window. Amounts are scaled integers, as in `grant`."""
 
-    value: (
-        str | None
-    )  # of the cap's `per` dimension; None for the whole account, or for events without the dimension
+    # Of the cap's `per` dimension; None for the whole account, or for events without the dimension.
+    value: str | None
     amount: int | None  # None if unlimited
     used: int
     held: int  # by reservations

@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from tallymark.answers.feature_lines import PlanLine, plan_line_of
-from tallymark.answers.results import StoredEvent, stored_event_of, wide
+from tallymark.answers.results import StoredEvent, from_message, stored_event_of, wide
 from tallymark_protocol import messages
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import from_ns
@@ -104,15 +104,13 @@ class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
 
 def change_of(change: messages.TotalChange) -> TotalChange:
     """Read the change of a total from a message."""
-    return TotalChange(
-        account_id=change.account_id,
+    return from_message(
+        TotalChange,
+        change,
         account=change.account or str(change.account_id),
-        metric_code=change.metric_code,
         period=Period(change.start_ns, change.end_ns),
         before=None if change.before is None else wide(change.before),
         after=None if change.after is None else wide(change.after),
-        events=change.events,
-        is_sealed=change.is_sealed,
     )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import msgspec
 
 from tallymark.answers.feature_usage import FeatureUsage, ScaledInt
-from tallymark.answers.results import wide
+from tallymark.answers.results import from_message, wide
 from tallymark_protocol import messages
 from tallymark_protocol.model import Term
 from tallymark_protocol.periods.boundaries import Period
@@ -85,14 +85,10 @@ def plan_line_of(
         for one in line.features or ()
         if one.uid in sources
     ]
-    return PlanLine(
-        plan=line.plan,
-        version=line.version,
+    return from_message(
+        PlanLine,
+        line,
         period=period,
-        quantity=line.quantity,
-        is_trial=line.is_trial,
-        is_default=line.is_default,
-        term=line.term,
         features=features,
         account_id=number,
         account=name,

@@ -10,7 +10,8 @@ import contextlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Final, NamedTuple
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -320,9 +321,8 @@ class Receipt:
         for bad in self._bad:
             details.rejected.append(Rejection(bad.index, bad.reason, bad.message, self._event(bad.index)))
         details.not_stored.extend(self._unsent)
-        details.duplicates.sort(key=_index)
-        details.conflicts.sort(key=_index)
-        details.rejected.sort(key=_index)
+        for entries in (details.duplicates, details.conflicts, details.rejected):
+            entries.sort(key=attrgetter("index"))
         details.unknown.sort()
         details.not_stored.sort()
         return details
@@ -352,11 +352,6 @@ class Receipt:
 
     def _event(self, index: int) -> Event | None:
         return None if self._events is None else self._events[index]
-
-
-def _index(entry: Any) -> int:
-    index: int = entry.index
-    return index
 
 
 def _read(part: ChunkPositions, details: _Details, events: Sequence[Event] | None) -> None:

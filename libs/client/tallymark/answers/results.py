@@ -57,6 +57,8 @@ See `AsyncClient.query`.
 """
 
 T = TypeVar("T")
+Result = TypeVar("Result", bound=msgspec.Struct)
+
 _AGGREGATIONS: Final = {int(kind): aggregation_of(kind) for kind in AggType}
 
 
@@ -331,13 +333,11 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     used: int | None = None  # the usage of the active recurring grants, including their overage
     included: int | None = None  # the amount of those grants; None if unlimited
     left: int | None = None  # the amount remaining in all active grants; None if unlimited
-    cap: str | None = (
-        None  # the code of the cap that raised the alert; the three amounts above are then the cap's
-    )
+    # The code of the cap that raised the alert; the three amounts above are then the cap's.
+    cap: str | None = None
     cap_value: str | None = None  # the value of that cap's `per` dimension
-    runs_out_at: dt.datetime | None = (
-        None  # in a "pace" alert: when the grants will be used up, as an estimate
-    )
+    # In a "pace" alert: when the grants will be used up, as an estimate.
+    runs_out_at: dt.datetime | None = None
 
 
 class Alerts(list[Alert]):
@@ -357,6 +357,12 @@ class Alerts(list[Alert]):
 def wide(data: bytes) -> int:
     """Read a 128-bit integer from a message."""
     return int.from_bytes(data, "little", signed=True)
+
+
+def from_message(kind: type[Result], message: msgspec.Struct, /, **converted: object) -> Result:
+    """Build a result. Each field that isn't among `converted` is the message's field of the same name."""
+    copied = {name: getattr(message, name) for name in kind.__struct_fields__ if name not in converted}
+    return kind(**copied, **converted)
 
 
 def totals_of(
@@ -584,8 +590,7 @@ def check_period_known(period: PeriodSpec | Period, refusal: InvalidRequestError
     if isinstance(period, PeriodSpec) and period.kind in NEWER_KINDS:
         raise InvalidRequestError(
             f"the server is too old to resolve a {period.kind.replace('_', ' ')}: update the server, or ask "
-            "for "
-            "the time between two instants, each with its offset from UTC",
+            "for the time between two instants, each with its offset from UTC",
             code=ErrorCode.UNSUPPORTED_VERSION,
         ) from refusal
 

@@ -6,6 +6,7 @@ import datetime as dt
 
 import msgspec
 
+from tallymark.answers.results import from_message
 from tallymark_protocol import messages
 from tallymark_protocol.model import Allowance, PlanKind, Term
 from tallymark_protocol.periods.instants import from_ns
@@ -37,9 +38,8 @@ class Subscription(msgspec.Struct, frozen=True, kw_only=True):
     ends_at: dt.datetime | None  # when the account leaves the plan; None if that isn't scheduled
     next: ScheduledChange | None
     source: str  # who manages the subscription, such as "stripe"; "" if nobody was named
-    anchor: dt.datetime | None = (
-        None  # from which the paid terms count; None if they follow the billing months
-    )
+    # From which the paid terms count; None if they follow the billing months.
+    anchor: dt.datetime | None = None
     term: Term = "month"
     term_ends_at: dt.datetime | None = None  # the end of the running term or trial; None if none is running
 
@@ -78,15 +78,14 @@ def subscription_of(info: messages.SubscriptionInfo) -> Subscription:
             version=change.version if change.plan else None,
             quantity=change.quantity if change.plan else None,
         )
-    same = ("account_id", "plan", "version", "kind", "state", "quantity", "overrides", "source")
-    return Subscription(
-        **{field: getattr(info, field) for field in same},
+    return from_message(
+        Subscription,
+        info,
         account=info.account or str(info.account_id),
         started_at=from_ns(info.since_ns),
         trial_ends_at=from_ns(info.trial_ends_ns) if info.trial_ends_ns else None,
         ends_at=from_ns(info.ends_ns) if info.ends_ns else None,
         next=following,
         anchor=from_ns(info.anchor_ns) if info.anchor_ns else None,
-        term=info.term,
         term_ends_at=from_ns(info.term_ends_ns) if info.term_ends_ns else None,
     )

@@ -93,9 +93,8 @@ class Client(BlockingCalls):
         self._restarts = False  # whether a call starts a new thread: after a fork, or a rest
         self._rests = hosts.may_fork_in_c()  # whether the thread ends when no call is running
         self._calls = 0  # that are running, while the client rests between them
-        self._inherited: list[
-            LoopThread
-        ] = []  # the parent's threads, referred to so that the child doesn't finalise them
+        # The parent's threads, referred to so that the child doesn't finalise them.
+        self._inherited: list[LoopThread] = []
         _clients.add(self)
         self.accounts = namespaces.Accounts(self, self._async.accounts)
         self.metrics = namespaces.Metrics(self, self._async.metrics)

@@ -97,7 +97,7 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
             await self._client.account_number(account, timeout=timeout),
             None if at is None else instant_of_argument(at),
         )
-        found: BillingResult = await self._call(asked, BillingResult, timeout)
+        found = await self._call(asked, BillingResult, timeout)
         return billing_of(found) if found.day else None
 
     async def list(self, *, prefix: str = "", timeout: float | None = None) -> AsyncIterator[NamedAccount]:

@@ -51,9 +51,7 @@ class AsyncCaps:
             NotFoundError: no feature has this code.
         """
         asked = CapList(await self._client._number_of(account, timeout), feature or "", value, limit)
-        found: CapsResult = await self._client._call_new(
-            checked(asked, "a list of caps"), CapsResult, timeout
-        )
+        found = await self._client._call_new(checked(asked, "a list of caps"), CapsResult, timeout)
         return [*map(cap_state_of, found.caps)]
 
     async def set(
@@ -114,7 +112,6 @@ class AsyncCaps:
     async def _change(self, call: CapSet, timeout: float | None) -> builtins.list[CapState]:
         async def attempt(_: Ask) -> CapsResult:
             asked = msgspec.structs.replace(checked(call, "a cap"), order=self._client._next_order())
-            found: CapsResult = await self._client._call_new(asked, CapsResult, timeout)
-            return found
+            return await self._client._call_new(asked, CapsResult, timeout)
 
         return [*map(cap_state_of, (await change(self._client, attempt, timeout)).caps)]

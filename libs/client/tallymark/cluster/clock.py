@@ -56,9 +56,7 @@ class AsyncClockCalls(AsyncTrackCalls):
     async def _advance(self, call: ClockAdvance, timeout: float | None) -> dt.datetime:
         await self._topology(timeout)
         await self._store_tracked()
-        found: ClockTime = await self._call_new(
-            call, ClockTime, ADVANCE_SECONDS if timeout is None else timeout
-        )
+        found = await self._call_new(call, ClockTime, ADVANCE_SECONDS if timeout is None else timeout)
         return from_ns(found.now_ns)
 
     async def _store_tracked(self) -> None:

@@ -93,7 +93,7 @@ class AsyncErasureCalls:
         return found
 
     async def _erasures(self, question: Message, timeout: float | None) -> list[Erasure]:
-        result: ErasuresResult = await self._client._call_new(question, ErasuresResult, timeout)
+        result = await self._client._call_new(question, ErasuresResult, timeout)
         return [
             Erasure(
                 account_id=one.account_id,

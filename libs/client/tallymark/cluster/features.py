@@ -68,12 +68,7 @@ class AsyncFeatures:
 
         async def attempt(ask: Ask) -> Feature:
             found = await _found(ask, feature.code)
-            return _single(
-                await ask(
-                    FeatureUpdate(feature, found, **_KNOWS),
-                    FeaturesResult,
-                )
-            )
+            return _single(await ask(FeatureUpdate(feature, found, **_KNOWS), FeaturesResult))
 
         return await change(self._client, attempt, timeout)
 
@@ -90,7 +85,7 @@ class AsyncFeatures:
 
     async def list(self, *, timeout: float | None = None) -> list[Feature]:
         """Return all features, sorted by code."""
-        found: FeaturesResult = await self._call(FeatureList(**_KNOWS), FeaturesResult, timeout)
+        found = await self._call(FeatureList(**_KNOWS), FeaturesResult, timeout)
         return sorted(found.features, key=lambda feature: feature.code)
 
     async def delete(self, code: str, *, timeout: float | None = None) -> None:
@@ -101,11 +96,7 @@ class AsyncFeatures:
         """
 
         async def attempt(ask: Ask) -> None:
-            await delete(
-                ask,
-                FeatureDelete(code, await _found(ask, code), **_KNOWS),
-                FeaturesResult,
-            )
+            await delete(ask, FeatureDelete(code, await _found(ask, code), **_KNOWS), FeaturesResult)
 
         await change(self._client, attempt, timeout)
 

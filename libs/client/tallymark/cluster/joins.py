@@ -85,7 +85,7 @@ class AsyncJoinCalls:
 
         They are sorted by the joined account's number.
         """
-        found: JoinsResult = await self._client._call_new(JoinList(), JoinsResult, timeout)
+        found = await self._client._call_new(JoinList(), JoinsResult, timeout)
         return [_join_of(info, {}) for info in found.joins if info.is_joined or info.moved is None]
 
     async def _changes(self, number: int, timeout: float | None) -> int:
@@ -93,7 +93,7 @@ class AsyncJoinCalls:
 
         A request names that, so that a late one undoes nothing newer.
         """
-        found: JoinsResult = await self._client._call_new(JoinList(number), JoinsResult, timeout)
+        found = await self._client._call_new(JoinList(number), JoinsResult, timeout)
         return next((info.changes for info in found.joins), 0)
 
     async def _run(self, request: JoinRequest | SeparateRequest, timeout: float | None) -> Join:

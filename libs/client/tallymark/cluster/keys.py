@@ -100,7 +100,7 @@ class AsyncKeys:
             metrics_of(metric_codes),
             expires_ns,
         )
-        found: KeysResult = await self._call(message, KeysResult, timeout)
+        found = await self._call(message, KeysResult, timeout)
         return msgspec.structs.replace(_key(found.keys[0]), secret=secret)
 
     async def list(self, *, timeout: float | None = None) -> Keys:
@@ -154,7 +154,7 @@ class AsyncKeys:
         """
         number = await self._client.account_number(account, timeout=timeout)
         message = KeyToken(number, int(_seconds(expires_in)), _issuer, str(account), bool(sets_caps))
-        found: TokenResult = await self._call(message, TokenResult, timeout)
+        found = await self._call(message, TokenResult, timeout)
         return found.token
 
     async def renew_tokens(self, *, ends_earlier: bool = False, timeout: float | None = None) -> None:

@@ -86,20 +86,14 @@ async def _has_some(
     """Return whether a load may have events of an account in the time of some others."""
     if not events:
         return False
-    times = [event.timestamp_ns for event in events]
+    account, times = events[0].account_id, [event.timestamp_ns for event in events]
     try:
-        return bool(
-            await client.page_of_events(
-                events[0].account_id,
-                min(times),
-                max(times) + 1,
-                metric_code=code,
-                limit=1,
-                timeout=timeout,
-            )
+        page = await client.page_of_events(
+            account, min(times), max(times) + 1, metric_code=code, limit=1, timeout=timeout
         )
     except InvalidRequestError:  # its raw events were dropped, and their ids may still be known
         return True
+    return bool(page)
 
 
 async def _stored(

@@ -283,7 +283,7 @@ class AsyncLoads:
 
     async def list(self, metric_code: str, *, timeout: float | None = None) -> list[Load]:
         """Return a metric's loads, oldest first."""
-        found: LoadsResult = await self._call(LoadList(metric_code), LoadsResult, timeout)
+        found = await self._call(LoadList(metric_code), LoadsResult, timeout)
         return [load_of(info) for info in found.loads if info.name]
 
 

@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from tallymark.answers.feature_usage import is_unknown_call
+from tallymark.answers.results import from_message
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol import messages
@@ -67,7 +68,7 @@ class AsyncOperations:
         number = None if account is None else await self._client._number_of(account, timeout)
         asked = messages.AuditList(number, key, running)
         while True:
-            page: messages.AuditPage = await self._client._call_new(asked, messages.AuditPage, timeout)
+            page = await self._client._call_new(asked, messages.AuditPage, timeout)
             for entry in page.entries:
                 yield operation_of(entry, page.names)
             if page.following is None:
@@ -84,7 +85,7 @@ class AsyncOperations:
         deadline, heartbeats = client._deadline(timeout), 0
         while True:
             asked = messages.OperationSubmit(name, request, wait_ms=1_000)
-            status: OperationStatus = await client._call_new(asked, OperationStatus, timeout)
+            status = await client._call_new(asked, OperationStatus, timeout)
             entry, name = status.entry, status.entry.name
             self._on_progress(entry)
             if entry.finished_ns:
@@ -117,9 +118,9 @@ class AsyncOperations:
 
 def operation_of(entry: AuditEntry, names: dict[int, str]) -> Operation:
     """Read an entry from a message."""
-    same = ("name", "kind", "key", "metrics", "subject", "reason", "done", "total", "waits_for")
-    return Operation(
-        **{field: getattr(entry, field) for field in same},
+    return from_message(
+        Operation,
+        entry,
         state="failed" if entry.error else "done" if entry.finished_ns else "running",
         requested_at=from_ns(entry.requested_ns),
         finished_at=from_ns(entry.finished_ns) if entry.finished_ns else None,

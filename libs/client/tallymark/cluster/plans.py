@@ -23,9 +23,8 @@ from tallymark_protocol.messages import MigrationResult, PlansResult, Subscripti
 from tallymark_protocol.model import Plan
 from tallymark_protocol.wire.codec import checked, decode
 
-_CURSOR: Final = re.compile(
-    r"(\d{1,6})\.(\d{1,6})\.(\d{1,12})"
-)  # the number of partitions, a partition, and a position in it
+# The number of partitions, a partition, and a position in it.
+_CURSOR: Final = re.compile(r"(\d{1,6})\.(\d{1,6})\.(\d{1,12})")
 
 
 class AsyncPlans:
@@ -40,7 +39,7 @@ class AsyncPlans:
         self._operations = operations
 
     async def _ask(self, call: messages.PlanCall, timeout: float | None) -> builtins.list[Plan]:
-        found: PlansResult = await self._client._call_new(call, PlansResult, timeout)
+        found = await self._client._call_new(call, PlansResult, timeout)
         return found.plans
 
     async def create(self, plan: Plan, *, timeout: float | None = None) -> Plan:
@@ -120,17 +119,15 @@ class AsyncPlans:
             InvalidRequestError: the definition is invalid, or a new plan lacks `instead_of`.
         """
         check_plan(plan)
-        code, listed = (
-            plan.code if instead_of is None else instead_of,
-            None if versions is None else [*versions],
-        )
+        code = plan.code if instead_of is None else instead_of
+        listed = None if versions is None else [*versions]
         step = checked(messages.WhatIfStep(0, plan, code, listed, months), "a replay")
         partitions, pages = await self._client._partitions(None, timeout), []
         for partition in partitions:
             cursor = 0
             while cursor >= 0:
                 asked = msgspec.structs.replace(step, partition=partition, cursor=cursor)
-                page: messages.WhatIfPage = await self._client._call_new(asked, messages.WhatIfPage, timeout)
+                page = await self._client._call_new(asked, messages.WhatIfPage, timeout)
                 pages.append(page)
                 cursor = page.cursor
         await self._client._check_unmoved(partitions, None, timeout)
@@ -172,9 +169,7 @@ class AsyncPlans:
 
     async def subscriber_counts(self, *, timeout: float | None = None) -> dict[str, dict[int, int]]:
         """Return, by plan and version, the number of accounts that are subscribed or scheduled to be."""
-        found: messages.SubscriberCounts = await self._client._call_new(
-            messages.SubscriberCount(), messages.SubscriberCounts, timeout
-        )
+        found = await self._client._call_new(messages.SubscriberCount(), messages.SubscriberCounts, timeout)
         return found.counts
 
     async def subscribers(
@@ -200,12 +195,11 @@ class AsyncPlans:
             raise InvalidRequestError(f"{cursor!r:.80} is not a cursor of subscribers")
         count, partition, position = map(int, match.groups())
         asked = checked(messages.SubscriberList(partition, code or "", position), "the plan code")
-        page: SubscriptionsResult = await self._client._call_new(asked, SubscriptionsResult, timeout)
+        page = await self._client._call_new(asked, SubscriptionsResult, timeout)
         await self._client._check_unmoved(range(count), None, timeout)
         partition, position = (partition, page.cursor) if page.cursor >= 0 else (partition + 1, 0)
-        return [
-            *map(subscription_of, page.subscriptions)
-        ], f"{count}.{partition}.{position}" if partition < count else ""
+        following = f"{count}.{partition}.{position}" if partition < count else ""
+        return [*map(subscription_of, page.subscriptions)], following
 
     async def migrate(
         self,
@@ -258,20 +252,13 @@ class AsyncPlans:
 
     async def _previewed(self, request: messages.MigrateRequest, timeout: float | None) -> MigrationResult:
         at_once, scheduled = Counter[int](), Counter[int]()
+        terms = request.plan, request.version, request.from_version, request.when
         partitions = await self._client._partitions(None, timeout)
         for partition in partitions:
             cursor = 0
             while cursor >= 0:
-                step = messages.MigrationStep(
-                    partition,
-                    request.plan,
-                    request.version,
-                    request.from_version,
-                    request.when,
-                    cursor,
-                    is_preview=True,
-                )
-                page: MigrationResult = await self._client._call(step, MigrationResult, timeout)
+                step = messages.MigrationStep(partition, *terms, cursor, is_preview=True)
+                page = await self._client._call(step, MigrationResult, timeout)
                 at_once.update(page.at_once)
                 scheduled.update(page.scheduled)
                 cursor = page.cursor

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from tallymark.answers.results import wide
+from tallymark.answers.results import from_message, wide
 from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
@@ -93,9 +93,8 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]
     shared: Backlog = _NOTHING  # usage of accounts that share their Stripe customer; a part of `behind`
     withheld: Backlog = _NOTHING  # overage under a hard limit or in a trial, which is never reported
-    uninvoiced: Backlog = (
-        _NOTHING  # usage that was reported, and is on no invoice of Stripe: invoice it manually
-    )
+    # Usage that was reported, and is on no invoice of Stripe: invoice it manually.
+    uninvoiced: Backlog = _NOTHING
 
     @property
     def uninvoiced_code(self) -> str:
@@ -297,7 +296,7 @@ class AsyncSenders:
 
     async def customers(self, *, timeout: float | None = None) -> dict[int, str]:
         """Return the stored Stripe customer ids, by account number."""
-        result: CustomersResult = await self._call(SenderCustomers(), CustomersResult, timeout)
+        result = await self._call(SenderCustomers(), CustomersResult, timeout)
         return result.customers
 
 
@@ -321,23 +320,12 @@ def sender_of(info: SenderInfo) -> Sender:
     def backlog(found: SenderBacklog) -> Backlog:
         return Backlog(amount=amount(wide(found.amount)), accounts=found.accounts, examples=found.examples)
 
-    return Sender(
-        id=info.id,
-        kind=info.kind,
-        url=info.url,
-        metric_code=info.metric_code,
-        event_name=info.event_name,
-        name=info.name,
-        account_ids=info.account_ids,
+    return from_message(
+        Sender,
+        info,
         accounts=info.accounts or [str(account) for account in info.account_ids],
         start=from_ns(info.start_ns),
         created_at=from_ns(info.created_at_ns),
-        ledger_code=info.ledger_code,
-        report_time=info.report_time,
-        in_units=info.in_units,
-        paused=info.paused,
-        last_error=info.last_error,
-        owner=info.owner,
         checked_at=from_ns(info.checked_ns) if info.checked_ns else None,
         behind=backlog(info.behind),
         unknown=backlog(info.unknown),
@@ -356,8 +344,6 @@ def sender_of(info: SenderInfo) -> Sender:
             )
             for one in info.unclear
         ],
-        unclear_count=info.unclear_count,
-        notes=info.notes,
     )
 
 

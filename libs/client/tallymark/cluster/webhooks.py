@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from tallymark.answers.results import Alert, alert_of
+from tallymark.answers.results import Alert, alert_of, from_message
 from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
@@ -207,20 +207,11 @@ def secret_of(random: bytes) -> str:
 
 def webhook_of(info: WebhookInfo) -> Webhook:
     """Read a webhook from a message."""
-    return Webhook(
-        id=info.id,
-        url=info.url,
-        account_ids=info.account_ids,
+    return from_message(
+        Webhook,
+        info,
         accounts=info.accounts or [str(account) for account in info.account_ids],
-        metric_codes=info.metric_codes,
-        description=info.description,
         created_at=from_ns(info.created_at_ns),
-        secret=info.secret,
-        pending=info.pending,
-        dead=info.dead,
-        paused=info.paused,
-        last_error=info.last_error,
-        owner=info.owner,
     )
 
 

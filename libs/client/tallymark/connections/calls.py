@@ -26,6 +26,8 @@ from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, Ca
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 
 T = TypeVar("T")
+Result = TypeVar("Result", bound=Message)
+
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
 _NUMBERS: Final = (float, int, Real)  # the abstract class is slow to ask
 
@@ -50,9 +52,8 @@ class AsyncCalls:
     _timeout: float  # the default of all calls, in seconds
     _how_to_connect: str
     _closed: bool
-    _connects_itself: (
-        bool  # whether a call needs no `connect` before it: after a fork, or with tracked events
-    )
+    # Whether a call needs no `connect` before it: after a fork, or with tracked events.
+    _connects_itself: bool
     _readers: set[Follower]  # of the open subscriptions
     _order = CallOrder()  # of the last change that has one
 
@@ -178,12 +179,12 @@ class AsyncCalls:
             raise InvalidRequestError(first.message, details={"reason": first.reason})
         return {name: self._names.numbers[name] for name in names}
 
-    async def _call(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
+    async def _call(self, message: Message, kind: type[Result], timeout: float | None) -> Result:
         return await self._gateways.call(message, kind, self._deadline(timeout))
 
     async def _call_new(
-        self, message: Message, kind: type[Any], timeout: float | None, role: Role = "ingest"
-    ) -> Any:
+        self, message: Message, kind: type[Result], timeout: float | None, role: Role = "ingest"
+    ) -> Result:
         """Make a call that servers of older releases don't know."""
         try:
             return await self._gateways.call(message, kind, self._deadline(timeout), role=role)
@@ -197,7 +198,7 @@ class AsyncCalls:
         self._order = CallOrder(self._order.client or self._rng.getrandbits(63), self._order.sequence + 1)
         return self._order
 
-    async def _call_alerts(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
+    async def _call_alerts(self, message: Message, kind: type[Result], timeout: float | None) -> Result:
         return await self._gateways.call(message, kind, self._deadline(timeout), role="alerts")
 
     async def _call_until(

@@ -79,9 +79,8 @@ class _Call:
         """Make a flight of some of the call's events."""
         flight = Flight(body, self.flags, self.kind, self.is_brief)
         self.flights.append(flight)
-        self.parts.append(
-            tuple.__new__(ChunkPositions, (flight.chunk, indices))
-        )  # `ChunkPositions(…)` runs a function in Python
+        # `ChunkPositions(…)` would run a function in Python.
+        self.parts.append(tuple.__new__(ChunkPositions, (flight.chunk, indices)))
 
     def adopt(self) -> list[Flight]:
         """Take over the flights and faults of the call's newcomers, and return the flights.

@@ -59,7 +59,7 @@ class AsyncAdjustments:
         async def read(partition: int) -> Sequence[AdjustmentLine]:
             call, found = AdjustmentList(partition, metric_code, number, only_open=only_open), []
             while True:
-                page: AdjustmentsPage = await self._client._call(call, AdjustmentsPage, timeout)
+                page = await self._client._call(call, AdjustmentsPage, timeout)
                 found += page.adjustments
                 if not page.cursor:
                     return found
@@ -125,8 +125,6 @@ class AsyncAdjustments:
         for first in range(0, len(names), SETTLED_MAX):
             request = SettleRequest({metric_code: names[first : first + SETTLED_MAX]}, number, settlement)
             await self._client.operations._run(checked(request, "a settlement"), timeout)
-        known, wanted = (
-            await self.list(metric_code, account=account, settled=True, timeout=timeout),
-            set(names),
-        )
+        known = await self.list(metric_code, account=account, settled=True, timeout=timeout)
+        wanted = set(names)
         return [one for one in known if one.id in wanted]

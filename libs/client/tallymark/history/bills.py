@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from msgspec.structs import replace
 
 from tallymark.answers.bills import Bill, Closed, account_totals, bills_of, name_of
-from tallymark.answers.results import AccountTotal, PeriodLike, months_of_argument
+from tallymark.answers.results import AccountTotal, PeriodLike, from_message, months_of_argument
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.reading.bill_pages import bill_page, bill_pages
@@ -126,15 +126,9 @@ class AsyncBillCalls(AsyncClusterCalls):
             raise InvalidRequestError(
                 f"bills are closed by month, such as 2026-11 or last-month, not by {month!r:.40}"
             )
-        found = decode(
-            ClosingResult, (await self.operations._run(CloseRequest(named, number), timeout)).result
-        )
-        return Closed(
-            closed=found.closed,
-            closed_before=found.closed_before,
-            running=found.running,
-            unanswered={name_of(one): one.reason for one in found.unanswered},
-        )
+        status = await self.operations._run(CloseRequest(named, number), timeout)
+        found = decode(ClosingResult, status.result)
+        return from_message(Closed, found, unanswered={name_of(one): one.reason for one in found.unanswered})
 
     async def list_billed(
         self,

@@ -120,7 +120,7 @@ async def _ask(
     timeout: float | None,
 ) -> VoidResult:
     try:
-        found: VoidResult = await client._call_new(call, VoidResult, timeout)
+        found = await client._call_new(call, VoidResult, timeout)
     except NotFoundError as error:  # only the caller knows the account's name
         named = f"the place {call.event.place}" if event_id is None else f"the id {event_id!r:.80}"
         text = f"{account!r:.80} has no stored event of {call.event.metric_code!r} with {named}"

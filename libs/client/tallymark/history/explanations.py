@@ -80,7 +80,7 @@ async def explain(
         refused=True,
         end_offset=max(result.as_of.values(), default=TIME_END_NS),
     )
-    page: EventsPage = await client._query(asked, EventsPage, timeout)
+    page = await client._query(asked, EventsPage, timeout)
     return Explanation(
         account=str(account),
         metric_code=metric_code,
@@ -97,9 +97,7 @@ async def _refusals(
     client: AsyncQueryCalls, account: int, metric_code: str, timeout: float | None
 ) -> Refusals | None:
     try:
-        found: RefusalsResult = await client._call(
-            RefusalList(account, metric_code=metric_code), RefusalsResult, timeout
-        )
+        found = await client._call(RefusalList(account, metric_code=metric_code), RefusalsResult, timeout)
     except InvalidRequestError as error:
         if is_unknown_call(error):
             return None
@@ -122,20 +120,10 @@ async def by_part(
 
     Unless `alone`, each joined account has a row too.
     """
-    message = await client._totals_message(
-        account,
-        metric_code,
-        period,
-        None,
-        group_by=group_by or [],
-        alone=alone,
-        consistency=consistency,  # type: ignore[arg-type]
-        timeout=timeout,
-    )
+    message = await client._totals_message(account, metric_code, period, None, alone, consistency, timeout)
     assert isinstance(message, QueryTotals), "an account is named"
-    asked = msgspec.structs.replace(message, by_part=True)
-    found: QueryResult = await client._query(asked, QueryResult, timeout)
-    return found
+    asked = msgspec.structs.replace(message, group_by=[*(group_by or ())], by_part=True)
+    return await client._query(asked, QueryResult, timeout)
 
 
 def total_of(result: QueryResult) -> Totals:

@@ -214,9 +214,7 @@ class AsyncCorrections:
         async def read(partition: int) -> None:
             call = messages.CorrectionList(partition, code, account, name)
             while True:
-                page: messages.CorrectionsPage = await self._client._call(
-                    call, messages.CorrectionsPage, timeout
-                )
+                page = await self._client._call(call, messages.CorrectionsPage, timeout)
                 for info in page.corrections:
                     infos[info.terms.name, info.terms.choice.account_id].append(info)
                 if not page.cursor:
@@ -242,9 +240,7 @@ class AsyncCorrections:
         async def ask(partition: int) -> messages.CorrectionEffect:
             call = kind(partition, terms, self._client._rng.getrandbits(63))
             while True:  # the leader holds each call for a second
-                effect: messages.CorrectionEffect = await self._client._call(
-                    call, messages.CorrectionEffect, timeout
-                )
+                effect = await self._client._call(call, messages.CorrectionEffect, timeout)
                 on_answer(effect)
                 if effect.is_done:
                     return effect

@@ -63,7 +63,7 @@ async def make(
     asked = QueryStatement(
         await client._registered_number(account, timeout), metric_code, months_of_argument(period)
     )
-    found: StatementResult = await client._call_new(asked, StatementResult, timeout, "query")
+    found = await client._call_new(asked, StatementResult, timeout, "query")
     return _signed({**found.document, "account": str(account)})
 
 

@@ -17,11 +17,7 @@ from tallymark.connections.account_numbers import Account
 from tallymark.limits.reservation_calls import AsyncReservationCalls
 from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark.reading.queries import AsyncQueryCalls
-from tallymark_protocol.definitions.features import (
-    change_event,
-    grant_event,
-    grants_metric,
-)
+from tallymark_protocol.definitions.features import change_event, grant_event, grants_metric
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     CustomerFilter,
@@ -296,7 +292,4 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
 
     async def _balances(self, account: Account, feature: str, timeout: float | None) -> EntitlementResult:
         number = await self._number_of(account, timeout)
-        found: EntitlementResult = await self._call(
-            EntitlementCall(number, feature), EntitlementResult, timeout
-        )
-        return found
+        return await self._call(EntitlementCall(number, feature), EntitlementResult, timeout)

@@ -275,9 +275,8 @@ class LocalTakes:
         ]
         for attempt in itertools.count(1):
             try:
-                await self._client._store_by_ids(
-                    events, _CALL_S
-                )  # a deleted feature has no reservations either
+                # The receipt doesn't matter: a deleted feature has no reservations either.
+                await self._client._store_by_ids(events, _CALL_S)
                 break
             except InvalidRequestError as error:
                 _log.warning("%d shares stay reserved until they expire: %s", len(shares), error.message)

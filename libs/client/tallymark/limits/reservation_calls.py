@@ -56,9 +56,8 @@ from tallymark_protocol.periods.instants import SECOND_NS, to_ns
 _log = logging.getLogger("tallymark")
 
 _BRIEF_S: Final = 2.0  # for which a block's exit waits if its settlement doesn't depend on the wait
-_LATE_NS: Final = (
-    SECOND_NS  # after which a settlement brings its own time: an outage may span the end of a month
-)
+# After so long a settlement brings its own time: an outage may span the end of a month.
+_LATE_NS: Final = SECOND_NS
 
 
 class AsyncReservationCalls(AsyncTakeCalls):
@@ -66,9 +65,8 @@ class AsyncReservationCalls(AsyncTakeCalls):
 
     features: AsyncFeatures
     _aggregations: Aggregations
-    _is_node: (
-        bool  # a node queues nothing: its calls are held to their callers' rights, and its callers retry
-    )
+    # A node queues nothing: its calls are held to their callers' rights, and its callers retry.
+    _is_node: bool
     _blocks: dict[AsyncReservation, None]  # the reservations whose blocks are running
 
     def reserve(
@@ -228,8 +226,7 @@ class AsyncReservationCalls(AsyncTakeCalls):
 
     async def _quote(self, asked: ModelQuoteGet, timeout: float | None) -> ModelQuote:
         """Return what a call of a language model can cost."""
-        found: ModelQuote = await self._call_new(asked, ModelQuote, timeout)
-        return found
+        return await self._call_new(asked, ModelQuote, timeout)
 
     # ------------------------------------------------------------ on any thread
 
@@ -358,12 +355,8 @@ class AsyncReservationCalls(AsyncTakeCalls):
                 await self._call(TakeWithdraw(errand.chunk), Withdrawn, timeout)
 
     async def _store_settlement(self, settlement: Settlement, timeout: float | None) -> None:
-        account, feature, name, time_ns = (
-            settlement.account,
-            settlement.feature,
-            settlement.name,
-            settlement.time_ns,
-        )
+        account, feature, name = settlement.account, settlement.feature, settlement.name
+        time_ns = settlement.time_ns
         used: Usage = {
             (one.metric, tuple(sorted(one.properties.items()))): one.value for one in settlement.used
         }
@@ -385,9 +378,8 @@ class AsyncReservationCalls(AsyncTakeCalls):
 
     async def _store_release(self, release: Release, timeout: float | None) -> None:
         account, feature, held = release.account, release.feature, f"{release.name}/held"
-        if (
-            release.is_unanswered
-        ):  # this event takes the reservation's id, so a late request for it is a conflict
+        if release.is_unanswered:
+            # This event takes the reservation's id, so a late request for it is a conflict.
             await self._store_by_ids([end_event(account, feature, held, id=held)], timeout)
         event = end_event(account, feature, held, id=self._rng.getrandbits(128))
         granted(await self._store_by_ids([event], timeout), feature)

@@ -262,10 +262,8 @@ def usage_events(
     tags = Counter((metric, _properties_tag(items)) for metric, items, _ in amounts)
     for metric, items, value in amounts:
         # Ids stay those that a retry by an earlier release has, unless two of them would be equal.
-        properties, name = (
-            dict(items),
-            prefix + _properties_tag(items, 8 if tags[metric, _properties_tag(items)] == 1 else 16),
-        )
+        name = prefix + _properties_tag(items, 8 if tags[metric, _properties_tag(items)] == 1 else 16)
+        properties = dict(items)
         if metric not in aggregations:
             raise unknown_metric(metric)
         if aggregations[metric].counts_distinct:
@@ -290,9 +288,8 @@ def check_settled(receipt: Receipt, feature: str) -> None:
         NotFoundError: there is no such feature.
         InvalidRequestError: a metric refuses the usage.
     """
-    if receipt.ok or any(
-        one.index == 0 for one in receipt.duplicates
-    ):  # a repeat's usage may have another time
+    # A repeat's usage may have another time.
+    if receipt.ok or any(one.index == 0 for one in receipt.duplicates):
         return
     if receipt.conflicts:
         raise AlreadyExistsError("the reservation was settled with other usage", code=ErrorCode.ID_USED)

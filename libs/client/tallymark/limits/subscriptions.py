@@ -177,9 +177,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             NotFoundError: there is no such plan, or no account has this name.
         """
         call = messages.SubscriptionCancel(0, _plan_of(plan), _when_of(when))
-        return [
-            *map(subscription_of, (await self._change_subscription(account, call, timeout)).subscriptions)
-        ]
+        return _without_paused(await self._change_subscription(account, call, timeout))
 
     async def pause(
         self,
@@ -228,9 +226,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         """
         message = messages.SubscriptionWithdraw if kind is None else messages.SubscriptionWithdrawKind
         call = message(0, _plan_of(plan), kind=kind)
-        return [
-            *map(subscription_of, (await self._change_subscription(account, call, timeout)).subscriptions)
-        ]
+        return _without_paused(await self._change_subscription(account, call, timeout))
 
     async def _change_subscription(
         self, account: Account, call: messages.SubscriptionChange, timeout: float | None
@@ -245,8 +241,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
 
         async def attempt(_: Ask) -> SubscriptionsResult:
             asked = msgspec.structs.replace(call, account_id=number, order=self._next_order())
-            found: SubscriptionsResult = await self._call_new(asked, SubscriptionsResult, timeout)
-            return found
+            return await self._call_new(asked, SubscriptionsResult, timeout)
 
         return await change(self, attempt, timeout)
 
@@ -260,14 +255,18 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         With `include_paused`, its paused subscriptions follow.
         """
         asked = messages.SubscriptionList(await self._number_of(account, timeout))
-        found: SubscriptionsResult = await self._call_new(asked, SubscriptionsResult, timeout)
-        return _with_paused(found) if include_paused else [*map(subscription_of, found.subscriptions)]
+        found = await self._call_new(asked, SubscriptionsResult, timeout)
+        return _with_paused(found) if include_paused else _without_paused(found)
 
     async def entitlements(self, account: Account, *, timeout: float | None = None) -> dict[str, Entitlement]:
         """Return an account's `Entitlement` for every feature that the key covers, by the feature's code."""
         asked = messages.EntitlementList(await self._number_of(account, timeout))
-        found: EntitlementsResult = await self._call_new(asked, EntitlementsResult, timeout)
+        found = await self._call_new(asked, EntitlementsResult, timeout)
         return {code: entitlement_of(one) for code, one in found.features.items()}
+
+
+def _without_paused(found: SubscriptionsResult) -> list[Subscription]:
+    return [*map(subscription_of, found.subscriptions)]
 
 
 def _with_paused(found: SubscriptionsResult) -> list[Subscription]:

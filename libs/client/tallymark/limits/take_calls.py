@@ -251,7 +251,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
     ) -> bool:
         """Void the take whose id is made of a secret, and return whether there is one."""
         asked = TakeRefund(await self._number_of(account, timeout), metric_code, secret)
-        found: TakeRefunded = await self._call_new(asked, TakeRefunded, timeout)
+        found = await self._call_new(asked, TakeRefunded, timeout)
         return found.is_found
 
     async def _share(
@@ -267,13 +267,12 @@ class AsyncTakeCalls(AsyncTrackCalls):
         """Reserve a share under the id `name`. The server chooses its size, and `release` gives it back."""
         number = await self.account_number(account, timeout=timeout, registers=True)
         asked = ShareGet(number, metric_code, name_of(name), wanted, covered)
-        found: Share = await self._call_new(asked, Share, timeout)
-        return found
+        return await self._call_new(asked, Share, timeout)
 
     async def _ended_shares(self, shares: Sequence[InUse], *, timeout: float | None = None) -> list[int]:
         """Return the positions of the shares that their accounts' terms no longer cover."""
         asked = SharesCheck(
             [SharesInUse(await self._number_of(one.account, timeout), *one[1:]) for one in shares]
         )
-        found: SharesEnded = await self._call_new(asked, SharesEnded, timeout)
+        found = await self._call_new(asked, SharesEnded, timeout)
         return found.positions

@@ -161,7 +161,7 @@ class UnansweredTakes:
     async def _take_back(self, refused: _Refused, timeout: float | None) -> bool:
         """Take the events of a chunk back; return whether an answer came."""
         try:
-            answer: Withdrawn = await self._client._call(TakeWithdraw(refused.held.data), Withdrawn, timeout)
+            answer = await self._client._call(TakeWithdraw(refused.held.data), Withdrawn, timeout)
             now = asyncio.get_running_loop().time()
             if answer.is_needed and now + refused.pause < refused.held.expires:
                 refused.is_needed = True

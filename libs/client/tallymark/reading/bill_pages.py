@@ -20,8 +20,7 @@ _NAMED_MAX: Final = 10  # accounts in an error
 
 async def bill_page(client: AsyncCalls, asked: QueryBills, timeout: float | None) -> BillsPage:
     """Return the bills of an account, or one page."""
-    page: BillsPage = await client._call_new(asked, BillsPage, timeout, "query")
-    return page
+    return await client._call_new(asked, BillsPage, timeout, "query")
 
 
 async def bill_pages(

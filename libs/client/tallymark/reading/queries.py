@@ -36,6 +36,7 @@ from tallymark.answers.results import (
     usage_of,
 )
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.calls import Result
 from tallymark.events.calls import AsyncIngestCalls
 from tallymark.reading.alerts import Positions, positions_of
 from tallymark_framing.turns import listed
@@ -73,7 +74,7 @@ class TotalsPage(NamedTuple):
 class AsyncQueryCalls(AsyncIngestCalls):
     """The calls of `AsyncClient` that query usage, events and alerts."""
 
-    async def _query(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
+    async def _query(self, message: Message, kind: type[Result], timeout: float | None) -> Result:
         deadline = self._deadline(timeout)
         try:
             return await self._gateways.call(message, kind, deadline, role="query")
@@ -90,27 +91,31 @@ class AsyncQueryCalls(AsyncIngestCalls):
         metric_code: str,
         period: PeriodLike,
         filters: Filters | None,
-        *,
-        group_by: Sequence[str] = (),
-        unit: str | None = None,
-        time_zone: str | None = None,
-        alone: bool = False,
-        consistency: ConsistencyLike,
+        alone: bool,
+        consistency: str,
         timeout: float | None,
     ) -> QueryTotals | QuerySums:
         """Return the question for the totals of an account, or for those of all accounts together."""
-        zone = time_zone or ""
-        asked = metric_code, period_of_argument(period), filters_of(filters), list(group_by), unit
+        asked = metric_code, period_of_argument(period), filters_of(filters)
         if account is None:
             if alone:
                 raise InvalidRequestError("`alone` applies to one account: name the account")
-            return QuerySums(*asked, consistency_of(consistency), zone=zone)
+            return QuerySums(*asked, consistency=consistency_of(consistency))
         number = await self._number_of(account, timeout)
-        return QueryTotals(number, *asked, consistency_of(consistency), zone=zone, alone=bool(alone))
+        return QueryTotals(number, *asked, consistency=consistency_of(consistency), alone=bool(alone))
 
-    async def _series_result(self, message: QueryTotals | QuerySums, timeout: float | None) -> QueryResult:
-        result: QueryResult = await self._query(message, QueryResult, timeout)
-        if result.buckets and message.unit is not None and result.zone != message.zone:
+    async def _grouped_result(
+        self,
+        message: QueryTotals | QuerySums,
+        keys: list[str],
+        unit: str | None,
+        time_zone: str | None,
+        timeout: float | None,
+    ) -> QueryResult:
+        """Ask for totals by the dimensions `keys`, and with a `unit` by time."""
+        message = msgspec.structs.replace(message, group_by=keys, unit=unit, zone=time_zone or "")
+        result = await self._query(message, QueryResult, timeout)
+        if result.buckets and unit is not None and result.zone != message.zone:
             raise UnavailableError(
                 "a query node runs an older release, which doesn't support `time_zone` in a series"
             )
@@ -155,7 +160,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             UnavailableError: no response within the timeout; call again.
         """
         message = await self._totals_message(
-            account_id, metric_code, period, filters, alone=alone, consistency=consistency, timeout=timeout
+            account_id, metric_code, period, filters, alone, consistency, timeout
         )
         return usage_of(await self._query(message, QueryResult, timeout))
 
@@ -201,18 +206,9 @@ class AsyncQueryCalls(AsyncIngestCalls):
         """
         keys = [group_by] if isinstance(group_by, str) else list(group_by)
         message = await self._totals_message(
-            account_id,
-            metric_code,
-            period,
-            filters,
-            group_by=keys,
-            unit=unit,
-            time_zone=time_zone,
-            alone=alone,
-            consistency=consistency,
-            timeout=timeout,
+            account_id, metric_code, period, filters, alone, consistency, timeout
         )
-        result = await self._series_result(message, timeout)
+        result = await self._grouped_result(message, keys, unit, time_zone, timeout)
         return await rows_of(result, breakdown_of(result, keys, has_periods=unit is not None))
 
     async def series(
@@ -237,17 +233,9 @@ class AsyncQueryCalls(AsyncIngestCalls):
         and the errors are as for `query`.
         """
         message = await self._totals_message(
-            account_id,
-            metric_code,
-            period,
-            filters,
-            unit=unit,
-            time_zone=time_zone,
-            alone=alone,
-            consistency=consistency,
-            timeout=timeout,
+            account_id, metric_code, period, filters, alone, consistency, timeout
         )
-        result = await self._series_result(message, timeout)
+        result = await self._grouped_result(message, [], unit, time_zone, timeout)
         return await rows_of(result, series_of(result))
 
     async def top_accounts(
@@ -267,7 +255,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         message = QueryTop(
             metric_code, period_of_argument(period), limit, filters_of(filters), consistency_of(consistency)
         )
-        result: QueryResult = await self._query(message, QueryResult, timeout)
+        result = await self._query(message, QueryResult, timeout)
         return await rows_of(result, ranking_of(result))
 
     async def list_totals(
@@ -331,7 +319,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
                     consistency=consistency_of(consistency),
                     alone=bool(alone),
                 )
-                result: QueryResult = await self._query(message, QueryResult, timeout)
+                result = await self._query(message, QueryResult, timeout)
                 page = await rows_of(result, ranking_of(result, keys))
                 yield TotalsPage(page, result.counting, result.joins)
                 if not page:
@@ -430,7 +418,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         ids = [] if id is None else event_ids_named(id)
         if id is not None and not ids:
             raise InvalidRequestError(f"no event can have the id {id!r:.80}")
-        page: EventsPage = await self._query(
+        page = await self._query(
             QueryLatest(number, metric_code, limit, only_refused, ids), EventsPage, timeout
         )
         found = [LatestEvent(stored_event_of(record), record.verdict) for record in page.events]
@@ -461,7 +449,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         )
 
     async def _events_page(self, asked: QueryEvents, timeout: float | None) -> StoredEvents:
-        page: EventsPage = await self._query(asked, EventsPage, timeout)
+        page = await self._query(asked, EventsPage, timeout)
         events = StoredEvents(await listed(map(stored_event_of, page.events)))
         events.next = page.cursor
         return events

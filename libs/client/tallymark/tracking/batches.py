@@ -129,7 +129,7 @@ class Batches:
         A key that may store nothing raises, so its entries wait.
         """
         asked = IngestCheck([(one.account, one.metric) for one in events])
-        checked: IngestChecked = await self._client._call_new(asked, IngestChecked, _ATTEMPT_S)
+        checked = await self._client._call_new(asked, IngestChecked, _ATTEMPT_S)
         return checked.refusals
 
     async def _store_events(self, events: list[Tracked]) -> list[Refusal]:

@@ -33,9 +33,8 @@ class Tracked(msgspec.Struct, array_like=True, gc=False):
     account: int | str
     metric: str
     value: int | str
-    time_ns: (
-        int | None
-    )  # None only for an unanswered take with its caller's id, whose retries have no time either
+    # None only for an unanswered take with its caller's id, whose retries have no time either.
+    time_ns: int | None
     properties: dict[str, str]
     operation: OperationType
     id: Any  # a text, or the canonical bytes of an id of another type

@@ -67,9 +67,8 @@ class Outbox:
         self._orphan: Segment | None = None  # that this client is sending
         self._others_bytes = 0  # in the folder besides the last segment, when it was last measured
         self._has_shrunk = False  # whether this client has deleted a file since
-        self._spare: list[
-            tuple[int, str, int]
-        ] = []  # when each file was last written, its name and its size; the oldest last
+        # When each spare file was last written, its name and its size; the oldest last.
+        self._spare: list[tuple[int, str, int]] = []
         try:
             self._begin_segment()
         except (OSError, ImportError) as error:
@@ -96,9 +95,8 @@ class Outbox:
                     f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self.folder}: the "
                     "server is away or too slow; call track again later, or raise outbox_bytes"
                 )
-            if os.pwrite(segment.descriptor, record, segment.size) < len(
-                record
-            ):  # as `Segment.write`, without a call
+            # As `Segment.write`, without a call.
+            if os.pwrite(segment.descriptor, record, segment.size) < len(record):
                 segment.undo_write()
             segment.size = size
         except OSError as error:

@@ -35,12 +35,10 @@ NOT_ALLOWED: Final = "not_allowed"
 class RefusedEvent(msgspec.Struct, frozen=True):
     """A tracked event that the client has stopped sending, because the server doesn't accept it."""
 
-    event: (
-        Event  # with its id, and its time in nanoseconds. The usage of a settlement has its reservation's id
-    )
-    reason: (
-        Reason | int | None
-    )  # as in `Rejection`; None if the key doesn't cover the event, or it is too old
+    # With its id, and its time in nanoseconds. The usage of a settlement has its reservation's id.
+    event: Event
+    # As in `Rejection`; None if the key doesn't cover the event, or it is too old.
+    reason: Reason | int | None
     message: str  # the reason as readable text
     is_kept: bool = False  # whether the outbox keeps the event for `tallymark outbox resend`
 

@@ -264,9 +264,8 @@ class Tracker:
         while self.finished < wanted or self.appended - self.finished >= BATCH_EVENTS_MAX:
             appended = self.appended
             if (payloads := self._queue.read()) is None:
-                self.finished = (
-                    appended  # the others were interrupted calls, or damage that the outbox reports
-                )
+                # The others were interrupted calls, or damage that the outbox reports.
+                self.finished = appended
             else:
                 await self._store(await self._unclaimed(payloads) if self.claims else payloads)
                 self._queue.finish()
